@@ -1,1 +1,1 @@
-"""The reference: executable models (spec.model), the catalogue of properties (spec.catalogue), wire contracts."""
+"""Reference models (spec.model), the property catalogue (spec.catalogue) and wire contracts."""

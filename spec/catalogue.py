@@ -1,13 +1,11 @@
-"""The catalogue of properties: a table of where each one is checked, made from where its name occurs.
+"""Generate the table that shows where each property is checked.
 
     python -m spec.catalogue            print the table
-    python -m spec.catalogue --write    put it into spec/README.md
-    python -m spec.catalogue --check    exit with 1 if the table there says what is not so
+    python -m spec.catalogue --write    update spec/README.md
+    python -m spec.catalogue --check    exit with 1 if that table overstates the coverage
 
-The names are the source of truth: a module belongs into a column if it lies in the column's place and its code, not
-only its comments, names the property. Checkers of histories have names of their own: spec/properties.toml has them. A
-column that is empty without a reason is an error, and so is a reason for one that is not. What a property says, and why
-a column of it is empty, is in spec/properties.toml.
+Each column lists the modules whose code, excluding comments, mentions the property. spec/properties.toml supplies the
+statements, the history checkers and the reason for each empty column. A missing or obsolete reason is an error.
 """
 
 from __future__ import annotations
@@ -35,13 +33,17 @@ HYPOTHESIS_PATHS = ("tests/properties/reference/*.py", "tests/core/*.py", "tests
 CHECKERS = ROOT / "harness" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"
 SHOWN_MAX = 4
-"""Modules named in one cell; of more the others are counted."""
+"""The maximum number of links per cell. Further modules are only counted."""
 
 
 @frozen
 class Property:
-    """One entry of properties.toml. `checkers`: functions of harness/checkers that look for it, as
-    "module.function". `empty`: column -> why there is nothing in it."""
+    """An entry in properties.toml.
+
+    Attributes:
+        checkers: The functions in harness/checkers that check the property, as "module.function".
+        empty: The reason for each empty column, by column name.
+    """
 
     name: str
     group: str
@@ -51,17 +53,17 @@ class Property:
 
 
 class CatalogueError(ValueError):
-    """The catalogue is not in order; one line for each problem."""
+    """The catalogue is inconsistent. The message has one line per problem."""
 
 
 def load_properties() -> list[Property]:
-    """All entries, in their order."""
+    """Load the entries of properties.toml in file order."""
     return [Property(**entry) for entry in tomllib.loads(PROPERTIES.read_text(encoding="utf-8"))["property"]]
 
 
 @cache
 def read_words(path: Path) -> frozenset[str]:
-    """Everything that occurs in a file as a word; of Python its names and texts, without comments and docstrings."""
+    """Return the words in a file, ignoring Python comments and docstrings."""
     text = path.read_text(encoding="utf-8")
     return frozenset(re.findall(r"\w+", text) if path.suffix != ".py" else _words_of_code(ast.parse(text)))
 
@@ -82,7 +84,7 @@ def _words_of_code(tree: ast.Module) -> Iterator[str]:
 
 @cache
 def read_imports(path: Path) -> frozenset[str]:
-    """Modules that a Python file imports, with their full names."""
+    """Return the fully qualified names that a Python file imports."""
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -94,24 +96,24 @@ def read_imports(path: Path) -> frozenset[str]:
 
 @cache
 def list_files(patterns: tuple[str, ...]) -> list[Path]:
-    """The files of some places, sorted."""
+    """Return the sorted repository files that match any of the glob patterns."""
     return sorted({path for pattern in patterns for path in ROOT.glob(pattern)})
 
 
 @cache
 def load_entries(kind: str) -> list[dict[str, Any]]:
-    """All entries of one kind, `config` or `mutant`, in the manifests of tla/."""
+    """Load all `config` or `mutant` entries from the manifests in the subdirectories of tla/."""
     files = sorted((ROOT / "tla").glob("*/*.toml"))
     return [entry for path in files for entry in tomllib.loads(path.read_text(encoding="utf-8")).get(kind, [])]
 
 
 def find_mentions(name: str, patterns: tuple[str, ...]) -> list[Path]:
-    """Files of these places in which the name occurs as a word."""
+    """Return the files that match the glob patterns and contain `name` as a word."""
     return [path for path in list_files(patterns) if name in read_words(path)]
 
 
 def link(path: Path) -> str:
-    """A link to a file, as seen from README.md."""
+    """Format a Markdown link to a file, relative to spec/README.md."""
     relative = path.relative_to(ROOT)
     inside = relative.parts[0] == "spec"
     target = relative.relative_to("spec") if inside else Path("..") / relative
@@ -119,14 +121,14 @@ def link(path: Path) -> str:
 
 
 def format_links(paths: Iterable[Path]) -> str:
-    """Links, as many as fit a cell."""
+    """Format up to SHOWN_MAX links, followed by a count of the rest."""
     found = list(paths)
     more = f" and {len(found) - SHOWN_MAX} more" if len(found) > SHOWN_MAX else ""
     return ", ".join(link(path) for path in found[:SHOWN_MAX]) + more
 
 
 def specification(name: str) -> str:
-    """TLA+ modules that define the property or a property of this name in a model, and configs that check it."""
+    """Format the TLA+ cell: the modules that define the property and the number of configs that check it."""
     defines = re.compile(rf"^{name}\b[^=\n]*==", re.MULTILINE)
     modules = [
         path for path in find_mentions(name, ("tla/*/*.tla",)) if defines.search(path.read_text(encoding="utf-8"))
@@ -138,18 +140,18 @@ def specification(name: str) -> str:
 
 
 def make_column(*patterns: str) -> Callable[[str], str]:
-    """A column: modules of these places that mention the property."""
+    """Return a cell formatter that links to the matching files that mention a property."""
     return lambda name: format_links(find_mentions(name, patterns))
 
 
 def hypothesis_tests(name: str) -> str:
-    """Tests that draw their examples, machines, and the networks and checks that these use."""
+    """Format the Hypothesis cell: the property-based tests and helpers that mention the property."""
     return format_links(path for path in find_mentions(name, HYPOTHESIS_PATHS) if path in find_hypothesis_users())
 
 
 @cache
 def find_hypothesis_users() -> frozenset[Path]:
-    """What uses Hypothesis itself, or is used by what does."""
+    """Return the test modules that import Hypothesis, and the helpers that they import transitively."""
     files = list_files(HYPOTHESIS_PATHS)
     found = {path for path in files if "hypothesis" in read_imports(path)}
     while used := {path for path in files if any(_module(path) in read_imports(user) for user in found)} - found:
@@ -162,10 +164,10 @@ def _module(path: Path) -> str:
 
 
 def fault_suite(name: str) -> str:
-    """Checkers of histories that properties.toml names.
+    """Return the fault suite cell, which links to the checkers listed in properties.toml.
 
     Raises:
-        CatalogueError: a checker is not there, or no run is judged by it.
+        CatalogueError: A checker does not exist, or the fault suite does not use it.
     """
     places: list[Path] = []
     for checker in next((entry.checkers for entry in load_properties() if entry.name == name), []):
@@ -180,7 +182,7 @@ def fault_suite(name: str) -> str:
 
 
 def bugs(name: str) -> str:
-    """How many seeded bugs break the property, by where they are."""
+    """Format the seeded bugs cell: the number of bugs that violate the property, by location."""
     killed = sum(mutant["killed_by"] == name for mutant in load_entries("mutant"))
     parts = [f"{killed} in [tla](../tla)"] if killed else []
     seeded = [bug for bug in BUGS.values() if name in bug.properties]
@@ -200,10 +202,10 @@ COLUMNS: dict[str, Callable[[str], str]] = {
 
 
 def render_table() -> str:
-    """The table of all properties, in Markdown.
+    """Return the property table as Markdown.
 
     Raises:
-        CatalogueError: a column is empty without a reason, or has a reason and is not empty.
+        CatalogueError: An empty column has no reason, or a non-empty column has one.
     """
     problems: list[str] = []
     reasons: list[str] = []
@@ -229,7 +231,7 @@ def render_table() -> str:
 
 
 def find_drift(text: str) -> list[str]:
-    """What the table in `text` claims and is not so, one line each. That it could name more is no drift."""
+    """List the false claims and missing rows in the table in `text`. Unlisted extra checks are allowed."""
     present = dict(_parse_rows(text.partition(BEGIN)[2].partition(END)[0]))
     problems = []
     for name, wanted in _parse_rows(render_table()):
@@ -253,7 +255,7 @@ def find_drift(text: str) -> list[str]:
 
 
 def _is_about(name: str, path: Path) -> bool:
-    """Whether a file names the property, or has a checker of it."""
+    """Return whether a file mentions the property or contains one of its checkers."""
     checkers = (checker for entry in load_properties() if entry.name == name for checker in entry.checkers)
     if path.parent == CHECKERS and any(checker.startswith(f"{path.stem}.") for checker in checkers):
         return True
@@ -270,11 +272,11 @@ def _parse_count(cell: str) -> int:
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; returns the exit code."""
+    """Run the command and return its exit code."""
     known: dict[str, Any] = {"--write": None, "--check": None}
     unknown = [argument for argument in arguments if argument not in known]
     if unknown:
-        print(f"spec.catalogue: unknown option {unknown[0]}; there are {', '.join(known)}", file=sys.stderr)
+        print(f"spec.catalogue: unknown option {unknown[0]}; use {' or '.join(known)}", file=sys.stderr)
         return 2
     present = README.read_text(encoding="utf-8")
     try:

@@ -1,4 +1,4 @@
-// Runs the search of the guide where browsers start no workers: in pages that were opened as files.
+// Browsers block web workers on file: pages, so run the guide's search in a hidden iframe instead.
 if (location.protocol === "file:") {
   window.Worker = class {
     constructor(address) {

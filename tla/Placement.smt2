@@ -1,7 +1,7 @@
 ; A proof of OneOwner in Placement.tla, for any number of hosts and tables.
 ;
-; Read it beside Placement.tla: each action stands here under its name, in the same order. Then come the lemmas, and a
-; question to the solver for each action: is there a step from a state with all lemmas to one without? "unsat" means no.
+; The actions have the same names and order as in Placement.tla. They are followed by the lemmas and one query per
+; action: can this step break a lemma from a state that satisfies them all? "unsat" means that it cannot.
 ; Each of these solvers prints "unsat" nine times:
 ;
 ;     z3 Placement.smt2
@@ -117,14 +117,14 @@
 (define-fun InstalledAreTables ((s State)) Bool ; and who has one has a lease
   (forall ((h Host)) (or (= (installed s h) 0) (and (<= 1 (installed s h) (newest s)) (lease s h)))))
 
-; Who may still serve under an earlier move, now or with a table to come, is pending, ...
+; Any host that may still serve under an earlier move, now or after installing a table, is pending, ...
 (define-fun EarlierArePending ((s State)) Bool
   (forall ((h Host) (v Int))
     (=> (and (lease s h) (is-table s v) (<= (installed s h) v)
              (= (owner s v) h) (granted s (move s v)) (distinct (move s v) (move s (newest s))))
         (pending s h))))
 
-; ... and only the newest move that was granted can be begun, ...
+; ... and only the latest granted move can be started, ...
 (define-fun NewestGrantBegins ((s State)) Bool
   (forall ((h Host) (v Int) (m Int))
     (=> (and (lease s h) (is-table s v) (<= (installed s h) v)
@@ -145,7 +145,7 @@
 (define-fun OneOwner ((s State)) Bool
   (forall ((g Host) (h Host)) (=> (and (distinct (serves s g) 0) (distinct (serves s h) 0)) (= g h))))
 
-; The questions
+; The queries
 (declare-const s State)
 (declare-const t State)
 (declare-const h Host)

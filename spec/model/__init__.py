@@ -1,22 +1,22 @@
-"""Reference models in plain Python, for readers. They share no code with the implementation, and import nothing of it.
+"""Executable reference models that share no code with the implementation.
 
-Read them in this order:
+Suggested reading order:
 
-    leases       how long a host may serve, and how long a leader waits
-    ring         which host Dapr's consistent hash names
-    slots        which host owns which slot of a native table
-    deltas       tables on the wire
-    membership   what the replicated log makes of commands
-    barrier      rounds of lock, update, unlock
-    exclusive    how a slot changes hands
-    actors       turns of actors in one host
-    turns        what a turn commits to the state store
-    stores       which placement cluster a state store serves
-    identity     which cluster a host or router belongs to
-    drains       which hosts may be drained automatically
-    history      which hosts have vanished
+    leases      how long a host may serve, and how long a leader waits
+    ring        Dapr's consistent hashing
+    slots       slot assignment
+    deltas      incremental table updates
+    membership  the replicated state machine
+    barrier     rounds of lock, update, unlock
+    exclusive   slot handoff between hosts
+    actors      turn scheduling within one host
+    turns       what a turn commits to the state store
+    stores      which placement cluster a state store serves
+    identity    which cluster a host or router belongs to
+    drains      which hosts may be drained automatically
+    history     which hosts have vanished
 
-The models are slow on purpose: where the implementation keeps an index, a model looks at everything again. Tests, most
-of them in tests/properties/reference, run code and model side by side and compare them. Functions with capital letters
-state properties, most of them those of spec/README.md.
+The models favor clarity over speed: where the implementation keeps an index, a model rescans everything. Tests, mostly
+in tests/properties/reference, run code and model side by side and compare them. Functions with CamelCase names check
+properties, most of which are listed in spec/README.md.
 """

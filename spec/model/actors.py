@@ -1,17 +1,15 @@
-"""Turn-based actors: what one host does with the calls that reach it.
+"""Model of turn scheduling within one host.
 
-A call runs as one turn of its actor. One turn at a time; the others wait in the order in which they came. A call whose
-chain of calls already runs a turn of a reentrant actor runs inside that turn; in another actor it would wait for
-itself, and is refused. A call ends in one of three ways:
+Each call runs as one turn. An actor runs one turn at a time, and other calls wait in arrival order. A call from the
+chain that holds the turn runs inside that turn if the actor is reentrant. Otherwise it would deadlock and is rejected.
+A call has one of three outcomes:
 
-    done      it ran, and its reply passed the gate
-    not run   (definite) it surely did not run: it may be sent again, silently
-    unknown   it may have run: nobody repeats it but the caller
+    done      it ran, and its reply passed the lease check
+    not run   it was not executed and may be retried automatically
+    unknown   it may have run, so only the caller may retry it
 
-    TurnBased          `TurnBased`: at most one turn, or turns of one chain
-    DefiniteOrUnknown  `_end`: a call that began never ends as "not run"
-
-Left out: methods that interleave, streamed results, and retained actors. Turns of lost slots have the drain time here.
+Not modelled: interleaving methods, streamed results and retained actors. Turns in lost slots are cancelled after the
+drain time.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ DONE, NOT_RUN, UNKNOWN = "done", "not run", "unknown"
 
 @dataclass
 class Call:
-    """One call. `chain` empty: it begins its own. `deadline`: on the host's clock."""
+    """An actor call. An empty `chain` starts a new call chain; `deadline` is on the host's clock."""
 
     number: int
     actor: str
@@ -32,12 +30,12 @@ class Call:
     began: bool = False
     outcome: str | None = None
     early_until: int | None = None
-    """It waits for the slot itself, until then."""
+    """When the call stops waiting for its slot to be granted."""
 
 
 @dataclass
 class Actor:
-    """A live activation: whose turn it is, which calls run inside it, and who waits."""
+    """An activation with its current turn, the calls running inside that turn, and its mailbox."""
 
     turn: Call | None = None
     inside: list[Call] = field(default_factory=list)
@@ -46,10 +44,15 @@ class Actor:
 
 @dataclass
 class Host:
-    """All slots of it are given, taken away and granted together. Times on its clock.
+    """A host whose slots are all assigned, granted and revoked together.
 
-    `admits_until`, `cancels_at`, `lease_expires_at`: of its lease (spec.model.leases). `cancel_lost_at`: when turns of
-    lost slots are cancelled.
+    All times are in milliseconds on the host's clock. See spec.model.leases for the lease deadlines.
+
+    Attributes:
+        admits_until: When the lease stops admitting new turns.
+        cancels_at: When running turns are cancelled because the lease is about to expire.
+        lease_expires_at: When the lease expires.
+        cancel_lost_at: When turns in lost slots are cancelled.
     """
 
     mailbox_max: int
@@ -70,13 +73,13 @@ class Host:
 
     @property
     def serves(self) -> bool:
-        """Whether turns may begin."""
+        """Whether new turns may start."""
         return self.owner and self.granted and self.now < self.admits_until
 
-    # -- what callers do
+    # -- calls
 
     def call(self, call: Call) -> None:
-        """A call comes."""
+        """Run, queue or reject an incoming call."""
         self.calls.append(call)
         if self.serves or (self.now < self.admits_until and self._has_the_turn(call)):
             self._at_the_actor(call)
@@ -86,12 +89,12 @@ class Host:
             self._end(call, NOT_RUN)
 
     def _has_the_turn(self, call: Call) -> bool:
-        """Whether the call's chain runs the actor's turn. That turn waits for the call, also after the actor moved."""
+        """Return whether the call's chain holds the actor's turn, which needs the call even after a slot move."""
         actor = self.actors.get(call.actor)
         return actor is not None and actor.turn is not None and call.chain != "" and call.chain == actor.turn.chain
 
     def _wait_early(self, call: Call) -> None:
-        """The slot is this host's, but it may not serve it yet: bounded in time and number."""
+        """Queue a call until its slot can be served, subject to time and queue limits."""
         if len(self.early) >= self.early_max or call.deadline <= self.now:
             self._end(call, NOT_RUN)
         else:
@@ -116,14 +119,14 @@ class Host:
         actor.inside.append(call)
 
     def _end(self, call: Call, outcome: str) -> None:
-        """DefiniteOrUnknown: the first outcome counts, and it is true."""
+        """Record a call's first outcome. A started call is never reported as not run (DefiniteOrUnknown)."""
         if call.outcome is None:
             call.outcome = UNKNOWN if call.began and outcome == NOT_RUN else outcome
 
-    # -- what turns do
+    # -- turns
 
     def finishes(self, call: Call) -> None:
-        """The method returns. Its reply passes the gate, or nobody knows."""
+        """Complete a running call. Its outcome is unknown if the reply fails the lease check."""
         actor = self.actors.get(call.actor)
         if actor is None or call not in actor.inside:
             return
@@ -138,7 +141,7 @@ class Host:
             self._released()
 
     def _next_turn(self, name: str, actor: Actor) -> None:
-        """First come, first served."""
+        """Start the oldest waiting call, or reject all waiting calls if the host is not serving."""
         while actor.turn is None and actor.waiting:
             call = actor.waiting.pop(0)
             if call.outcome is None and self.serves:
@@ -150,22 +153,22 @@ class Host:
             self.actors.pop(name, None)
 
     def owner_or_draining(self) -> bool:
-        """Whether a right lives: it is served, or was taken away and turns still run."""
+        """Return whether the host holds a grant, including one that is draining."""
         return self.granted
 
-    # -- what the leader does
+    # -- placement events
 
     def gets(self) -> None:
-        """The slots are this host's, not granted yet."""
+        """Make this host the owner of the slots, without granting them yet."""
         self.owner, self.granted, self.cancel_lost_at = True, False, None
 
     def is_granted(self) -> None:
-        """Earlier owners let go."""
+        """Grant the slots once their previous owners have released them."""
         self.granted = True
         self.look_again()
 
     def look_again(self) -> None:
-        """Those who came early try again, in their order."""
+        """Retry the calls that are waiting for a grant, in arrival order."""
         early, self.early = self.early, []
         for call in early:
             if call.outcome is None:
@@ -177,7 +180,7 @@ class Host:
                     self.early.append(call)
 
     def loses(self) -> None:
-        """The slots have another owner: nothing begins any more, running turns have the drain time."""
+        """Give the slots to another owner, rejecting queued calls and draining running turns."""
         self.owner = False
         self.cancel_lost_at = self.now + self.drain + 1
         for name, actor in list(self.actors.items()):
@@ -196,7 +199,7 @@ class Host:
     # -- time
 
     def advances(self, until: int) -> None:
-        """Time passes, one millisecond after the other, so that everything happens at its time."""
+        """Advance the clock one millisecond at a time, so that every deadline fires on time."""
         while self.now < until:
             self.now += 1
             late = [call for call in self.calls if call.outcome is None and self.now >= call.deadline]
@@ -214,7 +217,7 @@ class Host:
                 self._lapse()
 
     def _withdraw(self, call: Call) -> None:
-        """Its caller does not wait any more: the call leaves the queue, or its turn is cancelled."""
+        """Dequeue an abandoned call, or cancel its turn."""
         if call in self.early:
             self.early.remove(call)
         for actor in list(self.actors.values()):
@@ -224,7 +227,7 @@ class Host:
                 self._leaves(actor, call)
 
     def _cancel(self) -> None:
-        """Turns are cancelled: whatever they did, nobody knows."""
+        """Cancel all running turns, leaving their outcomes unknown."""
         for actor in list(self.actors.values()):
             for call in list(actor.inside):
                 self._end(call, UNKNOWN)
@@ -234,7 +237,7 @@ class Host:
             self._released()
 
     def _lapse(self) -> None:
-        """The lease is over: all rights end, and all that lives here."""
+        """Drop all grants and activations after the lease expires."""
         self._cancel()
         for actor in self.actors.values():
             for call in actor.waiting:
@@ -243,7 +246,7 @@ class Host:
 
 
 def TurnBased(host: Host) -> bool:
-    """One turn at a time per actor, except calls of one chain inside it."""
+    """Check that calls run concurrently in an actor only if they belong to the same chain."""
     return all(
         len(actor.inside) <= 1 or all(call.chain and call.chain == actor.inside[0].chain for call in actor.inside)
         for actor in host.actors.values()
@@ -251,5 +254,5 @@ def TurnBased(host: Host) -> bool:
 
 
 def DefiniteOrUnknown(call: Call, ran: bool) -> bool:
-    """The caller's answer or error is true of what happened."""
+    """Check that the reported outcome is consistent with whether the call ran."""
     return call.outcome is None or not ((ran and call.outcome == NOT_RUN) or (not ran and call.outcome == DONE))

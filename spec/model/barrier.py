@@ -1,16 +1,15 @@
-"""Barrier rounds: what a leader says to the sidecars of one namespace, event by event.
+"""Model of the barrier rounds that a leader runs for the sidecars in one namespace.
 
-What should be a member follows from the open streams. Whatever differs from the committed table is proposed as one
-batch. When a batch raised the version, a round tells everybody: lock; when all have acknowledged, update; when all
-have, unlock. Nothing begins while a round runs. A sidecar that came back unchanged gets all three orders at once, by
-itself.
+The open streams determine the desired membership. Differences from the committed table are proposed as one batch. If
+the batch raises the version, a round sends lock, update and unlock, and waits for all acknowledgements after each
+phase. Rounds never overlap. A sidecar that reconnects unchanged gets all three orders together, outside any round.
 
-    BarrierOrder       `_advance_round`: the next phase only when all have acknowledged the last
-    SlowHostIsolation  `tick`: silent streams are cut, and the others go on
-    TableMonotonic     orders carry the committed version, which only rises
-    Convergence        `at_rest`: no difference is left, and everybody has the newest version
+    BarrierOrder        `_advance_round` starts a phase only after the previous one is fully acknowledged
+    SlowHostIsolation   `tick` closes silent streams so that the others can continue
+    TableMonotonic      orders carry the committed version, which never decreases
+    Convergence         `at_rest` checks that every stream has the latest version
 
-Left out: batches that are too large for one entry, and old sidecars that get their table a second time.
+Not modelled: batches too large for one log entry, and resending tables to old sidecars.
 """
 
 from __future__ import annotations
@@ -20,13 +19,16 @@ from dataclasses import dataclass, field
 
 PHASES = ("lock", "update", "unlock")
 Said = tuple[object, ...]
-"""Something that the leader does: ("order", stream, phase, version), ("close", stream, status), ("finished", version)
-or ("propose", hosts to put, names to remove)."""
+"""An output of the leader.
+
+One of ("order", stream, phase, version), ("close", stream, status), ("finished", version) or ("propose", hosts to
+upsert, names to remove).
+"""
 
 
 @dataclass(frozen=True)
 class Host:
-    """What a sidecar says of itself."""
+    """The host description that a sidecar reports."""
 
     name: str
     app: str
@@ -35,11 +37,11 @@ class Host:
 
 @dataclass
 class Stream:
-    """An open stream. `owes`: orders not acknowledged; True once they left the leader's process."""
+    """An open sidecar stream. `owes` maps each unacknowledged order to whether it has been sent."""
 
     host: Host
     speaks: bool
-    """Whether it ever named an operation. If not, its heartbeats acknowledge what has left."""
+    """Whether the sidecar has ever set an operation. If not, its heartbeats acknowledge all sent orders."""
     admitted: bool = False
     newest: tuple[int, str] | None = None
     owes: dict[str, bool] = field(default_factory=dict)
@@ -48,7 +50,7 @@ class Stream:
 
 @dataclass
 class Round:
-    """The round that runs."""
+    """A round in progress."""
 
     version: int
     streams: set[int]
@@ -60,7 +62,7 @@ class Round:
 
 @dataclass
 class Leader:
-    """One namespace in one leader epoch. Times in milliseconds."""
+    """The leader's state for one namespace and epoch. Times are in milliseconds."""
 
     timeout: int
     phase_least: int
@@ -91,14 +93,14 @@ class Leader:
         self.grace_ends_at_last = self.now + self.grace
         self.grace_ends = self.grace_ends_at_last if self.table else None
 
-    # -- what should be
+    # -- desired membership
 
     def stream_of(self, name: str) -> Stream | None:
-        """A host name has at most one stream: the newest."""
+        """Return the host's open stream, if any. There is at most one per name."""
         return next((stream for stream in self.streams.values() if stream.host.name == name), None)
 
     def differs(self, name: str) -> bool:
-        """Whether the table says something else of a host than its stream. Who may still come back does not differ."""
+        """Return whether a host's table entry needs to change. Hosts within the grace period are left alone."""
         stream = self.stream_of(name)
         if stream is None and name in self.not_back:
             return False
@@ -106,12 +108,12 @@ class Leader:
         return should_be != self.table.get(name)
 
     def differences(self) -> set[str]:
-        """All names of which something must be committed."""
+        """Return the names of all hosts whose table entries need to change."""
         names = {stream.host.name for stream in self.streams.values()} | set(self.table)
         return {name for name in names if self.differs(name)}
 
     def at_rest(self) -> bool:
-        """Convergence: nothing runs, nothing differs, and every stream has unlocked the newest version."""
+        """Return whether no work is pending and every stream has unlocked the latest version (Convergence)."""
         idle = self.round is None and self.proposed is None and not self.round_due
         newest = (self.version, "unlock")
         in_step = all(stream.newest == newest and not stream.owes for stream in self.streams.values())
@@ -120,7 +122,7 @@ class Leader:
     # -- events
 
     def opened(self, number: int, host: Host, *, speaks: bool) -> None:
-        """A newer stream under a name takes the older one's place."""
+        """Register a stream, replacing any older stream with the same host name."""
         for older in [n for n, stream in self.streams.items() if stream.host.name == host.name]:
             self._close(older, "ABORTED")
         self.streams[number] = Stream(host, speaks)
@@ -131,7 +133,7 @@ class Leader:
         self._advance()
 
     def reported(self, number: int, host: Host, *, speaks: bool) -> None:
-        """A later report, or a heartbeat."""
+        """Handle a follow-up report or heartbeat."""
         if number in self.streams:
             stream = self.streams[number]
             stream.speaks = stream.speaks or speaks
@@ -143,7 +145,7 @@ class Leader:
         self._advance()
 
     def acknowledged(self, number: int, phase: str, version: int) -> None:
-        """An acknowledgement covers earlier phases of its version. One of something never sent ends the stream."""
+        """Acknowledge a phase and the phases before it. Close the stream if that order was never issued."""
         if number in self.streams:
             stream = self.streams[number]
             stream.speaks = True
@@ -156,20 +158,19 @@ class Leader:
         self._advance()
 
     def left(self, number: int, phase: str, version: int) -> None:
-        """An order left the leader's process."""
+        """Record that an order has left the leader's process."""
         stream = self.streams.get(number)
         if stream is not None and stream.newest is not None and stream.newest[0] == version and phase in stream.owes:
             stream.owes[phase] = True
         self._advance()
 
     def closed(self, number: int) -> None:
-        """A stream ended."""
+        """Remove a closed stream."""
         self.streams.pop(number, None)
         self._advance()
 
     def committed(self, version: int, table: Mapping[str, Host]) -> None:
-        """The batch in flight was applied. If it changed nothing and is still wanted, it is tried again a little
-        later."""
+        """Handle an applied batch. If it changed nothing but is still needed, schedule a retry."""
         names, self.proposed = self.proposed, None
         without_effect = version == self.version
         self._adopt(version, table)
@@ -178,7 +179,7 @@ class Leader:
         self._advance()
 
     def failed(self, *, retry: bool) -> None:
-        """The batch had no effect. A single host that was refused is at fault."""
+        """Handle a failed batch. Retry it, unless it contained a single host that was permanently rejected."""
         names, self.proposed = self.proposed, None
         assert names is not None
         culprit = next((n for n, stream in self.streams.items() if {stream.host.name} == names), None)
@@ -189,12 +190,12 @@ class Leader:
         self._advance()
 
     def changed_elsewhere(self, version: int, table: Mapping[str, Host]) -> None:
-        """Somebody else changed the namespace."""
+        """Adopt a table change that was not part of this leader's batch."""
         self._adopt(version, table)
         self._advance()
 
     def tick(self) -> None:
-        """SlowHostIsolation: streams that are silent for too long are cut."""
+        """Close streams that have timed out (SlowHostIsolation) and expire the grace period."""
         if self.round is not None and self.now >= self._phase_deadline(self.round):
             for number in sorted(self._awaited(self.round)):
                 self._close(number, "DEADLINE_EXCEEDED")
@@ -206,17 +207,17 @@ class Leader:
             self.grace_ends, self.not_back = None, set()
         self._advance()
 
-    # -- what follows
+    # -- batches and rounds
 
     def _collect(self) -> None:
-        """A change that comes soon after another waits until none has come for a while."""
+        """Debounce changes that arrive in quick succession."""
         if self.changed_at is not None and self.now < self.changed_at + self._quiet_period():
             self.collect_end = self.now + self.collect_most if self.collect_end is None else self.collect_end
             self.collect_until = min(self.now + self._quiet_period(), self.collect_end)
         self.changed_at = self.now
 
     def _quiet_period(self) -> int:
-        """For how long none must have come: longer where rounds take longer."""
+        """Return the debounce interval, which grows with the duration of the last round."""
         return min(max(self.calm, self.round_took // 2), self.collect_most)
 
     def _adopt(self, version: int, table: Mapping[str, Host]) -> None:
@@ -228,7 +229,7 @@ class Leader:
         del self.streams[number]
 
     def _awaited(self, running: Round) -> set[int]:
-        """Who has not acknowledged the phase."""
+        """Return the streams that have not acknowledged the current phase."""
         return {number for number in running.streams if number in self.streams and self.streams[number].owes}
 
     def _phase_deadline(self, running: Round) -> int:
@@ -248,7 +249,7 @@ class Leader:
             self._order(number, phase, running.version)
 
     def _advance(self) -> None:
-        """Everything that can be done now."""
+        """Take every step that is currently enabled."""
         if self.round is not None:
             self._advance_round(self.round)
         if self.propose_not_before is not None and self.now >= self.propose_not_before:
@@ -284,7 +285,7 @@ class Leader:
         self._advance_round(self.round)
 
     def _advance_round(self, running: Round) -> None:
-        """BarrierOrder: lock, update, unlock, each when everybody has acknowledged the one before."""
+        """Move to the next phase once all streams have acknowledged the current one (BarrierOrder)."""
         while not self._awaited(running):
             if running.phase == "unlock":
                 self.round = None
@@ -298,7 +299,7 @@ class Leader:
             self._order_all(running, PHASES[PHASES.index(running.phase) + 1])
 
     def _push(self) -> None:
-        """Streams that need no change, and are not in the batch in flight, get the table at once."""
+        """Send the current table to new streams that need no table change and are not in the pending batch."""
         for number, stream in self.streams.items():
             name = stream.host.name
             if not stream.admitted and name not in (self.proposed or ()) and not self.differs(name):
@@ -308,7 +309,7 @@ class Leader:
 
 
 def BarrierOrder(orders: Iterable[tuple[str, int]]) -> bool:
-    """The orders of one stream are whole triples of rising versions; the last may still be open."""
+    """Check that orders form lock, update, unlock triples with increasing versions. The last may be incomplete."""
     expected, newest = "lock", -1
     for phase, version in orders:
         if phase != expected or (version <= newest if phase == "lock" else version != newest):

@@ -1,8 +1,8 @@
-"""Tables on the wire: a delta leads from one version to another, and a digest tells whether it did.
+"""Model of incremental table updates, verified by digests.
 
-A table is a flat collection of facts: which member is where, which type exists, who owns which slot since when. A delta
-lists the facts that are new or different, those that are gone, the versions between which it leads, and the digest of
-its result. A snapshot is a delta from version 0, at which there are no facts.
+A table is a flat collection of facts: member addresses, actor types and slot owners. A delta contains the added,
+changed and removed facts, its start and end versions, and the digest of the resulting table. A snapshot is a delta from
+the empty version 0.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ Facts = Mapping[tuple[object, ...], object]
 
 @dataclass(frozen=True)
 class Table:
-    """The facts of one version."""
+    """The contents of a table at one version."""
 
     version: int = 0
     facts: Facts = field(default_factory=dict)
@@ -24,7 +24,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Delta:
-    """What leads from `start` to `end`."""
+    """The changes from version `start` to version `end`."""
 
     start: int
     end: int
@@ -34,45 +34,52 @@ class Delta:
 
 
 class DoesNotFit(ValueError):
-    """The delta starts elsewhere, leads back, or its result is not what its digest says."""
+    """A delta has the wrong base version, is stale, or fails its digest check."""
 
 
 def digest(table: Table) -> str:
-    """Equal for equal tables only."""
+    """Return a hash of the table's version and contents."""
     return hashlib.sha256(repr((table.version, sorted(table.facts.items(), key=repr))).encode()).hexdigest()
 
 
 def diff(before: Table, after: Table) -> Delta:
-    """What leads from the one to the other."""
+    """Return the delta that turns `before` into `after`."""
     changed = {key: fact for key, fact in after.facts.items() if before.facts.get(key) != fact}
     gone = frozenset(before.facts.keys() - after.facts.keys())
     return Delta(before.version, after.version, changed, gone, digest(after))
 
 
 def patch(table: Table, delta: Delta) -> Table:
-    """The table after the delta. Raises DoesNotFit."""
+    """Apply a delta to a table.
+
+    Returns:
+        The updated table.
+
+    Raises:
+        DoesNotFit: The delta has the wrong base version, is stale, or fails its digest check.
+    """
     if delta.start not in {0, table.version}:
-        raise DoesNotFit(f"starts from {delta.start}, not {table.version}")
+        raise DoesNotFit(f"delta starts at version {delta.start}, but the table is at {table.version}")
     if delta.end <= table.version:
-        raise DoesNotFit(f"leads to {delta.end}, which is not above {table.version}")
+        raise DoesNotFit(f"delta ends at version {delta.end}, but the table is already at {table.version}")
     origin = {} if delta.start == 0 else table.facts
     kept = {key: fact for key, fact in origin.items() if key not in delta.gone}
     result = Table(delta.end, {**kept, **delta.changed})
     if digest(result) != delta.digest:
-        raise DoesNotFit("the result has another digest")
+        raise DoesNotFit("the patched table does not match the delta's digest")
     return result
 
 
 def PatchOfDiff(before: Table, after: Table) -> bool:
-    """patch(before, diff(before, after)) = after."""
+    """Check that applying the diff of two tables to the first yields the second."""
     return patch(before, diff(before, after)) == after
 
 
 def TableAgreement(installed: Table, committed: Mapping[int, Table]) -> bool:
-    """What is installed at a version is what was committed at it."""
+    """Check that an installed table equals the committed table of the same version."""
     return installed.version == 0 or installed == committed[installed.version]
 
 
 def TableMonotonic(before: Table, after: Table) -> bool:
-    """Nobody installs an older version after a newer one."""
+    """Check that the installed version did not decrease."""
     return before.version <= after.version

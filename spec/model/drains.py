@@ -9,8 +9,17 @@ Members = Mapping[str, Collection[str]]
 
 
 def DrainsWithinLimits(drained: Collection[str], members: Members, marked: Collection[str]) -> bool:
-    """At most a third of the members (one of two) are drained, and each of their actor types has a host that is
-    neither drained nor `marked`: leaving, or cordoned or drained by an operator."""
+    """Check the limits on automatic drains.
+
+    Args:
+        drained: The automatically drained hosts.
+        members: The actor types of each host.
+        marked: Hosts that are leaving, or that an operator has cordoned or drained.
+
+    Returns:
+        Whether at most a third of the members (or one of two) are drained, and each of their actor types still has a
+            host that is neither drained nor marked.
+    """
     present = [name for name in drained if name in members]
     offered = {kind for name in members if name not in drained and name not in marked for kind in members[name]}
     few = 3 * len(present) <= len(members) or (len(present), len(members)) == (1, 2)

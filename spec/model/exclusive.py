@@ -1,20 +1,16 @@
-"""Exclusive handoff: how a slot changes hands so that no two hosts ever serve it at once.
+"""Model of the exclusive handoff, which moves a slot without two hosts ever serving it concurrently.
 
-Three parties, each with its rules, which have the numbers of tla/handoff/README.md:
+Rule numbers refer to tla/handoff/README.md:
 
-    Server   the replicated state: owner, since, pending and fence of each slot (S1 to S6)
-    Leader   what one leader may do by what it has heard in its epoch (L1 to L5)
-    Host     one incarnation of one host process (H1 to H8)
+    Server   the replicated state: each slot's owner, since, pending and fence (S1 to S6)
+    Leader   what a leader may do, given the messages received in its epoch (L1 to L5)
+    Host     one incarnation of a host process (H1 to H8)
 
-A slot has an owner; `pending` are earlier owners that may still hold a right. Nobody is granted a slot while somebody
-is pending. A right ends when the host lets go of the slot, or with its lease; each right has a fence above all earlier
-ones.
+A slot's `pending` set contains previous owners that may still hold a grant. The slot is not granted until that set is
+empty. A grant ends when the host releases the slot or its lease expires. Each grant has a higher fencing token than all
+earlier grants for the slot.
 
-    SingleActivation  below: no two gates to one slot are open at once
-    FenceMonotonic    below: fences of rights to one slot rise
-    OneStore          below: members keep state in one store
-
-Left out: retained actors (module RetainedActors). A host releases a slot as a whole here.
+Not modelled: retained actors (see RetainedActors.tla). Hosts release whole slots here.
 """
 
 from __future__ import annotations
@@ -28,12 +24,12 @@ from spec.model.slots import NOBODY, assign
 from spec.model.slots import Host as Candidate
 
 SlotName = tuple[str, int]
-"""Actor type and number."""
+"""Actor type and slot number."""
 
 
 @dataclass
 class Slot:
-    """S1."""
+    """The replicated state of one slot (S1)."""
 
     owner: int = NOBODY
     since: int = 0
@@ -43,8 +39,14 @@ class Slot:
 
 @dataclass(frozen=True)
 class Member:
-    """`process` tells lives of a host apart; `rest` is what else it says of itself. `store` keeps its
-    actors' state, "" if it has none. `leaving`: the host stops once others have its slots."""
+    """A host in the membership table.
+
+    Attributes:
+        process: Distinguishes processes that use the same host name.
+        rest: The remaining fields of the host description.
+        store: The host's state store, or "" if it has none.
+        leaving: Whether the host will stop once its slots have moved.
+    """
 
     incarnation: int
     process: str
@@ -57,9 +59,13 @@ class Member:
 
 @dataclass
 class Server:
-    """One namespace of the replicated state. `incarnations_issued` counts over all namespaces. `one_store`: members
-    must keep state in one store, because fences are compared there (policy `exclusive`). `kinds_max`: beyond so many
-    actor types it forgets those that nobody hosts or may still serve."""
+    """The replicated state of one namespace.
+
+    Attributes:
+        one_store: Whether members must share a state store, which the `exclusive` policy needs for fencing.
+        kinds_max: The number of actor types above which unused types are dropped.
+        incarnations_issued: The incarnation counter, shared by all namespaces.
+    """
 
     slots_per_kind: int
     one_store: bool = True
@@ -69,13 +75,13 @@ class Server:
     fence: int = 0
     members: dict[str, Member] = field(default_factory=dict)
     marks: dict[str, Candidate] = field(default_factory=dict)
-    """What operators said, by host name: `weight` 0 for the host's own."""
+    """Operator overrides by host name. A `weight` of 0 keeps the host's own weight."""
     tombstones: set[int] = field(default_factory=set)
     kinds: set[str] = field(default_factory=set)
     slots: dict[SlotName, Slot] = field(default_factory=dict)
 
     def hosts_of(self, kind: str) -> dict[int, Candidate]:
-        """Who hosts an actor type, as the assignment sees it."""
+        """Return the assignment candidates for an actor type, by incarnation."""
         found = {}
         for name, member in self.members.items():
             mark = self.marks.get(name, Candidate(0))
@@ -86,7 +92,7 @@ class Server:
         return found
 
     def owners(self, kind: str) -> list[int]:
-        """By slot."""
+        """Return the owner of each slot of an actor type."""
         return [self.slots[kind, number].owner for number in range(self.slots_per_kind)]
 
     def batch(
@@ -95,9 +101,18 @@ class Server:
         removals: Collection[tuple[str, int]] = (),
         marks: Mapping[str, Candidate] | None = None,
     ) -> bool:
-        """S2, S3: removals (name, incarnation meant), then upserts (their incarnation is issued here), as one change.
-        Who comes under the name of somebody who goes gets that one's slots. Whether the version rose: it does exactly
-        if a member or an owner changed (GenerationExact). To be asked of before: `rejects`."""
+        """Apply removals and then upserts as one change (S2, S3).
+
+        A host that replaces another of the same name inherits its slots. Call `rejects` first.
+
+        Args:
+            upserts: (name, member) pairs. This method assigns their incarnations.
+            removals: (name, expected incarnation) pairs.
+            marks: Operator overrides to set, by host name.
+
+        Returns:
+            Whether the version increased, which happens exactly when the table changed (GenerationExact).
+        """
         members, kinds = dict(self.members), set(self.kinds)
         hosts = {kind: self.hosts_of(kind) for kind in self.kinds}
         self.marks = {name: mark for name, mark in (self.marks | dict(marks or {})).items() if mark != Candidate(0)}
@@ -136,8 +151,7 @@ class Server:
         return rose
 
     def rejects(self, upserts: Collection[tuple[str, Member]], removals: Collection[tuple[str, int]] = ()) -> bool:
-        """OneStore: whether somebody among these comes with another store than those who are there by then. A host may
-        change its own store while it is alone with one."""
+        """Return whether any upsert uses a different state store than another remaining member (OneStore)."""
         gone = {name for name, number in removals if name in self.members and self.members[name].incarnation == number}
         stores = {name: member.store for name, member in self.members.items() if name not in gone}
         for name, wanted in upserts:
@@ -148,8 +162,7 @@ class Server:
         return False
 
     def _reassign(self, before: Mapping[str, Mapping[int, Candidate]], successors: Mapping[int, int]) -> list[SlotName]:
-        """S2: an owner that changes is added to `pending`, also if it is being removed. Returns the slots that
-        moved."""
+        """Reassign slots and return those that moved. Previous owners become pending, even if removed (S2)."""
         moved = []
         for kind in sorted(self.kinds):
             then, now = before.get(kind, {}), self.hosts_of(kind)
@@ -173,19 +186,19 @@ class Server:
         return moved
 
     def confirm(self, name: SlotName, since: int) -> None:
-        """S4: earlier owners have let go, if it is still the change of owner that was meant."""
+        """Clear a slot's pending owners, unless it has moved again after version `since` (S4)."""
         if self.slots[name].since == since:
             self.slots[name].pending = set()
 
     def remove_tombstones(self, incarnation: int) -> None:
-        """S5: a removed incarnation is gone for certain."""
+        """Remove an incarnation's tombstone and drop it from every pending set (S5)."""
         if incarnation in self.tombstones:
             self.tombstones.remove(incarnation)
             for slot in self.slots.values():
                 slot.pending.discard(incarnation)
 
     def raise_fences(self, wanted: Iterable[tuple[SlotName, int, int]]) -> None:
-        """S6: a new fence for slots whose since and fence are still those named."""
+        """Issue a new fencing token for each slot whose `since` and `fence` still match the request (S6)."""
         current = [
             self.slots[n] for n, since, fence in wanted if (self.slots[n].since, self.slots[n].fence) == (since, fence)
         ]
@@ -197,40 +210,45 @@ class Server:
 
 @dataclass
 class Leader:
-    """What one leader may do, by what it heard in its own epoch. `server`: the replicated state as far as it has
-    applied the log. It may always do less; that it does enough is EventuallyServed."""
+    """The actions that a leader may safely take, given the messages received in its epoch.
+
+    A real leader may do less; EventuallyServed checks that it does enough.
+
+    Attributes:
+        server: The replicated state that this leader has applied.
+    """
 
     times: Times
     server: Server
     started: int
     released: dict[tuple[int, SlotName], int] = field(default_factory=dict)
-    """By incarnation and slot: the newest version up to which it was reported as released. Such a word does not age."""
+    """The highest version at which each incarnation reported each slot as released. Reports never become stale."""
     deregistrations: set[int] = field(default_factory=set)
     answered: dict[int, int] = field(default_factory=dict)
     collected: set[tuple[int, int]] = field(default_factory=set)
-    """Renewals (incarnation, number) heard since the last round began."""
+    """Renewals (incarnation, number) received since the last quorum check started."""
     in_round: set[tuple[int, int]] = field(default_factory=set)
     lapsed: set[tuple[SlotName, int, int]] = field(default_factory=set)
-    """Slots (with since and fence) for which their owner asked for a new fence."""
+    """Requests (slot, since, fence) from owners that need a new fencing token."""
 
     def hears_renewal(self, incarnation: int, number: int, version: int, held: Collection[SlotName]) -> None:
-        """Whatever is not held is hereby released up to the installed version (H6)."""
+        """Record a renewal, which releases every slot not in `held` up to `version` (H6)."""
         self.collected.add((incarnation, number))
         for name in self.server.slots:
             if name not in held:
                 self.released[incarnation, name] = max(version, self.released.get((incarnation, name), -1))
 
     def begins_round(self) -> None:
-        """What was collected until now is what this round will confirm."""
+        """Start a quorum check that covers the renewals collected so far."""
         self.in_round |= self.collected
         self.collected = set()
 
     def is_member(self, incarnation: int) -> bool:
-        """L5: the leader answers hosts that are no members with GONE, and nothing else."""
+        """Return whether an incarnation is a member. Non-members only ever receive GONE (L5)."""
         return any(member.incarnation == incarnation for member in self.server.members.values())
 
     def may_reply(self, incarnation: int, number: int) -> bool:
-        """Only members, and only what was heard before the confirming round was asked for."""
+        """Return whether a renewal is from a registered member and arrived before the quorum check started."""
         return (
             (incarnation, number) in self.in_round
             and self.is_member(incarnation)
@@ -238,30 +256,30 @@ class Leader:
         )
 
     def may_confirm(self, name: SlotName, since: int) -> bool:
-        """L1: each incarnation in `pending` has released the slot at or after its last change of owner."""
+        """Return whether all pending owners have released the slot, or the confirmation would be a no-op (L1)."""
         slot = self.server.slots[name]
         return slot.since != since or all(self.released.get((i, name), -1) >= since for i in slot.pending)
 
     def wait_ends(self, incarnation: int) -> int:
-        """When the last lease that anybody can have given it is over, on this leader's clock."""
+        """Return the time on this leader's clock by which the incarnation's last lease must have expired."""
         return max(self.started, self.answered.get(incarnation, self.started)) + leases.wait_ms(self.times)
 
     def may_remove_tombstone(self, incarnation: int, now: int) -> bool:
-        """L2: its own farewell, or the wait, counted by this leader in this epoch."""
+        """Return whether the incarnation has no tombstone, has deregistered, or has been waited out (L2)."""
         removed = incarnation in self.server.tombstones
         return not removed or incarnation in self.deregistrations or now >= self.wait_ends(incarnation)
 
     def may_grant(self, incarnation: int, name: SlotName, since: int, fence: int) -> bool:
-        """L3: to the owner, as committed, and nobody is pending."""
+        """Return whether a grant matches the committed slot and no previous owner is pending (L3)."""
         slot = self.server.slots[name]
         return (slot.owner, slot.since, slot.fence, slot.pending) == (incarnation, since, fence, set())
 
     def may_raise_fence(self, name: SlotName, since: int, fence: int) -> bool:
-        """L4: its owner asked for it, naming the present since and fence."""
+        """Return whether the owner requested a new fencing token for this `since` and `fence` (L4)."""
         return (name, since, fence) in self.lapsed
 
     def hears_request(self, incarnation: int, name: SlotName, since: int, fence: int) -> None:
-        """L4. A deposed leader may not know the slot yet."""
+        """Record an owner's request for a new fencing token (L4). A deposed leader may not know the slot."""
         slot = self.server.slots.get(name)
         if slot is not None and (slot.owner, slot.since, slot.fence) == (incarnation, since, fence):
             self.lapsed.add((name, since, fence))
@@ -269,8 +287,12 @@ class Leader:
 
 @dataclass
 class HeldGrant:
-    """What lets an incarnation serve a slot. `left_ms`: None while it admits; then how long turns may still run until
-    they are cancelled, and, once they are `cancelled`, until they are cut off."""
+    """A grant that allows an incarnation to serve a slot.
+
+    Attributes:
+        left_ms: None until the slot starts draining. Then the time until its turns are cancelled or, once `cancelled`
+            is set, until the grant ends.
+    """
 
     since: int
     fence: int
@@ -280,7 +302,7 @@ class HeldGrant:
 
 @dataclass
 class Host:
-    """One incarnation. `now` is always its own clock; every event begins with `clock`."""
+    """One host incarnation. `now` is always a reading of its own clock; call `clock` before every event."""
 
     times: Times
     exclusive: bool = True
@@ -288,7 +310,7 @@ class Host:
     epoch: int = 0
     version: int = 0
     table: dict[SlotName, tuple[int, int]] = field(default_factory=dict)
-    """Owner and since, as installed."""
+    """Each slot's (owner, since) in the installed table."""
     base: int | None = None
     sent: dict[int, int] = field(default_factory=dict)
     grants: dict[SlotName, HeldGrant] = field(default_factory=dict)
@@ -299,34 +321,33 @@ class Host:
     seen: int = 0
     """The clock at the last event."""
 
-    # -- what it may do
+    # -- queries
 
     def passes_lease_check(self, name: SlotName, fence: int, now: int) -> bool:
-        """H5: the right lives, it is the turn's own, and the lease runs by the clock read now."""
+        """Return whether the turn's grant is still held and the lease is valid at `now` (H5)."""
         return now < self.lease_expiry() and name in self.grants and self.grants[name].fence == fence
 
     def admits(self, name: SlotName, now: int) -> bool:
-        """H4: the right lives and does not drain, and the lease leaves the time for a whole drain."""
+        """Return whether the slot is granted, is not draining, and has enough lease left for a full drain (H4)."""
         ends = leases.admission_ends_at(self.times, self.base, exclusive=self.exclusive)
         return now < ends and name in self.grants and self.grants[name].left_ms is None
 
     def may_cancel(self, name: SlotName, now: int) -> bool:
-        """Turns are cancelled when their drain time is over, or when the lease leaves only the margin."""
+        """Return whether the slot's drain time has elapsed or only the lease margin remains."""
         grant = self.grants.get(name)
         lease = now >= leases.turns_are_cancelled_at(self.times, self.base, exclusive=self.exclusive)
         return lease or (grant is not None and grant.left_ms is not None and grant.left_ms <= self._ran(now))
 
     def lease_expiry(self) -> float:
-        """On its clock."""
+        """Return when the lease expires, on the host's clock."""
         if self.over or self.incarnation == 0:
             return -NEVER
         return leases.lease_expires_at(self.times, self.base, exclusive=self.exclusive)
 
-    # -- what happens to it
+    # -- events
 
     def clock(self, now: int) -> None:
-        """H7: a lease that ran out ends every right for good, before anything that comes now is looked at. What had not
-        been lost before is asked for again."""
+        """Advance the clock. If the lease has expired, drop all grants and re-request those not draining (H7)."""
         if now >= self.lease_expiry():
             for name, grant in self.grants.items():
                 if grant.left_ms is None:
@@ -338,11 +359,11 @@ class Host:
         self._rest()
 
     def _ran(self, now: int) -> int:
-        """For how long turns ran since the last event: a tick at most, for a host that stood still ran no turns."""
+        """Return the time since the last event, capped at one tick because a stalled host runs no turns."""
         return min(now - self.seen, self.times.tick_ms)
 
     def _end_drains(self, ran: int) -> None:
-        """H6: turns of lost slots have the drain time, and after their cancellation the margin."""
+        """Cancel turns in lost slots after the drain time, and drop their grants after the margin (H6)."""
         for name, grant in list(self.grants.items()):
             if grant.left_ms is None:
                 continue
@@ -353,7 +374,7 @@ class Host:
                 grant.cancelled, grant.left_ms = True, self.times.margin_ms
 
     def welcomed(self, incarnation: int, epoch: int) -> None:
-        """H1: it begins without rights."""
+        """Adopt the epoch and incarnation from a welcome, which grants nothing (H1)."""
         if epoch >= self.epoch:
             self.epoch = epoch
             self.incarnation = self.incarnation or incarnation
@@ -361,7 +382,7 @@ class Host:
     def installs(
         self, version: int, members: Collection[int], table: Mapping[SlotName, tuple[int, int]], now: int
     ) -> None:
-        """H2, H6: only upwards. Slots whose since is another one admit nothing any more."""
+        """Install a table if it is newer, and drain the slots whose `since` changed (H2, H6)."""
         if self.leaving or version <= self.version:
             return
         if self.incarnation not in members:
@@ -373,12 +394,12 @@ class Host:
         self.takes_owned(now)
 
     def sends_renewal(self, number: int, now: int) -> tuple[int, frozenset[SlotName]]:
-        """Remember when. What it says: the installed version, and what it holds."""
+        """Record a renewal's send time, and return the installed version and held slots that it reports."""
         self.sent[number] = now
         return self.version, frozenset(self.grants)
 
     def answered(self, number: int, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
-        """The lease runs from when the renewal was sent that the answer echoes."""
+        """Handle a renewal reply, extending the lease from the time that the renewal was sent."""
         if epoch < self.epoch:
             return
         self.epoch = epoch
@@ -388,13 +409,13 @@ class Host:
         self._accept(grants, now)
 
     def granted(self, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
-        """Grants that came by themselves."""
+        """Handle grants that arrive outside a renewal reply."""
         if epoch >= self.epoch:
             self.epoch = epoch
             self._accept(grants, now)
 
     def _accept(self, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
-        """H3: (slot, since, fence), each by itself."""
+        """Accept each (slot, since, fence) grant that matches the table and has a new fencing token (H3)."""
         if self.leaving or self.incarnation == 0 or now >= self.lease_expiry():
             return
         for name, since, fence in grants:
@@ -405,14 +426,14 @@ class Host:
                 self.wanted.pop(name, None)
 
     def takes_owned(self, now: int) -> None:
-        """Policy `eventual`: the table alone gives rights, to slots that do not drain."""
+        """Under the `eventual` policy, start serving owned slots without waiting for a grant."""
         if not self.exclusive and not self.leaving and now < self.lease_expiry():
             for name, (owner, since) in self.table.items():
                 if owner == self.incarnation and name not in self.grants:
                     self.grants[name] = HeldGrant(since, 0)
 
     def drained(self, names: Iterable[SlotName], now: int) -> None:
-        """H6: no turn runs there any more. Rights that drain end."""
+        """Drop the grants of draining slots whose turns have finished (H6)."""
         for name in names:
             if name in self.grants and self.grants[name].left_ms is not None:
                 del self.grants[name]
@@ -420,7 +441,7 @@ class Host:
         self._rest()
 
     def leave(self) -> None:
-        """H8: for whatever reason, nothing is admitted or accepted any more."""
+        """Stop admitting calls and accepting grants, and drain all slots (H8)."""
         if not self.leaving:
             self.leaving = True
             self.wanted = {}
@@ -428,13 +449,13 @@ class Host:
             self._rest()
 
     def _drain(self, names: Iterable[SlotName]) -> None:
-        """The drain time, and the ms that readings are cut by."""
+        """Start draining slots, adding 1 ms to cover clock truncation."""
         for name in names:
             if self.grants[name].left_ms is None:
                 self.grants[name].left_ms = self.times.drain_ms + 1
 
     def _rest(self) -> None:
-        """H8: the farewell, once no right lives."""
+        """Finish leaving once no grants remain (H8)."""
         self.over = self.over or (self.leaving and not self.grants)
 
     def _since(self, name: SlotName) -> int | None:
@@ -442,7 +463,7 @@ class Host:
 
 
 def SingleActivation(hosts: Iterable[tuple[Host, int]]) -> bool:
-    """No two incarnations' gates to one slot are open. Each host comes with its clock's reading."""
+    """Check that at most one host passes the lease check for each slot, given (host, clock reading) pairs."""
     serving = [
         name
         for host, now in hosts
@@ -453,17 +474,17 @@ def SingleActivation(hosts: Iterable[tuple[Host, int]]) -> bool:
 
 
 def OneStore(server: Server) -> bool:
-    """No two members keep state in different stores."""
+    """Check that no two members use different state stores."""
     return not server.one_store or len({member.store for member in server.members.values()} - {""}) <= 1
 
 
 def FenceMonotonic(before: Mapping[SlotName, int], after: Mapping[SlotName, int]) -> bool:
-    """Highest fences accepted for each slot, by anybody: they never fall."""
+    """Check that no slot's highest accepted fencing token has decreased."""
     return all(after.get(name, -1) >= fence for name, fence in before.items())
 
 
 def EventuallyServed(server: Server, hosts: Iterable[tuple[Host, int]]) -> list[SlotName]:
-    """Slots that have an owner and are not served by it: none, once everything is at rest."""
+    """Return the slots that their owners are not serving. The list must be empty once the cluster settles."""
     by_incarnation = {host.incarnation: (host, now) for host, now in hosts}
     unserved = []
     for name, slot in server.slots.items():

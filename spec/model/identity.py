@@ -9,10 +9,14 @@ from collections.abc import Sequence
 
 
 def find_cluster(configured: Sequence[str], answers: Sequence[tuple[str, str]]) -> str:
-    """Return a caller's cluster after these answers, each an address and the cluster that serves there.
+    """Return the cluster that a caller belongs to after a series of responses.
 
-    The first answer decides. Another cluster replaces it when it has given the latest answer at a majority of the
-    configured addresses since the caller last heard from its own.
+    The first response sets the cluster. The caller switches once another cluster is the latest responder at a majority
+    of the configured addresses, counting only responses since it last heard from its own.
+
+    Args:
+        configured: The caller's configured replica addresses.
+        answers: (address, responding cluster) pairs, in order.
     """
     own, since = "", 0
     for count, (_, cluster) in enumerate(answers, start=1):

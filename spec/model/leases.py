@@ -1,14 +1,12 @@
-"""Leases: how long a host may serve, and how long a leader waits before it may believe that nobody serves.
+"""Lease arithmetic: how long a host may serve, and how long a leader must wait for it to stop.
 
-A host sends a renewal at reading `sent` of its own clock. If an answer to it comes, the host may serve until its clock
-reads `sent + lease`, whenever the answer came. A leader that answered at reading `answered` of *its* clock knows that
-the renewal had been sent by then, so the host's clock read `sent` or more. Every clock's rate may be wrong by rho: in
-one real second it advances by something between 1 - rho and 1 + rho seconds. So the lease may last lease / (1 - rho) of
-real time, while the leader's clock may advance by 1 + rho for each unit of it.
+A host sends a renewal when its clock reads `sent`. If it gets a reply, however late, it may serve until `sent + lease`.
+The leader counts from its reply, which cannot precede the send. Each clock advances between 1 - rho and 1 + rho seconds
+per real second. The lease therefore lasts at most lease / (1 - rho) in real time, or lease * (1 + rho) / (1 - rho) on
+the leader's clock.
 
-Whole milliseconds: a reading is the clock cut down to whole milliseconds. A host compares two readings of one clock,
-which can only make its lease shorter. A leader does so too, which can make its wait up to 1 ms shorter; so the wait has
-1 ms more.
+Clock readings are truncated to milliseconds, which can shorten a measured interval by up to 1 ms. That is safe for the
+host's lease but not for the leader's wait, so the wait includes an extra millisecond.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ NEVER = float("inf")
 
 @dataclass(frozen=True)
 class Times:
-    """The settings of a namespace. `rho` is exact: 10,000 parts per million are Fraction(1, 100)."""
+    """A namespace's timing settings. `rho` is the exact clock rate error: 10,000 ppm is Fraction(1, 100)."""
 
     lease_ms: int
     drain_ms: int
@@ -34,24 +32,26 @@ class Times:
 
 
 def stretched(duration_ms: int, rho: Fraction) -> int:
-    """What the fastest clock may show at the end of a time that the slowest clock measures as `duration_ms`."""
+    """Convert a duration on the slowest allowed clock to the fastest allowed clock, rounding up."""
     return ceil(duration_ms * (1 + rho) / (1 - rho))
 
 
 def wait_ms(times: Times) -> int:
-    """How long a leader waits, on its clock, since its last answer to an incarnation or the start of its epoch."""
+    """Return how long a leader waits for a lease to expire, counted from its last reply or the epoch start."""
     return stretched(times.lease_ms, times.rho) + 1
 
 
 def overdue_after_ms(times: Times) -> int:
-    """How long after a host said that it installed a table it may still hold what that table took away: drain, margin
-    and one ms of cut readings on its clock, and a lease for which it may have stood still, seen on the leader's clock;
-    two ticks for the word to travel, and one ms again. Releasing one of those slots restarts this time."""
+    """Return how long a host may keep lost slots after it reports the new table.
+
+    The host gets the drain time, the margin and one lease for a possible stall, converted to the leader's clock. Two
+    ticks cover message delay, and 1 ms per clock covers truncation. Releasing a lost slot restarts the timer.
+    """
     return stretched(times.drain_ms + times.margin_ms + times.lease_ms + 1, times.rho) + 2 * times.tick_ms + 1
 
 
 def lease_expires_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
-    """From this reading on no effect or reply passes. `base_ms`: when the newest answered renewal was sent."""
+    """Return when the lease expires, given the send time `base_ms` of the latest acknowledged renewal."""
     if not exclusive and times.max_isolation_ms == 0:
         return NEVER
     if base_ms is None:
@@ -60,18 +60,20 @@ def lease_expires_at(times: Times, base_ms: int | None, *, exclusive: bool = Tru
 
 
 def turns_are_cancelled_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
-    """From this reading on running turns are cancelled, so that they can end before the gate shuts."""
+    """Return when running turns are cancelled, so that they finish before the lease expires."""
     return lease_expires_at(times, base_ms, exclusive=exclusive) - times.margin_ms
 
 
 def admission_ends_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
-    """From this reading on no turn begins, for it may need its whole drain time."""
+    """Return when the host stops admitting turns, so that each one gets its full drain time."""
     return turns_are_cancelled_at(times, base_ms, exclusive=exclusive) - times.drain_ms
 
 
 def works(times: Times) -> bool:
-    """Whether these settings make sense under policy `exclusive`: hosts admit at all between two renewals, and a member
-    that is removed for its silence has had the time of a lease."""
+    """Return whether the settings are valid for the `exclusive` policy.
+
+    The lease must leave time to admit calls between renewals, and the failure timeout must cover the lease wait.
+    """
     return times.lease_ms > times.drain_ms + times.margin_ms + 2 * times.tick_ms and (
         times.failure_timeout_ms >= wait_ms(times)
     )
@@ -85,17 +87,25 @@ class Clock:
     rate: Fraction
 
     def reading(self, real_ms: Fraction) -> int:
-        """In whole milliseconds, cut down."""
+        """Return the clock reading at a real time, truncated to milliseconds."""
         return int((self.offset + self.rate * real_ms) // 1)
 
 
 def gone_implies_lease_expired(
     times: Times, host: Clock, leader: Clock, *, sent: Fraction, answered: Fraction, believed: Fraction
 ) -> bool:
-    """GoneImpliesLeaseExpired: if at real time `believed` the wait is over on the leader's clock, the host's gate is
-    shut.
+    """Check GoneImpliesLeaseExpired for one renewal.
 
-    `sent` <= `answered` <= `believed` are real times: the renewal is sent, the leader answers it, the leader looks.
+    Args:
+        times: The namespace's settings.
+        host: The host's clock.
+        leader: The leader's clock.
+        sent: The real time at which the host sends the renewal.
+        answered: The real time of the leader's reply, at or after `sent`.
+        believed: The real time to check, at or after `answered`.
+
+    Returns:
+        False if the leader's wait is over while the host's lease is still valid.
     """
     wait_is_over = leader.reading(believed) >= leader.reading(answered) + wait_ms(times)
     lease_is_expired = host.reading(believed) >= lease_expires_at(times, host.reading(sent))

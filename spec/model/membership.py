@@ -1,12 +1,11 @@
-"""Membership: what the replicated log makes of the commands in it, for namespaces of sidecars.
+"""Model of the replicated state machine, for sidecar namespaces.
 
-`Log` is the whole state. Each method below "commands" is a command; `once` and `entry` put it into the log. It answers
-with a word and a number, as the implementation does. All replicas apply the same entries in the same order, so one
-object stands for all of them.
+`Log` holds the whole state and has one method per command. `once` and `entry` run a command as a log entry. All
+replicas apply the same entries in the same order, so one object represents them all.
 
-    LinearizableMembership  an entry takes effect at its place in the log, at once and whole
-    GenerationExact         versions rise by one exactly when the table changes; see `_changed`
-    ApplyOnce               a repeated request has no second effect; see `once`, and `asked` for operators
+    LinearizableMembership   each entry takes effect atomically at its log position
+    GenerationExact          the version increments exactly when the table changes; see `_changed`
+    ApplyOnce                retries have no further effect; see `once` and `apply_operator_request`
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from dataclasses import dataclass, field, replace
 Version = tuple[int, int]
 """(generation, counter), compared in this order."""
 Result = tuple[str, int]
-"""A word, and the number that was issued: a version, an epoch, a session."""
+"""A status and the version, epoch or session number that the command issued."""
 
 
 @dataclass(frozen=True)
 class Host:
-    """What a sidecar says of itself. Two equal hosts are the same host, as far as the table goes."""
+    """The host description that a sidecar reports. The table treats equal descriptions as the same host."""
 
     name: str
     rest: tuple[object, ...] = ()
@@ -30,7 +29,7 @@ class Host:
 
 @dataclass
 class Namespace:
-    """A table: its version, and who is in it. `incarnations` numbers each host's present life."""
+    """A versioned table of hosts and their current incarnations."""
 
     version: Version
     hosts: dict[str, Host] = field(default_factory=dict)
@@ -39,7 +38,7 @@ class Namespace:
 
 @dataclass
 class Session:
-    """What is remembered of one client."""
+    """The state used to deduplicate one client's requests."""
 
     last_used: int
     answers: dict[int, Result] = field(default_factory=dict)
@@ -47,14 +46,20 @@ class Session:
 
 
 def wire(version: Version) -> int:
-    """A version as one number, in the same order."""
+    """Encode a version as a single integer, preserving order."""
     return version[0] * 2**32 + version[1]
 
 
 @dataclass
 class Log:
-    """Everything that the log decides. The limits are of sessions, of their age in entries, and of kept answers, to a
-    client and to operators."""
+    """The replicated state.
+
+    Attributes:
+        sessions_max: The maximum number of sessions.
+        idle_entries: The number of log entries after which an unused session may expire.
+        results_max: The maximum number of cached results per session.
+        operators_max: The maximum number of cached results for operator requests.
+    """
 
     sessions_max: int
     idle_entries: int
@@ -77,17 +82,17 @@ class Log:
     watermarks_max: int = 64
     floor: Version = (0, 0)
     operators: list[tuple[str, object, Result]] = field(default_factory=list)
-    """Id, what was asked, and what was answered."""
+    """Recent operator requests, as (id, request, result)."""
 
     # -- entries
 
     def entry(self, command: Callable[[], Result]) -> Result:
-        """An entry without protection against repetition."""
+        """Apply a command without deduplication."""
         self.entries += 1
         return command()
 
     def once(self, session: int, sequence: int, acknowledged_below: int, command: Callable[[], Result]) -> Result:
-        """ApplyOnce: the first time the command is carried out; later times get the same answer, or a refusal."""
+        """Apply a command at most once. A retry gets the cached result or is rejected (ApplyOnce)."""
         self.entries += 1
         if session not in self.sessions:
             return "expired_session", 0
@@ -106,8 +111,7 @@ class Log:
         return reply
 
     def asked(self, request_id: str, what: object, command: Callable[[], Result]) -> Result:
-        """ApplyOnce for operators, whoever leads: what was carried out once is answered again, for the newest ids.
-        Asking for something else under a known id is refused."""
+        """Apply an operator request, deduplicating recent ids. Reject an id reused for another request (ApplyOnce)."""
         for known_id, known_what, reply in self.operators:
             if known_id == request_id:
                 return reply if known_what == what else ("invalid", 0)
@@ -123,7 +127,7 @@ class Log:
     # -- commands
 
     def open_session(self) -> Result:
-        """Numbers are never issued twice. Sessions long unused are forgotten, and the least used of too many."""
+        """Open a session with a fresh number, evicting idle sessions and, if full, the least recently used."""
         fresh = {n: s for n, s in self.sessions.items() if s.last_used >= self.entries - self.idle_entries}
         newest_use_first = sorted(fresh, key=lambda number: (fresh[number].last_used, number), reverse=True)
         self.sessions = {number: fresh[number] for number in newest_use_first[: self.sessions_max - 1]}
@@ -132,14 +136,14 @@ class Log:
         return "ok", self.sessions_issued
 
     def start_epoch(self, holder: str) -> Result:
-        """A new leader, a new epoch; the same leader's repeated word changes nothing."""
+        """Start a new epoch, unless `holder` already holds the current one."""
         if self.holder == holder:
             return "unchanged", self.epoch
         self.holder, self.epoch = holder, self.epoch + 1
         return "ok", self.epoch
 
     def raise_level(self, epoch: int, level: int) -> Result:
-        """Levels never fall."""
+        """Raise the feature level. Requests to lower it have no effect."""
         if epoch != self.epoch:
             return "stale_epoch", self.epoch
         if level <= self.level:
@@ -148,7 +152,7 @@ class Log:
         return "ok", level
 
     def create(self, name: str) -> Result:
-        """A namespace starts above everything that a namespace of that name ever was."""
+        """Create a namespace whose versions continue after those of any deleted namespace with that name."""
         if name in self.namespaces:
             return "unchanged", wire(self.namespaces[name].version)
         version = max(self.watermarks.get(name, (0, 0)), self.floor, (self.generation, 0))
@@ -156,7 +160,7 @@ class Log:
         return "ok", wire(version)
 
     def delete(self, name: str) -> Result:
-        """Only without members. Its version stays behind: under its name, or in the floor that all names share."""
+        """Delete an empty namespace, keeping its version as a watermark or in the shared floor."""
         if name not in self.namespaces:
             return "not_found", 0
         if self.namespaces[name].hosts:
@@ -168,8 +172,7 @@ class Log:
         return "ok", wire(version)
 
     def batch(self, epoch: int, name: str, upserts: Collection[Host], removals: Mapping[str, int]) -> Result:
-        """Removals (name -> incarnation meant), then upserts, as one change. A deposed leader's has no effect, nor has
-        any in a group that has ended."""
+        """Apply removals (name to expected incarnation) and then upserts, if the epoch and group are current."""
         if self.ended:
             return "conflict", 0
         if epoch != self.epoch:
@@ -189,12 +192,12 @@ class Log:
         return self._changed(namespace) if namespace.hosts != before else ("unchanged", wire(namespace.version))
 
     def _changed(self, namespace: Namespace) -> Result:
-        """GenerationExact: by one, and only here within a generation."""
+        """Increment the version. Nothing else changes it within a generation (GenerationExact)."""
         namespace.version = (namespace.version[0], namespace.version[1] + 1)
         return "ok", wire(namespace.version)
 
     def raise_generation(self, generation: int) -> Result:
-        """Every table gets a version above all that were used before."""
+        """Move every table to a new generation, and thus above all previous versions."""
         if generation <= self.generation:
             return "invalid", 0
         self.generation = generation
@@ -203,7 +206,7 @@ class Log:
         return "ok", generation
 
     def begin_restore(self, source: str, generation: int, epoch: int, incarnations_issued: int) -> Result:
-        """Continue another life: nothing is issued again that was issued in it. Only for an empty cluster, once."""
+        """Start restoring a backup into an empty cluster, advancing all counters so that none is reused."""
         if self.restored_from == source:
             return "unchanged", self.generation
         if self.namespaces or self.restored_from:
@@ -217,7 +220,7 @@ class Log:
         return "ok", generation
 
     def complete_restore(self, source: str) -> Result:
-        """Once for each restore, with a new epoch."""
+        """Finish a restore and start a new epoch. Repeating the command has no effect."""
         if self.restored_from != source:
             return "conflict", 0
         if self.restoring:
@@ -226,30 +229,28 @@ class Log:
         return "unchanged", self.generation
 
     def record_backup(self, made_ms: int) -> Result:
-        """The last backup is the one that was reported last."""
+        """Record the time of the most recently reported backup."""
         self.last_backup_ms = made_ms
         return "ok", 0
 
     def end_group(self) -> Result:
-        """The log ends: no later entry changes a table."""
+        """Retire this replica group, so that later entries cannot change a table."""
         self.ended, self.holder, self.epoch = True, "", self.epoch + 1
         return "ok", 0
 
     def continued(self, source: str, entries: int) -> Log:
-        """The log of another group that took the state with which this one ended, after `entries` entries: all goes on
-        as under a new leader, but for sessions, which belong to a log."""
+        """Return a successor group's state at log position `entries`, with a new epoch and no sessions."""
         return replace(self, ended=False, restored_from=source, entries=entries, epoch=self.epoch + 1, sessions={})
 
 
 def IncarnationsUnique(log: Log) -> bool:
-    """No two members of any namespace have one incarnation, and none has one that was not issued yet."""
+    """Check that every member's incarnation was issued and is unique across namespaces."""
     numbers = [number for space in log.namespaces.values() for number in space.incarnations.values()]
     return len(numbers) == len(set(numbers)) and all(number <= log.incarnations_issued for number in numbers)
 
 
 def GenerationExact(history: Collection[tuple[Version, frozenset[Host]]]) -> bool:
-    """Versions of a namespace with their tables, in the order of the log: never used twice for another table, and
-    within a generation without gaps."""
+    """Check that versions, in log order, never decrease, skip within a generation, or identify two tables."""
     tables: dict[Version, frozenset[Host]] = {}
     previous: Version | None = None
     for version, table in history:

@@ -1,12 +1,12 @@
-"""Slot assignment: which host owns which slot of one actor type, after a change of hosts.
+"""Model of slot assignment for one actor type.
 
-Three rules, in this order:
+When the hosts change, three rules apply in order:
 
-1. Each host keeps its slots, but not more than its share rounded up; it gives up the highest ones. A host that drains
-   keeps nothing if others can take its slots, and a cordoned host gets no new ones.
-2. If a host came or became stronger: while some host has less than its share rounded down, and the free slots do not
-   suffice, the most loaded host gives up one.
-3. Free slots, in ascending order, go to the host that is the least loaded with it, up to its share rounded up.
+1. Each host keeps its lowest slots, up to its share rounded up. A draining host keeps none if others can take them, and
+   a cordoned host gets no new ones.
+2. If a host joined or gained capacity, the most loaded hosts give up slots until enough are free to bring every host to
+   its share rounded down.
+3. Each free slot, in ascending order, goes to the host that would then be least loaded, up to its share rounded up.
 
 Load is slots / weight, compared exactly. Ties go to the older incarnation.
 """
@@ -23,7 +23,7 @@ NOBODY = 0
 
 @dataclass(frozen=True)
 class Host:
-    """What matters of a host: its weight, and what operators said."""
+    """A host's weight and operator marks."""
 
     weight: int = 1
     cordoned: bool = False
@@ -31,16 +31,16 @@ class Host:
 
     @property
     def receives(self) -> bool:
-        """Whether it may get slots that it does not have."""
+        """Whether the host may receive new slots."""
         return not self.cordoned and not self.draining
 
 
 Hosts = Mapping[int, Host]
-"""By incarnation."""
+"""Hosts by incarnation."""
 
 
 def shares(slots: int, hosts: Hosts, owned: Mapping[int, int]) -> dict[int, Fraction]:
-    """What is due to each host. What hosts that do not receive go on owning is not there for the others."""
+    """Return each host's fair share, after setting aside the slots that cordoned or draining hosts keep."""
     receivers = {number: host for number, host in hosts.items() if host.receives}
     if not receivers:
         return {number: Fraction(owned[number]) for number in hosts}
@@ -57,7 +57,13 @@ def shares(slots: int, hosts: Hosts, owned: Mapping[int, int]) -> dict[int, Frac
 
 
 def assign(owners: Sequence[int], hosts: Hosts, *, stronger: bool) -> list[int]:
-    """The owner of each slot after the change. `stronger`: somebody came, has more weight, or may receive again."""
+    """Return the owner of each slot after a change of hosts.
+
+    Args:
+        owners: The previous owner of each slot.
+        hosts: The hosts after the change.
+        stronger: Whether a host joined, gained weight, or became eligible for slots again.
+    """
     owned = {number: list(owners).count(number) for number in hosts}
     due = shares(len(owners), hosts, owned)
     keeps = {number: min(owned[number], ceil(due[number])) for number in hosts}
@@ -90,8 +96,11 @@ def assign(owners: Sequence[int], hosts: Hosts, *, stronger: bool) -> list[int]:
 
 
 def Balance(owners: Sequence[int], hosts: Hosts, came: Collection[int] = ()) -> bool:
-    """Nobody owns more than its share rounded up (who drains: nothing, if another may receive), who just came has at
-    least its share rounded down, and no slot is free while one may receive."""
+    """Return whether an assignment is balanced.
+
+    No host may exceed its share rounded up, and each new host in `came` must have at least its share rounded down.
+    Every slot must have an owner if any host can receive slots.
+    """
     owned = {number: list(owners).count(number) for number in hosts}
     due = shares(len(owners), hosts, owned)
     fair = all(owned[number] <= ceil(due[number]) for number in hosts)
@@ -101,16 +110,19 @@ def Balance(owners: Sequence[int], hosts: Hosts, came: Collection[int] = ()) -> 
 
 
 def MinimalMovement(before: Sequence[int], after: Sequence[int], then: Hosts, now: Hosts) -> bool:
-    """If hosts only leave, only their slots move. With equal weights a newcomer takes at most its share, rounded
-    up, and nobody else gets anything from a host that stays."""
+    """Return whether a change moved only the slots that it had to.
+
+    If hosts only leave, only their slots may move. With equal weights, existing hosts may lose slots only to new hosts,
+    each of which takes at most its share rounded up.
+    """
     moved = [(old, new) for old, new in zip(before, after, strict=True) if old != new]
     came = now.keys() - then.keys()
     if any(then[number] != now[number] for number in then.keys() & now.keys()):
-        return True  # weights and marks changed as well: only Balance speaks of that
+        return True  # only Balance applies when weights or marks change
     if not came:
         return all(old not in now for old, _ in moved)
     if len({*then.values(), *now.values()}) > 1 or not all(host.receives for host in now.values()):
-        return True  # with weights, rounding may cost another slot for each host; marked hosts give up slots besides
+        return True  # unequal weights may move an extra slot per host, and marked hosts also shed slots
     taken_from_those_who_stay = [new for old, new in moved if old in now]
     share = ceil(Fraction(len(after), len(now)))
     return all(new in came for new in taken_from_those_who_stay) and (

@@ -1,7 +1,4 @@
-"""State stores, and the placement clusters that use them one after the other, or at once.
-
-StoreHasOneCluster  a store serves the hosts of the cluster that took it last
-"""
+"""Model of state store ownership: a store serves only the cluster that claimed it last (StoreHasOneCluster)."""
 
 from __future__ import annotations
 
@@ -10,8 +7,13 @@ from dataclasses import dataclass, field
 
 @dataclass(eq=False)
 class Store:
-    """`owner`: the cluster that took the store last. The store accepts fences of one `life` of this cluster, and
-    none after its database has `failed_over`: it may have forgotten which of them are old."""
+    """A state store.
+
+    Attributes:
+        owner: The cluster that claimed the store last.
+        life: The owner's generation. The store accepts fencing tokens from this generation only.
+        failed_over: Whether the database has failed over. If so, it may have lost tokens and accepts none.
+    """
 
     owner: Cluster | None = None
     life: int = 0
@@ -20,18 +22,28 @@ class Store:
 
 @dataclass(eq=False)
 class Cluster:
-    """`life`: a number. A cluster begins a new life whenever it takes a store that another one had; all its hosts then
-    wait until the leases of that cluster's hosts are over. `taken`: the stores that it has taken.
-    `may_take`: whether an operator has allowed it to take its next store from another cluster."""
+    """A placement cluster.
+
+    Attributes:
+        life: The generation. It increments when the cluster claims a store that already has an owner, after which its
+            hosts wait for that owner's leases to expire.
+        taken: The stores that the cluster has claimed.
+        may_take: Whether an operator has allowed one takeover from another cluster.
+    """
 
     life: int = 0
     taken: set[Store] = field(default_factory=set)
     may_take: bool = False
 
     def join(self, store: Store) -> bool:
-        """Whether a host with this store may join, while no host with another store is there. The first one takes the
-        store. A cluster may use another store and come back, but only an operator lets it take the store of
-        another cluster. After a failover the owner takes its store again."""
+        """Try to admit a host that uses `store`, assuming that no member uses a different store.
+
+        The first host claims the store, and it is claimed again after a failover. A cluster may switch stores and
+        return, but needs an operator's permission to take one from another cluster.
+
+        Returns:
+            Whether the host may join.
+        """
         if store.owner not in {None, self} and not self.may_take:
             return False
         if store not in self.taken or store.failed_over:
@@ -43,11 +55,11 @@ class Cluster:
         return True
 
     def give_back(self) -> None:
-        """An operator lets the cluster take one store, whoever owns it."""
+        """Allow the cluster to claim one store, regardless of its current owner."""
         self.may_take = True
         self.taken.clear()
 
 
 def StoreHasOneCluster(store: Store, cluster: Cluster, life: int) -> bool:
-    """Whether the store accepts what a host does that was granted its fence in this life of a cluster."""
+    """Return whether the store accepts fencing tokens that `cluster` issued in generation `life`."""
     return store.owner is cluster and store.life == life and not store.failed_over

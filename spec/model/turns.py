@@ -24,7 +24,7 @@ class Record:
 
 @dataclass
 class Actor:
-    """`possible`: the records that the store may hold. `copy`: what the running turn sees."""
+    """An actor with the records that the store may hold (`possible`) and its turn's working `copy`."""
 
     possible: set[Record] = field(default_factory=lambda: {Record()})
     copy: Record = Record()
@@ -65,5 +65,5 @@ class Actor:
 
 
 def TurnsAreAtomic(actor: Actor, found: Record) -> bool:
-    """The store holds, and a new turn sees, the result of whole commits, including every acknowledged one."""
+    """Check that a record results from whole commits and includes every acknowledged one."""
     return found in actor.possible
