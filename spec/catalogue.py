@@ -127,7 +127,7 @@ def format_links(paths: Iterable[Path]) -> str:
     return ", ".join(link(path) for path in found[:SHOWN_MAX]) + more
 
 
-def specification(name: str) -> str:
+def format_specification(name: str) -> str:
     """Format the TLA+ cell: the modules that define the property and the number of configs that check it."""
     defines = re.compile(rf"^{name}\b[^=\n]*==", re.MULTILINE)
     modules = [
@@ -144,7 +144,7 @@ def make_column(*patterns: str) -> Callable[[str], str]:
     return lambda name: format_links(find_mentions(name, patterns))
 
 
-def hypothesis_tests(name: str) -> str:
+def format_hypothesis_tests(name: str) -> str:
     """Format the Hypothesis cell: the property-based tests and helpers that mention the property."""
     return format_links(path for path in find_mentions(name, HYPOTHESIS_PATHS) if path in find_hypothesis_users())
 
@@ -163,7 +163,7 @@ def _module(path: Path) -> str:
     return ".".join(path.relative_to(ROOT).with_suffix("").parts)
 
 
-def fault_suite(name: str) -> str:
+def format_fault_suite(name: str) -> str:
     """Return the fault suite cell, which links to the checkers listed in properties.toml.
 
     Raises:
@@ -181,7 +181,7 @@ def fault_suite(name: str) -> str:
     return format_links(dict.fromkeys(places))
 
 
-def bugs(name: str) -> str:
+def format_bugs(name: str) -> str:
     """Format the seeded bugs cell: the number of bugs that violate the property, by location."""
     killed = sum(mutant["killed_by"] == name for mutant in load_entries("mutant"))
     parts = [f"{killed} in [tla](../tla)"] if killed else []
@@ -192,12 +192,12 @@ def bugs(name: str) -> str:
 
 
 COLUMNS: dict[str, Callable[[str], str]] = {
-    "TLA+": specification,
+    "TLA+": format_specification,
     "model": make_column("spec/model/*.py"),
-    "Hypothesis": hypothesis_tests,
+    "Hypothesis": format_hypothesis_tests,
     "simulator": make_column("harness/simulation/*.py", "harness/checkers/rounds.py", "harness/dapr/checks.py"),
-    "fault suite": fault_suite,
-    "seeded bugs": bugs,
+    "fault suite": format_fault_suite,
+    "seeded bugs": format_bugs,
 }
 
 
@@ -212,8 +212,8 @@ def render_table() -> str:
     rows = []
     for entry in load_properties():
         cells = []
-        for column, look in COLUMNS.items():
-            cell, reason = look(entry.name), entry.empty.get(column)
+        for column, format_cell in COLUMNS.items():
+            cell, reason = format_cell(entry.name), entry.empty.get(column)
             if not cell and reason is None:
                 problems.append(f"{entry.name}: column {column} is empty, and properties.toml does not say why")
             if cell and reason is not None:
@@ -240,7 +240,7 @@ def find_drift(text: str) -> list[str]:
             continue
         (statement, *cells), (should_be, *made) = present[name], wanted
         if statement != should_be:
-            problems.append(f"{name}: the sentence is not that of properties.toml")
+            problems.append(f"{name}: the statement differs from properties.toml")
         for column, cell, fresh in zip(COLUMNS, cells, made, strict=True):
             if cell.startswith("- (") != fresh.startswith("- ("):
                 problems.append(f"{name}: column {column} says {cell}, it should be {fresh}")

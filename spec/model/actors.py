@@ -81,14 +81,14 @@ class Host:
     def call(self, call: Call) -> None:
         """Run, queue or reject an incoming call."""
         self.calls.append(call)
-        if self.serves or (self.now < self.admits_until and self._has_the_turn(call)):
-            self._at_the_actor(call)
+        if self.serves or (self.now < self.admits_until and self._holds_turn(call)):
+            self._dispatch(call)
         elif self.owner:
             self._wait_early(call)
         else:
             self._end(call, NOT_RUN)
 
-    def _has_the_turn(self, call: Call) -> bool:
+    def _holds_turn(self, call: Call) -> bool:
         """Return whether the call's chain holds the actor's turn, which needs the call even after a slot move."""
         actor = self.actors.get(call.actor)
         return actor is not None and actor.turn is not None and call.chain != "" and call.chain == actor.turn.chain
@@ -101,7 +101,7 @@ class Host:
             call.early_until = min(call.deadline, self.now + self.early_wait)
             self.early.append(call)
 
-    def _at_the_actor(self, call: Call) -> None:
+    def _dispatch(self, call: Call) -> None:
         actor = self.actors.setdefault(call.actor, Actor())
         own_turn = actor.turn is not None and call.chain != "" and call.chain == actor.turn.chain
         if actor.turn is None:
@@ -125,20 +125,20 @@ class Host:
 
     # -- turns
 
-    def finishes(self, call: Call) -> None:
+    def finish(self, call: Call) -> None:
         """Complete a running call. Its outcome is unknown if the reply fails the lease check."""
         actor = self.actors.get(call.actor)
         if actor is None or call not in actor.inside:
             return
-        self._end(call, DONE if self.owner_or_draining() and self.now < self.lease_expires_at else UNKNOWN)
-        self._leaves(actor, call)
+        self._end(call, DONE if self.holds_grant() and self.now < self.lease_expires_at else UNKNOWN)
+        self._leave_turn(actor, call)
 
-    def _leaves(self, actor: Actor, call: Call) -> None:
+    def _leave_turn(self, actor: Actor, call: Call) -> None:
         actor.inside.remove(call)
         if not actor.inside:
             actor.turn = None
             self._next_turn(call.actor, actor)
-            self._released()
+            self._release_if_idle()
 
     def _next_turn(self, name: str, actor: Actor) -> None:
         """Start the oldest waiting call, or reject all waiting calls if the host is not serving."""
@@ -152,22 +152,22 @@ class Host:
         if not self.serves and actor.turn is None and not self.owner:
             self.actors.pop(name, None)
 
-    def owner_or_draining(self) -> bool:
+    def holds_grant(self) -> bool:
         """Return whether the host holds a grant, including one that is draining."""
         return self.granted
 
     # -- placement events
 
-    def gets(self) -> None:
+    def assign_slots(self) -> None:
         """Make this host the owner of the slots, without granting them yet."""
         self.owner, self.granted, self.cancel_lost_at = True, False, None
 
-    def is_granted(self) -> None:
+    def grant_slots(self) -> None:
         """Grant the slots once their previous owners have released them."""
         self.granted = True
-        self.look_again()
+        self.retry_early_calls()
 
-    def look_again(self) -> None:
+    def retry_early_calls(self) -> None:
         """Retry the calls that are waiting for a grant, in arrival order."""
         early, self.early = self.early, []
         for call in early:
@@ -175,11 +175,11 @@ class Host:
                 if not self.owner:
                     self._end(call, NOT_RUN)
                 elif self.serves:
-                    self._at_the_actor(call)
+                    self._dispatch(call)
                 else:
                     self.early.append(call)
 
-    def loses(self) -> None:
+    def revoke_slots(self) -> None:
         """Give the slots to another owner, rejecting queued calls and draining running turns."""
         self.owner = False
         self.cancel_lost_at = self.now + self.drain + 1
@@ -189,16 +189,16 @@ class Host:
             actor.waiting = []
             if actor.turn is None:
                 del self.actors[name]
-        self.look_again()
-        self._released()
+        self.retry_early_calls()
+        self._release_if_idle()
 
-    def _released(self) -> None:
+    def _release_if_idle(self) -> None:
         if not self.owner and not self.actors:
             self.granted, self.cancel_lost_at = False, None
 
     # -- time
 
-    def advances(self, until: int) -> None:
+    def advance(self, until: int) -> None:
         """Advance the clock one millisecond at a time, so that every deadline fires on time."""
         while self.now < until:
             self.now += 1
@@ -224,17 +224,17 @@ class Host:
             if call in actor.waiting:
                 actor.waiting.remove(call)
             if call in actor.inside:
-                self._leaves(actor, call)
+                self._leave_turn(actor, call)
 
     def _cancel(self) -> None:
         """Cancel all running turns, leaving their outcomes unknown."""
         for actor in list(self.actors.values()):
             for call in list(actor.inside):
                 self._end(call, UNKNOWN)
-                self._leaves(actor, call)
+                self._leave_turn(actor, call)
         if not self.owner:
             self.actors = {}
-            self._released()
+            self._release_if_idle()
 
     def _lapse(self) -> None:
         """Drop all grants and activations after the lease expires."""

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 PHASES = ("lock", "update", "unlock")
-Said = tuple[object, ...]
+Output = tuple[object, ...]
 """An output of the leader.
 
 One of ("order", stream, phase, version), ("close", stream, status), ("finished", version) or ("propose", hosts to
@@ -65,10 +65,10 @@ class Leader:
     """The leader's state for one namespace and epoch. Times are in milliseconds."""
 
     timeout: int
-    phase_least: int
+    phase_min: int
     coalesce: int
     calm: int
-    collect_most: int
+    collect_max: int
     grace: int
     retry: int
     version: int
@@ -77,7 +77,7 @@ class Leader:
     streams: dict[int, Stream] = field(default_factory=dict)
     not_back: set[str] = field(default_factory=set)
     grace_ends: int | None = None
-    grace_ends_at_last: int = 0
+    grace_limit: int = 0
     proposed: frozenset[str] | None = None
     propose_not_before: int | None = None
     changed_at: int | None = None
@@ -86,12 +86,12 @@ class Leader:
     round_took: int = 0
     round_due: bool = False
     round: Round | None = None
-    said: list[Said] = field(default_factory=list)
+    outputs: list[Output] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.not_back = set(self.table)
-        self.grace_ends_at_last = self.now + self.grace
-        self.grace_ends = self.grace_ends_at_last if self.table else None
+        self.grace_limit = self.now + self.grace
+        self.grace_ends = self.grace_limit if self.table else None
 
     # -- desired membership
 
@@ -121,18 +121,18 @@ class Leader:
 
     # -- events
 
-    def opened(self, number: int, host: Host, *, speaks: bool) -> None:
+    def on_open(self, number: int, host: Host, *, speaks: bool) -> None:
         """Register a stream, replacing any older stream with the same host name."""
         for older in [n for n, stream in self.streams.items() if stream.host.name == host.name]:
             self._close(older, "ABORTED")
         self.streams[number] = Stream(host, speaks)
         if host.name in self.not_back:
             self.not_back.discard(host.name)
-            self.grace_ends = min(self.now + self.grace // 10, self.grace_ends_at_last)
+            self.grace_ends = min(self.now + self.grace // 10, self.grace_limit)
         self._collect()
         self._advance()
 
-    def reported(self, number: int, host: Host, *, speaks: bool) -> None:
+    def on_report(self, number: int, host: Host, *, speaks: bool) -> None:
         """Handle a follow-up report or heartbeat."""
         if number in self.streams:
             stream = self.streams[number]
@@ -144,7 +144,7 @@ class Leader:
                 self._collect()
         self._advance()
 
-    def acknowledged(self, number: int, phase: str, version: int) -> None:
+    def on_ack(self, number: int, phase: str, version: int) -> None:
         """Acknowledge a phase and the phases before it. Close the stream if that order was never issued."""
         if number in self.streams:
             stream = self.streams[number]
@@ -157,19 +157,19 @@ class Leader:
                 stream.owes = {order: left for order, left in stream.owes.items() if order not in covered}
         self._advance()
 
-    def left(self, number: int, phase: str, version: int) -> None:
+    def on_sent(self, number: int, phase: str, version: int) -> None:
         """Record that an order has left the leader's process."""
         stream = self.streams.get(number)
         if stream is not None and stream.newest is not None and stream.newest[0] == version and phase in stream.owes:
             stream.owes[phase] = True
         self._advance()
 
-    def closed(self, number: int) -> None:
+    def on_close(self, number: int) -> None:
         """Remove a closed stream."""
         self.streams.pop(number, None)
         self._advance()
 
-    def committed(self, version: int, table: Mapping[str, Host]) -> None:
+    def on_commit(self, version: int, table: Mapping[str, Host]) -> None:
         """Handle an applied batch. If it changed nothing but is still needed, schedule a retry."""
         names, self.proposed = self.proposed, None
         without_effect = version == self.version
@@ -178,7 +178,7 @@ class Leader:
             self.propose_not_before = self.now + self.retry
         self._advance()
 
-    def failed(self, *, retry: bool) -> None:
+    def on_failure(self, *, retry: bool) -> None:
         """Handle a failed batch. Retry it, unless it contained a single host that was permanently rejected."""
         names, self.proposed = self.proposed, None
         assert names is not None
@@ -189,7 +189,7 @@ class Leader:
             self._close(culprit, "RESOURCE_EXHAUSTED")
         self._advance()
 
-    def changed_elsewhere(self, version: int, table: Mapping[str, Host]) -> None:
+    def on_external_change(self, version: int, table: Mapping[str, Host]) -> None:
         """Adopt a table change that was not part of this leader's batch."""
         self._adopt(version, table)
         self._advance()
@@ -212,20 +212,20 @@ class Leader:
     def _collect(self) -> None:
         """Debounce changes that arrive in quick succession."""
         if self.changed_at is not None and self.now < self.changed_at + self._quiet_period():
-            self.collect_end = self.now + self.collect_most if self.collect_end is None else self.collect_end
+            self.collect_end = self.now + self.collect_max if self.collect_end is None else self.collect_end
             self.collect_until = min(self.now + self._quiet_period(), self.collect_end)
         self.changed_at = self.now
 
     def _quiet_period(self) -> int:
         """Return the debounce interval, which grows with the duration of the last round."""
-        return min(max(self.calm, self.round_took // 2), self.collect_most)
+        return min(max(self.calm, self.round_took // 2), self.collect_max)
 
     def _adopt(self, version: int, table: Mapping[str, Host]) -> None:
         self.round_due = self.round_due or version > self.version
         self.version, self.table = version, dict(table)
 
     def _close(self, number: int, status: str) -> None:
-        self.said.append(("close", number, status))
+        self.outputs.append(("close", number, status))
         del self.streams[number]
 
     def _awaited(self, running: Round) -> set[int]:
@@ -233,7 +233,7 @@ class Leader:
         return {number for number in running.streams if number in self.streams and self.streams[number].owes}
 
     def _phase_deadline(self, running: Round) -> int:
-        return max(running.silent_from + self.timeout, running.phase_from + min(self.phase_least, self.timeout))
+        return max(running.silent_from + self.timeout, running.phase_from + min(self.phase_min, self.timeout))
 
     def _order(self, number: int, phase: str, version: int) -> None:
         stream = self.streams[number]
@@ -241,7 +241,7 @@ class Leader:
             stream.owes = {}
         stream.newest = (version, phase)
         stream.owes[phase] = False
-        self.said.append(("order", number, phase, version))
+        self.outputs.append(("order", number, phase, version))
 
     def _order_all(self, running: Round, phase: str) -> None:
         running.phase, running.phase_from = phase, self.now
@@ -272,7 +272,7 @@ class Leader:
             streams = {name: self.stream_of(name) for name in names}
             put = frozenset(stream.host for stream in streams.values() if stream is not None and stream.host.types)
             self.proposed = names
-            self.said.append(("propose", put, names - {host.name for host in put}))
+            self.outputs.append(("propose", put, names - {host.name for host in put}))
 
     def _begin_round(self) -> None:
         for stream in self.streams.values():
@@ -291,10 +291,10 @@ class Leader:
                 self.round = None
                 self.round_took = self.now - running.began
                 if self.collect_end is not None:
-                    self.collect_until, self.collect_end = self.now + self._quiet_period(), self.now + self.collect_most
+                    self.collect_until, self.collect_end = self.now + self._quiet_period(), self.now + self.collect_max
                 if self.coalesce:
                     self.propose_not_before = self.now + self.coalesce
-                self.said.append(("finished", running.version))
+                self.outputs.append(("finished", running.version))
                 return
             self._order_all(running, PHASES[PHASES.index(running.phase) + 1])
 

@@ -33,7 +33,7 @@ class Delta:
     digest: str
 
 
-class DoesNotFit(ValueError):
+class DeltaMismatchError(ValueError):
     """A delta has the wrong base version, is stale, or fails its digest check."""
 
 
@@ -56,17 +56,17 @@ def patch(table: Table, delta: Delta) -> Table:
         The updated table.
 
     Raises:
-        DoesNotFit: The delta has the wrong base version, is stale, or fails its digest check.
+        DeltaMismatchError: The delta has the wrong base version, is stale, or fails its digest check.
     """
     if delta.start not in {0, table.version}:
-        raise DoesNotFit(f"delta starts at version {delta.start}, but the table is at {table.version}")
+        raise DeltaMismatchError(f"delta starts at version {delta.start}, but the table is at {table.version}")
     if delta.end <= table.version:
-        raise DoesNotFit(f"delta ends at version {delta.end}, but the table is already at {table.version}")
+        raise DeltaMismatchError(f"delta ends at version {delta.end}, but the table is already at {table.version}")
     origin = {} if delta.start == 0 else table.facts
     kept = {key: fact for key, fact in origin.items() if key not in delta.gone}
     result = Table(delta.end, {**kept, **delta.changed})
     if digest(result) != delta.digest:
-        raise DoesNotFit("the patched table does not match the delta's digest")
+        raise DeltaMismatchError("the patched table does not match the delta's digest")
     return result
 
 

@@ -231,14 +231,14 @@ class Leader:
     lapsed: set[tuple[SlotName, int, int]] = field(default_factory=set)
     """Requests (slot, since, fence) from owners that need a new fencing token."""
 
-    def hears_renewal(self, incarnation: int, number: int, version: int, held: Collection[SlotName]) -> None:
+    def record_renewal(self, incarnation: int, number: int, version: int, held: Collection[SlotName]) -> None:
         """Record a renewal, which releases every slot not in `held` up to `version` (H6)."""
         self.collected.add((incarnation, number))
         for name in self.server.slots:
             if name not in held:
                 self.released[incarnation, name] = max(version, self.released.get((incarnation, name), -1))
 
-    def begins_round(self) -> None:
+    def start_round(self) -> None:
         """Start a quorum check that covers the renewals collected so far."""
         self.in_round |= self.collected
         self.collected = set()
@@ -278,7 +278,7 @@ class Leader:
         """Return whether the owner requested a new fencing token for this `since` and `fence` (L4)."""
         return (name, since, fence) in self.lapsed
 
-    def hears_request(self, incarnation: int, name: SlotName, since: int, fence: int) -> None:
+    def record_request(self, incarnation: int, name: SlotName, since: int, fence: int) -> None:
         """Record an owner's request for a new fencing token (L4). A deposed leader may not know the slot."""
         slot = self.server.slots.get(name)
         if slot is not None and (slot.owner, slot.since, slot.fence) == (incarnation, since, fence):
@@ -355,8 +355,8 @@ class Host:
             self.grants = {}
         self._end_drains(self._ran(now))
         self.seen = now
-        self.takes_owned(now)
-        self._rest()
+        self.take_owned(now)
+        self._finish_leaving()
 
     def _ran(self, now: int) -> int:
         """Return the time since the last event, capped at one tick because a stalled host runs no turns."""
@@ -373,13 +373,13 @@ class Host:
             elif grant.left_ms <= 0:
                 grant.cancelled, grant.left_ms = True, self.times.margin_ms
 
-    def welcomed(self, incarnation: int, epoch: int) -> None:
+    def on_welcome(self, incarnation: int, epoch: int) -> None:
         """Adopt the epoch and incarnation from a welcome, which grants nothing (H1)."""
         if epoch >= self.epoch:
             self.epoch = epoch
             self.incarnation = self.incarnation or incarnation
 
-    def installs(
+    def install(
         self, version: int, members: Collection[int], table: Mapping[SlotName, tuple[int, int]], now: int
     ) -> None:
         """Install a table if it is newer, and drain the slots whose `since` changed (H2, H6)."""
@@ -391,24 +391,24 @@ class Host:
         self.version, self.table = version, dict(table)
         self._drain([name for name, grant in self.grants.items() if self._since(name) != grant.since])
         self.wanted = {name: last for name, last in self.wanted.items() if self._since(name) == last[0]}
-        self.takes_owned(now)
+        self.take_owned(now)
 
-    def sends_renewal(self, number: int, now: int) -> tuple[int, frozenset[SlotName]]:
+    def send_renewal(self, number: int, now: int) -> tuple[int, frozenset[SlotName]]:
         """Record a renewal's send time, and return the installed version and held slots that it reports."""
         self.sent[number] = now
         return self.version, frozenset(self.grants)
 
-    def answered(self, number: int, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
+    def on_reply(self, number: int, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
         """Handle a renewal reply, extending the lease from the time that the renewal was sent."""
         if epoch < self.epoch:
             return
         self.epoch = epoch
         if number in self.sent:
             self.base = self.sent[number] if self.base is None else max(self.base, self.sent[number])
-        self.takes_owned(now)
+        self.take_owned(now)
         self._accept(grants, now)
 
-    def granted(self, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
+    def on_grants(self, epoch: int, grants: Iterable[tuple[SlotName, int, int]], now: int) -> None:
         """Handle grants that arrive outside a renewal reply."""
         if epoch >= self.epoch:
             self.epoch = epoch
@@ -425,20 +425,20 @@ class Host:
                 self.highest[name] = fence
                 self.wanted.pop(name, None)
 
-    def takes_owned(self, now: int) -> None:
+    def take_owned(self, now: int) -> None:
         """Under the `eventual` policy, start serving owned slots without waiting for a grant."""
         if not self.exclusive and not self.leaving and now < self.lease_expiry():
             for name, (owner, since) in self.table.items():
                 if owner == self.incarnation and name not in self.grants:
                     self.grants[name] = HeldGrant(since, 0)
 
-    def drained(self, names: Iterable[SlotName], now: int) -> None:
+    def on_drained(self, names: Iterable[SlotName], now: int) -> None:
         """Drop the grants of draining slots whose turns have finished (H6)."""
         for name in names:
             if name in self.grants and self.grants[name].left_ms is not None:
                 del self.grants[name]
-        self.takes_owned(now)
-        self._rest()
+        self.take_owned(now)
+        self._finish_leaving()
 
     def leave(self) -> None:
         """Stop admitting calls and accepting grants, and drain all slots (H8)."""
@@ -446,7 +446,7 @@ class Host:
             self.leaving = True
             self.wanted = {}
             self._drain(self.grants)
-            self._rest()
+            self._finish_leaving()
 
     def _drain(self, names: Iterable[SlotName]) -> None:
         """Start draining slots, adding 1 ms to cover clock truncation."""
@@ -454,7 +454,7 @@ class Host:
             if self.grants[name].left_ms is None:
                 self.grants[name].left_ms = self.times.drain_ms + 1
 
-    def _rest(self) -> None:
+    def _finish_leaving(self) -> None:
         """Finish leaving once no grants remain (H8)."""
         self.over = self.over or (self.leaving and not self.grants)
 

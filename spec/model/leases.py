@@ -31,14 +31,14 @@ class Times:
     max_isolation_ms: int = 0
 
 
-def stretched(duration_ms: int, rho: Fraction) -> int:
+def adjust_for_drift(duration_ms: int, rho: Fraction) -> int:
     """Convert a duration on the slowest allowed clock to the fastest allowed clock, rounding up."""
     return ceil(duration_ms * (1 + rho) / (1 - rho))
 
 
 def wait_ms(times: Times) -> int:
     """Return how long a leader waits for a lease to expire, counted from its last reply or the epoch start."""
-    return stretched(times.lease_ms, times.rho) + 1
+    return adjust_for_drift(times.lease_ms, times.rho) + 1
 
 
 def overdue_after_ms(times: Times) -> int:
@@ -47,7 +47,7 @@ def overdue_after_ms(times: Times) -> int:
     The host gets the drain time, the margin and one lease for a possible stall, converted to the leader's clock. Two
     ticks cover message delay, and 1 ms per clock covers truncation. Releasing a lost slot restarts the timer.
     """
-    return stretched(times.drain_ms + times.margin_ms + times.lease_ms + 1, times.rho) + 2 * times.tick_ms + 1
+    return adjust_for_drift(times.drain_ms + times.margin_ms + times.lease_ms + 1, times.rho) + 2 * times.tick_ms + 1
 
 
 def lease_expires_at(times: Times, base_ms: int | None, *, exclusive: bool = True) -> float:
@@ -69,7 +69,7 @@ def admission_ends_at(times: Times, base_ms: int | None, *, exclusive: bool = Tr
     return turns_are_cancelled_at(times, base_ms, exclusive=exclusive) - times.drain_ms
 
 
-def works(times: Times) -> bool:
+def is_valid(times: Times) -> bool:
     """Return whether the settings are valid for the `exclusive` policy.
 
     The lease must leave time to admit calls between renewals, and the failure timeout must cover the lease wait.

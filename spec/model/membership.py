@@ -110,7 +110,7 @@ class Log:
         known.answers = self._remembered(known)
         return reply
 
-    def asked(self, request_id: str, what: object, command: Callable[[], Result]) -> Result:
+    def apply_operator_request(self, request_id: str, what: object, command: Callable[[], Result]) -> Result:
         """Apply an operator request, deduplicating recent ids. Reject an id reused for another request (ApplyOnce)."""
         for known_id, known_what, reply in self.operators:
             if known_id == request_id:
@@ -238,7 +238,7 @@ class Log:
         self.ended, self.holder, self.epoch = True, "", self.epoch + 1
         return "ok", 0
 
-    def continued(self, source: str, entries: int) -> Log:
+    def make_successor(self, source: str, entries: int) -> Log:
         """Return a successor group's state at log position `entries`, with a new epoch and no sessions."""
         return replace(self, ended=False, restored_from=source, entries=entries, epoch=self.epoch + 1, sessions={})
 

@@ -54,7 +54,7 @@ class Cluster:
         store.life = self.life
         return True
 
-    def give_back(self) -> None:
+    def allow_takeover(self) -> None:
         """Allow the cluster to claim one store, regardless of its current owner."""
         self.may_take = True
         self.taken.clear()

@@ -99,7 +99,7 @@ def test_each_bound_names_the_tests_that_reach_it() -> None:
 
 
 def test_each_law_names_its_check_and_its_seeded_bug() -> None:
-    invariants = rows("spec/README.md", "law | check | seeded bug")
+    invariants = rows("spec/README.md", "invariant | check | seeded bug")
     assert len(invariants) == 8
     for invariant, check, bugs in invariants:
         assert names_tests(check), invariant

@@ -114,8 +114,8 @@ class ActorMachine(SideBySide):
     def gives(self) -> None:
         """Own everything, and serve it."""
         self._do(self.host.give)
-        self.model.gets()
-        self.model.is_granted()
+        self.model.assign_slots()
+        self.model.grant_slots()
 
     @rule(
         actors=st.lists(st.sampled_from(("Straight/a", "Circle/a", "Circle/b")), min_size=1, max_size=4),
@@ -141,14 +141,14 @@ class ActorMachine(SideBySide):
         actor = data.draw(st.sampled_from(sorted(name for name, inside in self.inside.items() if inside)))
         number = data.draw(st.sampled_from(self.inside[actor]))
         self._do(self.doors[number].set)
-        self.model.finishes(self.model.calls[number])
+        self.model.finish(self.model.calls[number])
 
     @rule(what=st.sampled_from(("moved", "silent", "nothing")))
     def last_error(self, what: str) -> None:
         """The slots move to another host, or the leader falls silent so that the lease runs out."""
         if what == "moved" and self.model.owner:
             self._do(self.host.take_away)
-            self.model.loses()
+            self.model.revoke_slots()
         elif what == "silent":
             self.host.replies = False
 
@@ -158,14 +158,14 @@ class ActorMachine(SideBySide):
         if not self.host.replies:
             self.host.replies = True
             self._do(self.host.renew)
-            self.model.look_again()
+            self.model.retry_early_calls()
         elif not self.model.owner and not self.model.granted and not self.host.holds():
             self._do(lambda: self.host.give(granted=False))
-            self.model.gets()
+            self.model.assign_slots()
             self._call("Straight/a", 3000, Chain(f"chain {len(self.tasks)}"))
         if granted and self.model.owner and not self.model.granted:
             self._do(self.host.grant)
-            self.model.is_granted()
+            self.model.grant_slots()
 
     @rule(duration_ms=st.sampled_from((10, 100, 225, 500, 900)))
     def time_passes(self, duration_ms: int) -> None:
@@ -174,7 +174,7 @@ class ActorMachine(SideBySide):
             self.loop.run_until_complete(advance(min(STEP_MS, left)))
             if self.host.replies:
                 self._follow_lease()
-            self.model.advances(self.host.clock.now_ms())
+            self.model.advance(self.host.clock.now_ms())
 
     # -- invariants --------------------------------------------------------------------------------------
 

@@ -36,7 +36,7 @@ from callboard.core.dapr.events import (
 )
 from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from harness.checkers.violation import PropertyViolation
-from spec.model.barrier import BarrierOrder, Host, Leader, Said
+from spec.model.barrier import BarrierOrder, Host, Leader, Output
 from tests.core.dapr.barrier_network import BarrierNetwork
 from tests.core.dapr.barrier_walk import walk
 from tests.properties.reference.support import Disagreement, SideBySide, agree
@@ -49,7 +49,7 @@ def as_host(host: SidecarRecord | SidecarReport) -> Host:
     return Host(host.name, host.app_id, host.actor_types)
 
 
-def as_said(effect: Effect) -> Said:
+def to_output(effect: Effect) -> Output:
     """Return the model's name for an effect."""
     match effect:
         case SendOrder(stream_id, phase, version):
@@ -63,15 +63,15 @@ def as_said(effect: Effect) -> Said:
             return "propose", frozenset(as_host(host) for host in upserts), names
 
 
-def in_order(said: list[Said]) -> list[Said]:
+def in_order(outputs: list[Output]) -> list[Output]:
     """Orders to different streams have no order among themselves."""
-    return sorted(said, key=lambda each: (str(each[0]) not in {"order", "close"}, str(each[0]), str(each[1:2])))
+    return sorted(outputs, key=lambda each: (str(each[0]) not in {"order", "close"}, str(each[0]), str(each[1:2])))
 
 
-def blamed(said: list[Said], expected: list[Said], *, in_round: bool) -> str:
+def blamed(outputs: list[Output], expected: list[Output], *, in_round: bool) -> str:
     """The property that a disagreement is about. `in_round`: by the model a round runs after the event."""
-    more = [each for each in said if each not in expected]
-    less = [each for each in expected if each not in said]
+    more = [each for each in outputs if each not in expected]
+    less = [each for each in expected if each not in outputs]
     kinds = {str(each[0]) for each in more or less}
     if "close" in kinds:
         return "SlowHostIsolation"
@@ -95,12 +95,12 @@ class ShadowedNetwork(BarrierNetwork):
 
     def observe(self, event: Event, effects: list[Effect]) -> None:
         self._tell(event)
-        said, expected = in_order([as_said(effect) for effect in effects]), in_order(self.model.said)
-        self.model.said = []
-        if said != expected:
-            text = f"after {event} the machine says {said}, the model {expected}"
-            raise Disagreement(blamed(said, expected, in_round=self.model.round is not None), text)
-        for each in said:
+        outputs, expected = in_order([to_output(effect) for effect in effects]), in_order(self.model.outputs)
+        self.model.outputs = []
+        if outputs != expected:
+            text = f"after {event} the machine says {outputs}, the model {expected}"
+            raise Disagreement(blamed(outputs, expected, in_round=self.model.round is not None), text)
+        for each in outputs:
             if each[0] == "order":
                 orders = self.orders.setdefault(int(str(each[1])), [])
                 orders.append((str(each[2]), int(str(each[3]))))
@@ -116,10 +116,10 @@ class ShadowedNetwork(BarrierNetwork):
             times = self.settings
             self.model = Leader(
                 timeout=times.round_timeout_ms,
-                phase_least=times.phase_ms_min,
+                phase_min=times.phase_ms_min,
                 coalesce=times.coalesce_ms,
                 calm=times.calm_ms,
-                collect_most=times.collect_ms_max,
+                collect_max=times.collect_ms_max,
                 grace=times.member_grace_ms,
                 retry=times.retry_ms,
                 version=event.version.wire,
@@ -131,21 +131,21 @@ class ShadowedNetwork(BarrierNetwork):
         model.now = self.now_ms
         match event:
             case StreamOpened(stream_id, report):
-                model.opened(stream_id, as_host(report), speaks=report.operation is not HostOperation.UNKNOWN)
+                model.on_open(stream_id, as_host(report), speaks=report.operation is not HostOperation.UNKNOWN)
             case MessageReceived(stream_id, report) if report.operation in ACKNOWLEDGED_PHASE:
-                model.acknowledged(stream_id, ACKNOWLEDGED_PHASE[report.operation].value, report.version or 0)
+                model.on_ack(stream_id, ACKNOWLEDGED_PHASE[report.operation].value, report.version or 0)
             case MessageReceived(stream_id, report):
-                model.reported(stream_id, as_host(report), speaks=report.operation is not HostOperation.UNKNOWN)
+                model.on_report(stream_id, as_host(report), speaks=report.operation is not HostOperation.UNKNOWN)
             case OrderWritten(stream_id, phase, version):
-                model.left(stream_id, phase.value, version)
+                model.on_sent(stream_id, phase.value, version)
             case StreamClosed(stream_id):
-                model.closed(stream_id)
+                model.on_close(stream_id)
             case BatchCommitted(_, version, members):
-                model.committed(version.wire, _table(members))
+                model.on_commit(version.wire, _table(members))
             case BatchFailed(_, retry):
-                model.failed(retry=retry)
+                model.on_failure(retry=retry)
             case TablesChanged(version, members):
-                model.changed_elsewhere(version.wire, _table(members))
+                model.on_external_change(version.wire, _table(members))
             case BarrierTick():
                 model.tick()
 

@@ -158,9 +158,9 @@ class ShadowedNetwork(ProtocolNetwork):
                 shadow.server = self.states[id(namespace)][1]
             case RenewalReceived(_, renewal):
                 version, held = self.said[renewal.incarnation, renewal.number]
-                shadow.hears_renewal(renewal.incarnation, renewal.number, version, held)
+                shadow.record_renewal(renewal.incarnation, renewal.number, version, held)
                 for name, since, fence in each_slot(renewal.requests):
-                    shadow.hears_request(renewal.incarnation, name, since, fence)
+                    shadow.record_request(renewal.incarnation, name, since, fence)
             case DeregistrationReceived(stream_id, deregistration) if (
                 leader_epoch.protocol._streams.get(stream_id) is not None
             ):
@@ -173,7 +173,7 @@ class ShadowedNetwork(ProtocolNetwork):
         shadow, now_ms = self._shadow_of_epoch(leader_epoch), leader_epoch.clock.read(self.true_ms)
         match effect:
             case RequestQuorumCheck():
-                shadow.begins_round()
+                shadow.start_round()
             case Propose(_, command):
                 self._check_proposal(shadow, command, now_ms)
             case SendReply(_, reply):
@@ -235,19 +235,19 @@ class ShadowedNetwork(ProtocolNetwork):
             case Connected(connection):
                 shadow.connection = connection
             case Drained(kind, slots):
-                host.drained([(kind, slot) for slot in slots], now)
+                host.on_drained([(kind, slot) for slot in slots], now)
             case LeaveRequested():
                 host.leave()
             case Disconnected(connection) if connection == shadow.connection:
                 shadow.connection = 0
             case WelcomeReceived(connection, welcome) if connection == shadow.connection:
-                host.welcomed(welcome.incarnation, welcome.epoch)
+                host.on_welcome(welcome.incarnation, welcome.epoch)
             case ReplyReceived(connection, reply) if connection == shadow.connection:
                 if reply.incarnation == host.incarnation:
-                    host.answered(reply.number, reply.epoch, each_slot(reply.grants), now)
+                    host.on_reply(reply.number, reply.epoch, each_slot(reply.grants), now)
             case GrantsReceived(connection, grants) if connection == shadow.connection:
                 if grants.incarnation == host.incarnation:
-                    host.granted(grants.epoch, each_slot(grants.grants), now)
+                    host.on_grants(grants.epoch, each_slot(grants.grants), now)
             case GoneReceived(connection, gone) if connection == shadow.connection:
                 if gone.incarnation == host.incarnation != 0:
                     host.leave()
@@ -260,7 +260,7 @@ class ShadowedNetwork(ProtocolNetwork):
         elif isinstance(effect, SendRenewal):
             self._installed(process, shadow)
             number, now = effect.renewal.number, process.clock.read(self.true_ms)
-            self.said[effect.renewal.incarnation, number] = shadow.host.sends_renewal(number, now)
+            self.said[effect.renewal.incarnation, number] = shadow.host.send_renewal(number, now)
         elif isinstance(effect, SendDeregistration):
             self._installed(process, shadow)
             agree("GoneImpliesLeaseExpired", shadow.host.over, True)
@@ -274,7 +274,7 @@ class ShadowedNetwork(ProtocolNetwork):
         view = protocol.view
         if view is not None and view.version != shadow.host.version:
             members, table = self.views[view.version]
-            shadow.host.installs(view.version, members, table, now)
+            shadow.host.install(view.version, members, table, now)
         elif protocol.phase in {HostPhase.LEAVING, HostPhase.OVER} and not shadow.host.leaving:
             shadow.host.leave()  # it is not in the table that came
 

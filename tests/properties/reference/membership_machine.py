@@ -145,7 +145,9 @@ class MembershipMachine(SideBySide):
         asked = request.operator
         if asked is None:
             return self.apply_effect(request.command)
-        return self.model.asked(asked.request_id, asked.digest, lambda: self.apply_effect(request.command))
+        return self.model.apply_operator_request(
+            asked.request_id, asked.digest, lambda: self.apply_effect(request.command)
+        )
 
     def apply_effect(self, command: Command) -> tuple[str, int]:
         """The model's command."""
@@ -298,7 +300,7 @@ class MembershipMachine(SideBySide):
         ):
             self.log.append(commands.encode_request(Request(command)))
         self.first.catch_up(self.log, len(self.log))
-        self.model = self.model.continued(source, len(self.log))
+        self.model = self.model.make_successor(source, len(self.log))
         self.model.sessions_issued, self.next_sequence, self.protected = 0, {}, []
         self.open_session()
 

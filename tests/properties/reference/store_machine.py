@@ -172,7 +172,7 @@ class StoreMachine(SideBySide):
     def operator_gives_the_store_back(self, data: Any) -> None:
         log = self.one(data)
         assert log.apply(TakeStore("shop"))
-        log.cluster.give_back()
+        log.cluster.allow_takeover()
 
     @precondition(lambda self: self.granted)
     @rule(

@@ -16,7 +16,7 @@ def test_the_table_in_the_readme_is_up_to_date() -> None:
     ("find", "put", "words"),
     [
         ("| `ApplyOnce` |", "| `AppliedTwice` |", "ApplyOnce has no row"),
-        ("has effect once |", "has some effect |", "ApplyOnce: the sentence is not"),
+        ("takes effect only once |", "has some effect |", "ApplyOnce: the statement differs"),
         (
             "(../tests/properties/reference/membership_machine.py)",
             "(model/ring.py)",

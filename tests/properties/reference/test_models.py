@@ -66,7 +66,7 @@ def test_waits_are_those_of_the_exact_arithmetic(settings: HandoffSettings) -> N
     times = times_of(settings)
     assert settings.wait_ms() == leases.wait_ms(times)
     assert overdue_after_ms(settings) == leases.overdue_after_ms(times)
-    assert (settings.find_problem() is None) == leases.works(times)
+    assert (settings.find_problem() is None) == leases.is_valid(times)
 
 
 @st.composite
