@@ -2,29 +2,28 @@
 (***************************************************************************)
 (* The `barrier' policy: rounds of lock, update, unlock over streams.      *)
 (*                                                                         *)
-(* A leader commits a table (one version per batch of additions and        *)
-(* removals) and carries it to the hosts in a round of three phases; every *)
-(* stream that takes part acknowledges every phase.  A host that comes     *)
-(* (back) without a change of the table is pushed the newest table on its  *)
-(* own, between rounds.                                                    *)
+(* The leader commits one table version per batch of additions and         *)
+(* removals, and distributes it in a three-phase round. Every              *)
+(* participating stream acknowledges every phase. A host that reconnects   *)
+(* without changing the table is pushed the newest table separately,       *)
+(* between rounds.                                                         *)
 (*                                                                         *)
-(* Modelled: streams that break and whose two ends notice it at different  *)
-(* times; orders and acknowledgements that die with their stream or come   *)
-(* later than those of a newer stream; hosts that crash and return with    *)
-(* nothing (a new incarnation) or reconnect with the table that they had;  *)
-(* round timeouts that cut only the silent streams; batching; a change of  *)
-(* leader, which ends all streams and keeps members and version.           *)
+(* Modelled: stream failures that the two ends notice at different times;  *)
+(* messages that are lost with their stream or arrive after those of a     *)
+(* newer one; hosts that crash and lose their state, or reconnect with     *)
+(* their table; round timeouts that close only silent streams; batching;   *)
+(* leader changes, which close all streams but keep the members and        *)
+(* version.                                                                *)
 (*                                                                         *)
-(* Left out: the wire format, namespaces (they never meet), hosts without  *)
-(* actor types, clocks (a timeout may strike at any moment at which        *)
-(* somebody owes an answer), consensus itself (see ReplicatedLog), relays  *)
-(* (here a stream ends with its leader, the harder case for the host), and *)
-(* a deposed leader that goes on sending: what it sent before is still in  *)
-(* flight, but a leader admits a stream only after a quorum has confirmed  *)
-(* its epoch.                                                              *)
+(* Not modelled: the wire format, multiple namespaces, hosts without actor *)
+(* types, clocks (a timeout may fire whenever an acknowledgement is        *)
+(* outstanding), consensus (see ReplicatedLog), relays (a stream ends with *)
+(* its leader, the harder case for the host), and deposed leaders that     *)
+(* keep sending. Their earlier messages stay in flight, but a leader       *)
+(* admits a stream only after a quorum has confirmed its epoch.            *)
 (*                                                                         *)
-(* The server's actions are the barrier round of the core and its stream   *)
-(* handling; the host compares versions more strictly than Dapr's sidecar. *)
+(* The server actions correspond to the core's barrier rounds and stream   *)
+(* handling. The host checks versions more strictly than Dapr's sidecar.   *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets, Sequences
 
@@ -40,15 +39,15 @@ VARIABLES
   members,          \* the newest committed table, a set of names (replicated)
   version,          \* its number (replicated)
   epoch,            \* leader epoch (replicated)
-  unseen,           \* members that a new leader waits for: they have not come back to it yet
-  leaving,          \* members given up, to be removed by the next batch
+  unseen,           \* inherited members that have not reconnected to the new leader
+  leaving,          \* members to remove in the next batch
   stream,           \* number of the stream that the leader serves, 0 = none
   waiting,          \* hosts whose stream has not been served yet
-  batch,            \* what is proposed and has not committed yet; stays empty without TwoStepBatches
-  phase,            \* what the round is at, or "idle"
-  acked,            \* hosts that answered the present phase
+  batch,            \* proposed, uncommitted changes; empty without TwoStepBatches
+  phase,            \* current phase, or "idle"
+  acked,            \* hosts that answered the current phase
   \* @owner: host
-  up,               \* is the process there
+  up,               \* whether the process is running
   session,          \* the stream that the host uses, 0 = none
   locked,           \* new calls are held back
   lk,               \* highest version that the host was locked for
@@ -71,7 +70,7 @@ Phases == Ops \cup {"idle"}
 Hello == [op |-> "hello", v |-> 0]
 NewStream == [open |-> TRUE, down |-> <<>>, up |-> <<Hello>>]
 
-(* Streams. A closed stream takes nothing in; what it holds may still come. *)
+(* Streams. A closed stream accepts no messages, but may deliver queued ones. *)
 Closed(s)    == [s EXCEPT !.open = FALSE]
 Dropped(s)   == [s EXCEPT !.open = FALSE, !.up = <<>>]      \* closed by the server
 Abandoned(s) == [s EXCEPT !.open = FALSE, !.down = <<>>]    \* nobody is left to read
@@ -129,7 +128,7 @@ Attach(h) ==
                    ELSE @[i]]]
     /\ UNCHANGED <<replicated, batch, phase, hostVars, took>>
 
-\* The leader's end of a stream learns that it broke.
+\* The leader notices a broken stream.
 \* @actor: server
 StreamEnds(h) ==
     /\ stream[h] # 0 /\ ~net[h][stream[h]].open
@@ -139,8 +138,7 @@ StreamEnds(h) ==
     /\ net' = [net EXCEPT ![h][stream[h]] = Dropped(@)]
     /\ UNCHANGED <<replicated, unseen, leaving, batch, phase, hostVars, took>>
 
-\* A member without a stream is given up, unless a new leader still waits for it. Its removal waits
-\* for the next batch.
+\* Queue a disconnected member for removal, unless it is within the grace period.
 \* @actor: server
 GiveUp(h) ==
     /\ h \in members \ leaving
@@ -149,7 +147,7 @@ GiveUp(h) ==
     /\ leaving' = leaving \cup {h}
     /\ UNCHANGED <<replicated, unseen, stream, waiting, batch, phase, acked, hostVars, net, took>>
 
-\* A new leader has waited long enough for the members of its predecessor.
+\* The new leader's grace period expires.
 \* @actor: server
 GraceEnds ==
     /\ unseen # {}
@@ -160,7 +158,7 @@ ComeUp   == [join |-> Joining, leave |-> leaving]
 Ready    == IF TwoStepBatches THEN batch ELSE ComeUp
 With(b)  == (members \ b.leave) \cup b.join
 
-\* All additions and removals that have come up are proposed. What comes up from now on waits for the next batch.
+\* Propose all queued additions and removals. Later ones wait for the next batch.
 \* @actor: server
 ProposeBatch ==
     /\ TwoStepBatches
@@ -169,14 +167,14 @@ ProposeBatch ==
     /\ batch' = ComeUp
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
 
-\* What was proposed surely had no effect; it has come up again.
+\* The proposal definitely failed, so its changes are queued again.
 \* @actor: server
 BatchFails ==
     /\ batch # NoBatch
     /\ batch' = NoBatch
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
 
-\* A batch of additions and removals forms one version, and its round starts with everybody who is in that table.
+\* A batch commits as one version, and a round starts for the hosts in that table.
 \* @actor: server
 StartRound ==
     /\ phase = "idle"
@@ -190,7 +188,7 @@ StartRound ==
     /\ SendTo(Attached \ waiting', <<Order("lock", version', members')>>)
     /\ UNCHANGED <<epoch, unseen, stream, hostVars, took>>
 
-\* A member that came back gets the newest table by itself: three orders at once, nobody else waits.
+\* Send a reconnected member all three orders together, without blocking other hosts.
 \* @actor: server
 Push(h) ==
     /\ phase = "idle"
@@ -216,7 +214,7 @@ RecvAck(h) ==
     /\ net' = [net EXCEPT ![h][stream[h]].up = Tail(@)]
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, phase, hostVars, took>>
 
-\* Everybody who takes part has answered: the next order, or the end of the round.
+\* All participants have acknowledged: start the next phase or finish the round.
 \* @actor: server
 Advance ==
     /\ phase # "idle"
@@ -228,7 +226,7 @@ Advance ==
        ELSE SendTo(Participants, <<Order(phase', version, members)>>)
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, hostVars, took>>
 
-\* The round timeout cuts the streams that owe an answer; the round goes on for the rest.
+\* Close the streams that owe an acknowledgement. The round continues with the rest.
 \* @actor: server
 RoundTimeout ==
     /\ phase # "idle"
@@ -240,8 +238,8 @@ RoundTimeout ==
                                   ELSE net[h]]
     /\ UNCHANGED <<replicated, unseen, leaving, waiting, batch, phase, acked, hostVars, took>>
 
-\* Another leader begins: members and version are replicated, the rest is forgotten. A batch on its way
-\* has committed by then, or never will.
+\* A new leader keeps only the replicated members and version. An in-flight batch has either
+\* committed by now or never will.
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -256,7 +254,7 @@ NewLeader ==
 -----------------------------------------------------------------------------
 (* The hosts.                                                              *)
 
-\* A process starts: a new incarnation that has nothing.
+\* A process starts as a new incarnation with no state.
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -271,7 +269,7 @@ Connect(h) ==
     /\ net' = [net EXCEPT ![h] = Append(@, NewStream)]
     /\ UNCHANGED <<replicated, soft, up, locked, lk, installed, table, active, took>>
 
-\* The host's end of a stream learns that it broke: no new calls, all actors are stopped, the table stays.
+\* The host notices a broken stream. It blocks calls and stops its actors, but keeps its table.
 \* @actor: host h
 SessionEnds(h) ==
     /\ up[h] /\ session[h] # 0 /\ ~net[h][session[h]].open
@@ -300,7 +298,7 @@ RecvLock(h) ==
           /\ took' = [took EXCEPT ![h] = <<s, "lock", m.v>>]
     /\ UNCHANGED <<replicated, soft, up, session, installed, table, active>>
 
-\* Update: install the table that the host was locked for; actors that moved away stop before the answer.
+\* Update: install the locked version, and stop actors that moved before acknowledging.
 \* @actor: host h
 RecvUpdate(h) ==
     /\ up[h]
@@ -317,7 +315,7 @@ RecvUpdate(h) ==
           /\ took' = [took EXCEPT ![h] = <<s, "update", m.v>>]
     /\ UNCHANGED <<replicated, soft, up, session, locked, lk>>
 
-\* Unlock: serve from the installed table, if the order is about that one and no later lock came.
+\* Unlock: resume serving if the order matches the installed table and no later lock arrived.
 \* @actor: host h
 RecvUnlock(h) ==
     /\ up[h]
@@ -336,7 +334,7 @@ RecvUnlock(h) ==
 -----------------------------------------------------------------------------
 (* The environment.                                                        *)
 
-\* A process dies with everything it holds; its streams break.
+\* A process crashes, losing its state and breaking its streams.
 \* @actor: environment
 Crash(h) ==
     /\ up[h]
@@ -348,7 +346,7 @@ Crash(h) ==
     /\ took' = [took EXCEPT ![h] = Nothing]
     /\ UNCHANGED <<replicated, soft>>
 
-\* The network breaks a host's stream; the two ends learn of it later, each for itself.
+\* The network breaks a stream. Each end notices later, independently.
 \* @actor: environment
 Break(h) ==
     \E s \in 1..Len(net[h]) :
@@ -368,12 +366,11 @@ Next ==
 
 Spec == Init /\ [][Next]_vars
 
-(* Fairness. A process that is up goes on computing, a stream that stays   *)
-(* whole delivers, a stream's end learns of the break by keepalive, the    *)
-(* grace period and a round time out. None of these actions is disabled    *)
-(* again and again by others, so weak fairness is enough. Nothing is       *)
-(* assumed of Start, Crash, Break, NewLeader, GiveUp, ProposeBatch or      *)
-(* BatchFails: so the leader need not ever remove a dead host.             *)
+(* Fairness: live processes take steps, intact streams deliver, keepalives *)
+(* detect broken streams, and timers fire. Weak fairness suffices because  *)
+(* none of these actions is repeatedly disabled. Start, Crash, Break,      *)
+(* NewLeader, GiveUp, ProposeBatch and BatchFails have no fairness, so the *)
+(* leader may never remove a dead host.                                    *)
 LeaderFair ==
     /\ \A h \in Hosts : WF_vars(Attach(h)) /\ WF_vars(StreamEnds(h)) /\ WF_vars(Push(h)) /\ WF_vars(RecvAck(h))
     /\ WF_vars(GraceEnds) /\ WF_vars(StartRound) /\ WF_vars(Advance) /\ WF_vars(RoundTimeout)
@@ -382,8 +379,8 @@ HostFair(h) ==
     /\ WF_vars(RecvLock(h)) /\ WF_vars(RecvUpdate(h)) /\ WF_vars(RecvUnlock(h))
 
 -----------------------------------------------------------------------------
-(* Properties. Names without a comment of their own are those of the       *)
-(* project's list of properties.                                           *)
+(* Properties. Those marked (local) are specific to this module; see       *)
+(* spec/README.md for the others.                                          *)
 
 MessageOK(m) == m.op \in Ops /\ m.v \in Nat /\ m.t \subseteq Hosts
 AckOK(m)     == m.op \in Ops \cup {"hello"} /\ m.v \in Nat
@@ -404,7 +401,7 @@ TypeOK ==
           /\ \A i \in 1..Len(net[h][s].down) : MessageOK(net[h][s].down[i])
           /\ \A i \in 1..Len(net[h][s].up) : AckOK(net[h][s].up[i])
 
-\* Every table, committed, installed or on its way, is the only one of its version.
+\* All tables with the same version are equal, whether committed, installed or in flight.
 Updates(q) == {<<q[i].v, q[i].t>> : i \in {j \in 1..Len(q) : q[j].op = "update"}}
 Tables ==
     {<<version, members>>}
@@ -416,7 +413,7 @@ TableAgreement ==
 TableMonotonic ==
     [][\A h \in Hosts : (up[h] /\ up'[h]) => installed'[h] >= installed[h]]_vars
 
-\* What a host takes from one stream is lock, update, unlock of one version, then of a later one.
+\* Each stream delivers lock, update, unlock for one version, then for a later one.
 Follows(a, b) ==
     IF a[1] # b[1] \/ a[2] = "none"
     THEN b[2] = "lock"
@@ -426,53 +423,52 @@ Follows(a, b) ==
 BarrierOrder ==
     [][\A h \in Hosts : (RecvLock(h) \/ RecvUpdate(h) \/ RecvUnlock(h)) => Follows(took[h], took'[h])]_vars
 
-\* (own) The point of the barrier: hosts whose streams both ends hold never admit calls by two tables ...
+\* (local) Hosts whose streams are open at both ends never admit calls under different tables ...
 Linked(h) == up[h] /\ session[h] # 0 /\ session[h] = stream[h]
 ConnectedAgreement ==
     \A g, h \in Hosts :
        (Linked(g) /\ Linked(h) /\ ~locked[g] /\ ~locked[h]) => installed[g] = installed[h]
 
-\* (own) ... and never run one actor twice.
+\* (local) ... and never run one actor twice.
 ConnectedSingleActivation ==
     \A g, h \in Hosts : (g # h /\ Linked(g) /\ Linked(h)) => active[g] \cap active[h] = {}
 
-\* Does NOT hold under this policy: a host that was cut off and has not noticed goes on serving.
+\* Does NOT hold under this policy: a host that was cut off and has not noticed keeps serving.
 SingleActivation ==
     \A g, h \in Hosts : g # h => active[g] \cap active[h] = {}
 
-\* (own) The newest stream of a host replaces its older ones, never the other way round.
+\* (local) The newest stream of a host replaces its older ones, never the other way round.
 NewestStreamServed ==
     [][\A h \in Hosts : stream'[h] = 0 \/ stream'[h] >= stream[h]]_vars
 
-\* (own) Whoever the leader serves is in the table, or waits to be.
+\* (local) Every host with a stream is in the table or waiting to be added.
 ServedOrWaiting == Attached \subseteq members \cup waiting
 
-\* The version rises by one exactly when the table changes, also across leaders.
+\* The version rises by one exactly when the table changes, even across leaders.
 GenerationExact ==
     [][/\ version' \in {version, version + 1}
        /\ (version' = version) = (members' = members)]_vars
 
-\* (own) SlowHostIsolation, its safety side: while a stream is whole and its host owes no answer to a round,
-\* no timeout ends it.
+\* (local) The safety part of SlowHostIsolation: a timeout never closes an intact stream that owes no
+\* acknowledgement ...
 Owing == IF phase = "idle" THEN {} ELSE Participants \ acked
 AnsweredIsKept ==
     [][\A h \in Attached \ Owing : (epoch' = epoch /\ net[h][stream[h]].open) => stream'[h] # 0]_vars
-\* ... and a timeout disturbs nothing else: the round of the others stays where it was.
+\* ... and does not change the round for the other hosts.
 TimeoutIsLocal ==
     [][(\E h \in Hosts : stream[h] # 0 /\ stream'[h] = 0 /\ epoch' = epoch)
           => (phase' = phase /\ version' = version)]_vars
 
-\* (own) A member that a new leader still waits for is not removed. One that came back to it, and is
-\* lost again, is a member like any other.
+\* (local) A member is not removed during the grace period, unless it reconnected and was lost again.
 GraceKept == [][(unseen \cap unseen') \subseteq members']_vars
 
 (* Liveness (see LIVEBarrierDissemination for the bounds).                 *)
 InStep(h) == /\ h \in members /\ Linked(h) /\ ~locked[h]
              /\ installed[h] = version /\ table[h] = members
 Convergence == <>[](\A h \in Hosts : up[h] => InStep(h))
-\* A round that a silent host holds up ends all the same.
+\* Every round ends, even if a host is silent.
 RoundsEnd == (phase # "idle") ~> (phase = "idle")
-\* One activation at last; none is missing if no member is dead.
+\* Eventually no actor is duplicated, and none is missing if all members are alive.
 Running(k) == Cardinality({h \in Hosts : k \in active[h]})
 ExactlyOneAfterHeal ==
     <>[](\A k \in Keys :

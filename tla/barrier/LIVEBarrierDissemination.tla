@@ -1,9 +1,8 @@
 --------------------- MODULE LIVEBarrierDissemination ---------------------
-(* Liveness of BarrierDissemination.  Faults (crashes, broken streams, new   *)
-(* leaders, timeouts and removals that strike the innocent) cost one of a    *)
-(* budget, so they stop at last.  What remains for ever are accurate         *)
-(* timeouts: they strike only those who really do not answer.  The hosts in  *)
-(* Slow are never obliged to do anything; they may come MaxStreams times.    *)
+(* Liveness of BarrierDissemination. Faults (crashes, broken streams, leader *)
+(* changes, spurious timeouts and removals) draw on a finite budget. After   *)
+(* that, timeouts affect only unresponsive hosts. Hosts in Slow have no      *)
+(* fairness, and may connect MaxStreams times.                               *)
 EXTENDS MCBarrierDissemination
 
 CONSTANTS Budget, Slow
@@ -33,7 +32,7 @@ LNext == (Next /\ UNCHANGED budget) \/ LFault
 
 LiveSpec == LInit /\ [][LNext]_LVars /\ LeaderFair /\ \A h \in Hosts \ Slow : HostFair(h)
 
-\* A silent host costs the others a timeout: every round ends, and the others come into step.
+\* Despite a silent host, every round ends and the other hosts converge.
 SlowHostIsolation ==
     RoundsEnd /\ <>[](\A h \in Hosts \ Slow : up[h] => InStep(h))
 =============================================================================

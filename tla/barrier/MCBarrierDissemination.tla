@@ -24,7 +24,7 @@ MCBreak(h) == h \notin Steady /\ B!Break(h)
 MCStartRound == version < MaxVersion /\ B!StartRound
 MCProposeBatch == version < MaxVersion /\ B!ProposeBatch
 
-\* Faults that a config can do without.
+\* Overrides that disable faults.
 Off           == FALSE
 MCNoCrash(h)  == Off /\ B!Crash(h)
 MCNoGiveUp(h) == Off /\ B!GiveUp(h)
@@ -38,35 +38,35 @@ MCNewLeader  == epoch < MaxEpoch /\ B!NewLeader
 MembersStay == [][members \subseteq members']_vars
 
 -----------------------------------------------------------------------------
-(* Situations that must be reachable: each is denied here, and a config      *)
-(* expects TLC to find it.                                                   *)
+(* Reachability checks. Each negates a state that a config expects TLC to    *)
+(* find.                                                                     *)
 
-\* Two hosts serve by different tables, one of them cut off.
+\* Two hosts serve from different tables while one is disconnected.
 NeverServesBehind ==
     \A g, h \in Hosts : (~locked[g] /\ ~locked[h]) => installed[g] = installed[h]
-\* A round comes to its last phase though a member of its table has been cut.
+\* A round reaches its last phase after a member was disconnected.
 NeverRoundWithoutSilent ==
     ~(phase = "unlock" /\ Participants # {} /\ \E h \in members : stream[h] = 0)
 \* An addition and a removal wait behind one round.
 NeverBatchBehindRound == ~(phase # "idle" /\ Joining # {} /\ leaving # {})
-\* Everybody is in step again under a new leader, without a new version.
+\* All hosts converge under a new leader without a new version.
 NeverNewLeaderSameTable ==
     ~(epoch = 2 /\ version = Cardinality(Hosts) /\ members = Hosts /\ \A h \in Hosts : session[h] = 2 /\ InStep(h))
-\* A round meets the acknowledgement of an earlier push.
+\* A push is acknowledged during a later round.
 NeverAckOfPush ==
     ~(phase = "lock" /\ \E h \in Participants \ acked :
         net[h][stream[h]].up # <<>> /\ Head(net[h][stream[h]].up).v < version)
-\* Everybody is in step at the third version.
+\* All hosts converge on version 3.
 NeverThirdVersion == ~(version = 3 /\ members # {} /\ \A h \in members : InStep(h))
-\* A host comes between the proposal of a batch and its commit, and the round that follows goes on without it.
+\* A host connects between a batch's proposal and its commit, and the round runs without it.
 NeverCameMeanwhile == ~(phase = "unlock" /\ Participants # {} /\ Attached \cap Joining # {} /\ members \subseteq Attached)
-\* A lock waits in a stream that its host gave up, and the host serves by now.
+\* A lock is still queued on an abandoned stream after its host has resumed serving.
 NeverLateOrder ==
     ~(\E h \in Hosts : /\ ~locked[h] /\ session[h] = 2
                        /\ net[h][1].down # <<>> /\ Head(net[h][1].down).op = "lock")
 
 -----------------------------------------------------------------------------
-(* Random behaviours in larger bounds.  Faults are rare, else no round ends. *)
+(* Simulation with larger bounds. Faults are rare so that rounds can finish. *)
 Rarely(percent) == RandomElement(1..100) <= percent
 
 SIMCrash(h)      == Rarely(2) /\ B!Crash(h)

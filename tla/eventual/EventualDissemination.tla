@@ -1,26 +1,24 @@
 ------------------------ MODULE EventualDissemination ------------------------
 (***************************************************************************)
-(* The `eventual' policy: every host gets deltas and applies them at once; *)
-(* a host that hears nothing goes on serving from its last table.          *)
+(* The `eventual' policy: hosts apply deltas immediately, and a            *)
+(* partitioned host keeps serving from its last table.                     *)
 (*                                                                         *)
-(* Modelled: a leader that sends each host the delta from the version that *)
-(* it believes the host to have, one or several versions at a time; deltas *)
-(* that get lost or overtake each other, so that a host meets a gap; the   *)
-(* digest with which a host checks what a delta made of its table and with *)
-(* which its reports let the leader check the host; snapshots for hosts    *)
-(* that are new, wrong, or older than what the leader still keeps of its   *)
-(* history; removal of hosts that are silent though they may live, their   *)
-(* return under a new incarnation; a change of leader; partitions that may *)
-(* last for ever; optionally a longest isolation after which a host stops. *)
+(* Modelled: deltas that span one or more versions, starting from the      *)
+(* version that the leader believes a host has; gaps from loss and         *)
+(* reordering; digest checks by host and leader; snapshots for hosts that  *)
+(* are new, corrupt or behind the retained history; removal of silent but  *)
+(* live hosts, and their return as new incarnations; leader changes;       *)
+(* permanent partitions; an optional isolation limit after which a host    *)
+(* stops.                                                                  *)
 (*                                                                         *)
-(* Left out: streams (messages may be lost and reordered at will, which    *)
-(* covers them), time, consensus, the hash (a digest is the table itself), *)
-(* and turns: a host counts as running each actor that it would admit.     *)
-(* A deposed leader is covered: all that it can send is a delta or a       *)
-(* snapshot of committed versions, and those may be sent or come late here.*)
+(* Not modelled: streams (subsumed by loss and reordering), time,          *)
+(* consensus, hashing (a digest is the table itself), and turns (a host    *)
+(* counts as running every actor that it would admit). Delayed messages    *)
+(* cover deposed leaders, which can only send deltas or snapshots of       *)
+(* committed versions.                                                     *)
 (*                                                                         *)
-(* The server's actions are the table feed of the core, the host's actions *)
-(* the host side of the core.                                              *)
+(* The server actions correspond to the core's table feed, and the host    *)
+(* actions to its host protocol.                                           *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets, Sequences
 
@@ -39,11 +37,11 @@ VARIABLES
   base,             \* the leader can compute deltas from this version on
   known,            \* known[h]: the version that the leader believes h to have
   \* @owner: host
-  up,               \* is the process there
-  incarnation,      \* which one it is
+  up,               \* whether the process is running
+  incarnation,      \* its incarnation number
   installed,        \* version of its table, 0 = none
   table,            \* the table itself
-  stopped,          \* it has stopped because nobody spoke to it
+  stopped,          \* whether it stopped because of isolation
   \* @owner: network
   msgs,             \* messages in flight, a set: no order
   cut               \* hosts to and from which nothing is delivered
@@ -90,7 +88,7 @@ Init ==
 -----------------------------------------------------------------------------
 (* The leader.                                                             *)
 
-\* A report of an incarnation that was removed: it must take a new one.
+\* Reject a report from a removed incarnation, forcing the host to start a new one.
 \* @actor: server
 RejectGone(h) ==
     \E m \in Deliverable(h, "report") :
@@ -98,7 +96,7 @@ RejectGone(h) ==
     /\ msgs' = (msgs \ {m}) \cup {Gone(h, m.inc)}
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
-\* A report of an incarnation that is new: it joins, and an older one under its name is removed with it.
+\* A new incarnation joins, replacing any older one with the same name.
 \* @actor: server
 Join(h) ==
     \E m \in Deliverable(h, "report") :
@@ -109,7 +107,7 @@ Join(h) ==
     /\ msgs' = msgs \ {m}
     /\ UNCHANGED <<epoch, base, hostVars, cut>>
 
-\* A member's report tells what it has; a version with another content than the leader's counts as nothing.
+\* Record a member's version. After a digest mismatch, treat it as having no table.
 \* @actor: server
 RecvReport(h) ==
     \E m \in Deliverable(h, "report") :
@@ -119,8 +117,7 @@ RecvReport(h) ==
        /\ msgs' = (msgs \ {m}) \cup (IF Isolation /\ good /\ m.v = version THEN {Same(h)} ELSE {})
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
-\* A member's renewal is answered, whatever table the host has: it is a report of which the leader takes in only that
-\* the host is there.
+\* Reply to a member's renewal, regardless of which table it reports.
 \* @actor: server
 ReplyToRenewal(h) ==
     /\ Isolation
@@ -128,8 +125,8 @@ ReplyToRenewal(h) ==
     /\ msgs' = msgs \cup {Same(h)}
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
-\* A delta up to some committed version, for a host that the leader's history reaches back to.
-\* It is believed to have arrived; a report will tell otherwise.
+\* Send a delta to a host whose version is still in the history. The leader assumes delivery until a
+\* report says otherwise.
 \* @actor: server
 SendDelta(h) ==
     /\ members[h] # 0
@@ -139,7 +136,7 @@ SendDelta(h) ==
        /\ known' = [known EXCEPT ![h] = to]
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
-\* The whole table, for a host that is new, wrong or too far behind, or that asked for it.
+\* Send the whole table to a host that is new, corrupt, too far behind, or requested it.
 \* @actor: server
 SendSnapshot(h) ==
     /\ members[h] # 0
@@ -149,7 +146,7 @@ SendSnapshot(h) ==
     /\ known' = [known EXCEPT ![h] = version]
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
-\* A host that is not heard is removed; it may well be alive.
+\* Remove a silent host, which may still be alive.
 \* @actor: server
 Remove(h) ==
     /\ members[h] # 0
@@ -164,7 +161,7 @@ Compact ==
     /\ base' = version
     /\ UNCHANGED <<replicated, known, hostVars, msgs, cut>>
 
-\* Another leader begins. It takes everybody for up to date until their reports tell otherwise.
+\* A new leader assumes that all hosts are up to date until they report otherwise.
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -174,7 +171,7 @@ NewLeader ==
 -----------------------------------------------------------------------------
 (* The hosts.                                                              *)
 
-\* A process starts: a new incarnation that has nothing.
+\* A process starts as a new incarnation with no state.
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -182,7 +179,7 @@ Start(h) ==
     /\ incarnation' = [incarnation EXCEPT ![h] = @ + 1]
     /\ UNCHANGED <<replicated, soft, installed, table, stopped, msgs, cut>>
 
-\* A host says, again and again, who it is and what it has.
+\* A host periodically reports its incarnation, version and digest.
 \* @actor: host h
 SendReport(h) ==
     /\ up[h]
@@ -190,7 +187,7 @@ SendReport(h) ==
     /\ msgs' = msgs \cup {Report(h)}
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
-\* A delta is applied at once if it starts from the table that the host has and gives the table that it should.
+\* Apply a delta if it starts at the installed version and the result matches its digest.
 \* @actor: host h
 RecvDelta(h) ==
     /\ up[h]
@@ -218,7 +215,7 @@ RecvSnapshot(h) ==
           ELSE UNCHANGED <<installed, table, stopped>>
     /\ UNCHANGED <<replicated, soft, up, incarnation, cut>>
 
-\* The host learns that it was removed: it forgets everything and goes on under a new incarnation.
+\* The host learns that it was removed, drops its state and starts a new incarnation.
 \* @actor: host h
 RecvGone(h) ==
     /\ up[h]
@@ -232,7 +229,7 @@ RecvGone(h) ==
           ELSE UNCHANGED <<incarnation, installed, table, stopped>>
     /\ UNCHANGED <<replicated, soft, up, cut>>
 
-\* A leader is there: the host knows that it is not isolated.
+\* A reply from the leader ends the host's isolation.
 \* @actor: host h
 RecvSame(h) ==
     /\ up[h]
@@ -241,7 +238,7 @@ RecvSame(h) ==
        /\ stopped' = [stopped EXCEPT ![h] = @ /\ m.inc # incarnation[h]]
     /\ UNCHANGED <<replicated, soft, up, incarnation, installed, table, cut>>
 
-\* With a longest isolation set, a host that has heard nothing for so long stops all its actors.
+\* A host that reaches the isolation limit stops all its actors.
 \* @actor: host h
 Isolate(h) ==
     /\ Isolation
@@ -252,7 +249,7 @@ Isolate(h) ==
 -----------------------------------------------------------------------------
 (* The environment.                                                        *)
 
-\* A process dies with all that it holds and with what was on its way to it.
+\* A process crashes, losing its state and its incoming messages.
 \* @actor: environment
 Crash(h) ==
     /\ up[h]
@@ -270,7 +267,7 @@ Lose(h) ==
     /\ msgs' = msgs \ {m}
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
-\* A host's table goes wrong unnoticed (a bug, a bad memory cell).
+\* A host's table is silently corrupted by a bug or bad memory.
 \* @actor: environment
 Rot(h) ==
     /\ up[h] /\ installed[h] # 0
@@ -307,8 +304,8 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* Properties. Names without a comment of their own are those of the       *)
-(* project's list of properties.                                           *)
+(* Properties. Those marked (local) are specific to this module; see       *)
+(* spec/README.md for the others.                                          *)
 
 Versions == 0..version
 MessageOK(m) ==
@@ -331,7 +328,7 @@ TableMonotonic ==
     [][\A h \in Hosts : (up[h] /\ up'[h] /\ incarnation'[h] = incarnation[h])
                            => installed'[h] >= installed[h]]_vars
 
-\* Whatever is installed is the committed table of that version. (A table that rots is not installed: Rot takes no message.)
+\* A host installs only committed tables. Rot consumes no message, so it is not an install.
 TableAgreement ==
     [][\A h \in Hosts : (installed'[h] # 0 /\ (installed'[h] # installed[h] \/ (table'[h] # table[h] /\ msgs' # msgs)))
                            => table'[h] = history'[installed'[h]]]_vars
@@ -342,21 +339,22 @@ GenerationExact ==
        /\ \A v \in 1..version : history'[v] = history[v]
        /\ (Len(history') > version) = (members' # members)]_vars
 
-\* (own) A removed incarnation never comes back: those that enter the table are higher than all before.
+\* (local) A removed incarnation never comes back: those that enter the table are higher than all before.
 GoneForGood ==
     [][\A h \in Hosts : (members'[h] # members[h] /\ members'[h] # 0)
                            => \A v \in 1..version : history[v][h] < members'[h]]_vars
 
-\* (own) Of all incarnations that ever were in the table, those count as gone that are not in it now.
+\* (local) An incarnation that has been in the table counts as gone exactly when it is no longer
+\* there.
 GoneExact ==
     \A h \in Hosts, v \in 1..version :
        history[v][h] # 0 => (history[v][h] <= gone[h]) = (history[v][h] # members[h])
 
-\* (own) A delta makes the table of a later version out of an earlier one.
+\* (local) A delta transforms its base table into the table of its end version.
 DeltaExact ==
     \A m \in msgs : m.type = "delta" => Apply(At(m.from), m.changes) = At(m.to)
 
-\* (own) The leader computes deltas only from the history that it keeps.
+\* (local) The leader computes deltas only from the history that it keeps.
 OnlyKeptHistory ==
     [][\A m \in msgs' \ msgs : m.type = "delta" => m.from >= base]_vars
 
@@ -370,10 +368,10 @@ Runs(h, k) ==
 SingleActivation ==
     \A g, h \in Hosts : \A k \in Keys : (Runs(g, k) /\ Runs(h, k)) => g = h
 
-(* Liveness. Fairness is assumed of what processes do by themselves and of *)
-(* the network for hosts that are not cut off: they repeat their reports,  *)
-(* the leader answers, of the messages in flight some of each kind arrive. *)
-(* Nothing is assumed of starts, crashes, partitions, losses, compaction.  *)
+(* Liveness. Fairness applies to processes, and to the network for         *)
+(* reachable hosts: hosts keep reporting, the leader replies, and some     *)
+(* messages of each kind arrive. Starts, crashes, partitions, losses and   *)
+(* compaction have no fairness.                                            *)
 Fairness ==
     \A h \in Hosts :
     /\ WF_vars(SendReport(h))
@@ -392,6 +390,6 @@ AtMostOne  == \A k \in Keys : Cardinality({h \in Hosts : Runs(h, k)}) <= 1
 \* The liveness side of DuplicateWindow: after the heal, one activation of each actor remains.
 ExactlyOneAfterHeal ==
     (<>[](cut = {})) => <>[]((\E h \in Hosts : up[h]) => ExactlyOne)
-\* ... and with a longest isolation, duplicates end even if the partition never does.
+\* ... and with an isolation limit, duplicates end even if the partition never does.
 DuplicatesEndWithoutHeal == <>[]AtMostOne
 =============================================================================

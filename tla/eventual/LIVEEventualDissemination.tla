@@ -1,9 +1,9 @@
 --------------------- MODULE LIVEEventualDissemination ---------------------
-(* Liveness of EventualDissemination.  Faults (crash, partition, loss, rot,   *)
-(* compaction, new leader, removal of a host that is well) cost one of a      *)
-(* budget, so they stop at last.  What remains for ever is accurate: only     *)
-(* hosts that are dead or cut off are removed, only those that are cut off    *)
-(* find themselves isolated.  A partition may heal or last.                   *)
+(* Liveness of EventualDissemination. Faults (crash, partition, loss,         *)
+(* corruption, compaction, leader change, removal of a healthy host) draw on  *)
+(* a finite budget. After that, only dead or partitioned hosts are removed,   *)
+(* and only partitioned hosts consider themselves isolated. A partition may   *)
+(* never heal.                                                                *)
 EXTENDS MCEventualDissemination
 
 CONSTANT Budget

@@ -30,13 +30,13 @@ MCCut(h)         == Off /\ E!Cut(h)
 MCRot(h)          == RotOn /\ E!Rot(h)
 
 -----------------------------------------------------------------------------
-(* Situations that must be reachable: each is denied here, and a config      *)
-(* expects TLC to find it.                                                   *)
+(* Reachability checks. Each negates a state that a config expects TLC to    *)
+(* find.                                                                     *)
 
 ToLiving(m) == up[m.h] /\ incarnation[m.h] = m.inc /\ installed[m.h] # 0
 \* A delta starts from a version that its host has not seen.
 NeverGap == ~(\E m \in msgs : m.type = "delta" /\ ToLiving(m) /\ m.from > installed[m.h])
-\* A delta comes to a host that has gone beyond it.
+\* A host receives a stale delta.
 NeverStaleDelta == ~(\E m \in msgs : m.type = "delta" /\ ToLiving(m) /\ m.to < installed[m.h])
 \* A host with a table gets a snapshot because the leader's history does not reach back to it.
 NeverTooLateForDelta ==
@@ -55,8 +55,8 @@ NeverWrongDigest ==
     ~(\E m \in msgs : m.type = "report" /\ m.v # 0 /\ m.v = version /\ m.digest # Digest(members))
 
 -----------------------------------------------------------------------------
-(* Random behaviours in larger bounds.  Faults are rare, else no table       *)
-(* settles.                                                                  *)
+(* Simulation with larger bounds. Faults are rare so that tables can         *)
+(* converge.                                                                 *)
 Rarely(percent) == RandomElement(1..100) <= percent
 
 SIMCrash(h)  == Rarely(2) /\ E!Crash(h)

@@ -19,7 +19,7 @@ VARIABLES
   members,      \* replicated, like the next two
   marked,       \* cordoned or drained by an operator
   drained,      \* automatically; by name, so a drain outlives an incarnation
-  evidence,     \* host: "none", "one witness", or "confirmed" by itself or a second witness
+  evidence,     \* host: "none", "one witness", or "confirmed" by the host or a second witness
   proposed      \* drains in flight
 
 vars == <<members, marked, drained, evidence, proposed>>
@@ -84,7 +84,7 @@ Spec == Init /\ [][Next]_vars
 \* At most a third of the members (one of two) are drained, and never the last host of a type that may receive slots.
 DrainsWithinLimits == FewEnough(drained, members) /\ Replaceable(drained, members, marked)
 
-\* One witness drains nobody, and neither does a fault that all members share.
+\* Neither a single witness nor a fault shared by all members causes a drain.
 DrainsNeedEvidence == [][\A h \in proposed' \ proposed : evidence[h] = "confirmed" /\ Failing # members]_vars
 
 TypeOK == members \cup marked \cup drained \cup proposed \subseteq Hosts /\ evidence \in [Hosts -> Levels]

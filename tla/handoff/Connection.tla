@@ -4,24 +4,24 @@
 (* When a reply is late, the host keeps its stream, probes all other         *)
 (* replicas concurrently, and moves to the first that answers.  Each move    *)
 (* without a reply doubles the timeout: a probe is cheaper than a renewal,   *)
-(* so the host could otherwise move between busy replicas for ever.          *)
+(* so the host could otherwise move between busy replicas forever.           *)
 (*                                                                           *)
-(* These are the rules C1 and C2 of spec/README.md, for a member.  Left out: *)
+(* These are the rules C1 and C2 of spec/README.md, for a member.  Not modelled: *)
 (* pauses between streams, joins, deregistration, and giving up a stream     *)
 (* when no probe succeeds.                                                   *)
 EXTENDS Naturals
 
 CONSTANTS
-  Replicas,             \* how many; their numbers begin with 0
+  Replicas,             \* number of replicas, which are numbered from 0
   Delays,               \* how long a reply may take; 0 is immediately
   TimeoutDoublingsMax,
-  MaxChanges            \* for TLC: how often something happens to replicas or to the host
+  MaxChanges            \* bound on replica changes and host stalls
 
 VARIABLES
   \* @owner: host
   address,              \* the replica that the host talks to
   unanswered,           \* for how long the host has waited for a reply, up to its timeout
-  silentReplicas,       \* how many silent replicas it has left in a row, as far as that matters
+  silentReplicas,       \* consecutive silent replicas that it has left, capped
   \* @owner: network
   delay,                \* by replica: how long a reply takes now
   \* @owner: environment
@@ -73,7 +73,7 @@ Stall ==
     /\ unanswered' = 0
     /\ UNCHANGED <<address, silentReplicas, delay, heard>>
 
-\* For the next answer: one that the host waits for already comes when it comes.
+\* A new delay applies to the next reply, not to one that is already outstanding.
 \* @actor: environment
 ReplicaChanges(r) ==
     /\ changes < MaxChanges /\ changes' = changes + 1
@@ -92,6 +92,6 @@ StaysWhereAnswered == [][address' # address => delay[address] > 0 /\ HasQuorum(a
 \* A host starts to probe within the longest timeout.
 LeavesInTime == unanswered <= 2 ^ TimeoutDoublingsMax
 
-\* While some replica has a quorum, the host receives replies again and again.
+\* While some replica has a quorum, the host receives replies infinitely often.
 ReceivesReplies == <>[](\E r \in 0..(Replicas - 1) : HasQuorum(r)) => []<><<RecvReply>>_heard
 =============================================================================

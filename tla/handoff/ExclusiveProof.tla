@@ -1,18 +1,17 @@
 --------------------------- MODULE ExclusiveProof ---------------------------
-(* Why SingleActivation holds for any number of hosts, slots and versions.   *)
-(* Each step of ExclusiveHandoff that begins where all these lemmas hold     *)
-(* ends where they hold: `make prove` shows this from the text of the        *)
-(* modules, and TLC checks the lemmas in MCExclusiveHandoff_Lemmas* too.     *)
-(* tla/Proofs.md explains them.                                              *)
+(* An inductive invariant that implies SingleActivation for any number of    *)
+(* hosts, slots and versions. `make prove` shows that every step of          *)
+(* ExclusiveHandoff preserves these lemmas, and TLC also checks them in      *)
+(* MCExclusiveHandoff_Lemmas*. See tla/Proofs.md.                            *)
 EXTENDS ExclusiveHandoff
 
-\* It can never again hold a right: its process has ended, or its last possible lease.
+\* The incarnation can never hold a grant again: its process or its last possible lease has ended.
 Ended(i) == process[i] \in {"stopped", "crashed"} \/ (i \in over /\ i \notin members)
 
-\* Everything that ever said when the slots changed their owners: tables on their way, and installed ones.
+\* All tables, in flight or installed.
 Tables == Messages("table") \cup {table[i] : i \in Incarnations}
 
-\* What was granted of a slot: grants on their way, and rights, which may be all that remains of a grant.
+\* All grants for a slot, in flight or accepted. An accepted grant can outlive its message.
 Granted(s) ==
     {m \in Messages("grant") : m.slot = s}
     \cup {[to |-> i, since |-> grant[i][s].since, fence |-> grant[i][s].fence] :
@@ -26,7 +25,7 @@ Bookkeeping ==
     /\ over \cap members = {}
     /\ \A s \in Slots : fence[s] >= 1
 
-\* Tables of all versions tell one history.  A table at or after a slot's last change knows that change.
+\* All tables describe one history. A table at or after a slot's last move includes that move.
 TablesAgree ==
     /\ \A t, u \in Tables, s \in Slots : (t.version <= u.version => t.since[s] <= u.since[s])
     /\ \A t \in Tables, s \in Slots :
@@ -36,7 +35,7 @@ TablesAgree ==
     /\ \A m \in Messages("table") : m.members \subseteq issued /\ m.version >= 1
     /\ \A i \in Incarnations : (process[i] # "unborn" => table[i].version >= 1)
 
-\* Whoever can never hold a right again has no lease; whoever has not begun has nothing at all.
+\* An ended incarnation has no lease, and an unstarted one has no state.
 EndedHoldNothing ==
     /\ \A i \in Incarnations : (Ended(i) => ~lease[i])
     /\ \A m \in Messages("deregistration") : m.from \in Incarnations /\ process[m.from] = "stopped"
@@ -60,7 +59,7 @@ GrantsToOwners ==
         /\ (m.since = since[s] => m.to = owner[s])
         /\ (m.since < since[s] => m.fence < fence[s])
 
-\* Where a slot was granted to another incarnation after you, your grant is spent.
+\* A grant is unusable once the slot has been granted to another incarnation.
 EarlierGrantsAreSpent ==
     \A s \in Slots : \A m, n \in Granted(s) :
         ((m.to # n.to /\ m.since <= n.since)
@@ -84,7 +83,7 @@ ProposalsAreTrue ==
             => /\ table[i].version >= c.since
                /\ (grant[i][c.slot].live => grant[i][c.slot].since = c.since))
 
-\* Who is neither owner nor pending holds nothing, and no grant can reach it any more.
+\* An incarnation that is neither owner nor pending holds nothing and can accept no existing grant.
 OthersAreClear ==
     \A i \in Incarnations, s \in Slots :
         ((i # owner[s] /\ i \notin pending[s] /\ ~Ended(i))

@@ -1,22 +1,20 @@
 --------------------------- MODULE ExclusiveTurns ---------------------------
-(* What a right to a slot is for.  A host admits turns of actors under its   *)
-(* rights, a gate at the host checks each write of a turn, and a store       *)
-(* checks the fence of each write that passed the gate.  A turn may outlive  *)
-(* the right under which it was admitted: then nothing that it does counts.  *)
+(* Adds actor turns to the handoff. A host admits turns under its grants and *)
+(* checks its lease before each write. The store then checks the write's     *)
+(* fencing token. A turn may outlive its grant, but then has no effect.      *)
 (*                                                                           *)
-(* Rights come and go as in ExclusiveHandoff, whose steps are all steps here *)
-(* too (TurnsKept).                                                          *)
+(* Every step of ExclusiveHandoff is also a step here (TurnsKept).           *)
 (*                                                                           *)
-(* Left out: more than one turn at a time for each host and slot, what is    *)
-(* written, reads, stores that check no fences (unsafe against a process     *)
-(* that is frozen between the gate and the store).                           *)
+(* Not modelled: concurrent turns in one slot on one host, written values,   *)
+(* reads, and stores without fencing (unsafe if a process freezes between    *)
+(* its lease check and its write).                                           *)
 EXTENDS ExclusiveHandoff
 
 VARIABLES
   \* @owner: host
   turn,             \* per slot: fence under which the running turn was admitted, 0 if none runs
   \* @owner: network
-  writes,           \* writes that passed a host's gate, on their way to the store
+  writes,           \* in-flight writes that passed the lease check
   \* @owner: store
   stored            \* per slot: the highest fence accepted
 
@@ -30,14 +28,14 @@ TurnsInit ==
     /\ writes = {}
     /\ stored = [s \in Slots |-> 0]
 
-\* What a step of the handoff means for turns: those of a process that ends do, and no others.
+\* A handoff step leaves turns unchanged, unless it ends their process.
 \* @actor: everybody
 TurnsKept ==
     /\ turn' = [i \in Incarnations |-> IF process'[i] \in {"stopped", "crashed"} THEN NoTurns ELSE turn[i]]
     /\ UNCHANGED <<writes, stored>>
 
 -----------------------------------------------------------------------------
-\* A call is admitted: the table says mine, granted for this since, the lease runs.
+\* Admit a call if the host owns the slot, holds a matching grant and has a valid lease.
 \* @actor: host i
 Admit(i, s) ==
     /\ process[i] = "running"
@@ -48,8 +46,8 @@ Admit(i, s) ==
     /\ turn' = [turn EXCEPT ![i] = [@ EXCEPT ![s] = grant[i][s].fence]]
     /\ UNCHANGED <<vars, writes, stored>>
 
-\* A write of the running turn passes the gate: the right under which the turn was admitted still
-\* lives.  From here on only the store can stop the write.
+\* A write passes the lease check if the turn's own grant is still held. After that, only the store
+\* can stop it.
 \* @actor: host i
 Effect(i, s) ==
     /\ turn[i][s] # 0
@@ -59,7 +57,7 @@ Effect(i, s) ==
     /\ writes' = writes \cup {[from |-> i, slot |-> s, fence |-> turn[i][s]]}
     /\ UNCHANGED <<vars, turn, stored>>
 
-\* The turn ends, or is cancelled, or its reply finds the gate shut and is reported unknown.
+\* The turn finishes, is cancelled, or fails the lease check and reports an unknown outcome.
 \* @actor: host i
 EndTurn(i, s) ==
     /\ turn[i][s] # 0
@@ -92,9 +90,9 @@ TurnsNext ==
 TurnsSpec == TurnsInit /\ [][TurnsNext]_turnVars
 
 -----------------------------------------------------------------------------
-(* What is promised.                                                         *)
+(* Properties. *)
 
-\* No turn is admitted, and no write passes the gate, outside the right that it belongs to.
+\* A turn is admitted, and its writes pass the lease check, only while its grant is held.
 TurnsInsideGrants ==
     [][/\ \A i \in Incarnations, s \in Slots :
               ((turn'[i][s] # turn[i][s] /\ turn'[i][s] # 0)
@@ -110,7 +108,7 @@ StoreFenceMonotonic ==
     [][/\ \A s \in Slots : (stored'[s] >= stored[s])
        /\ StoreAccepts => \A w \in writes \ writes' : (stored[w.slot] <= w.fence /\ w.fence <= stored'[w.slot])]_turnVars
 
-\* The store refuses no write whose right still lives when the write arrives.
+\* The store accepts every write whose grant is still held on arrival.
 LiveWritesAccepted ==
     [][StoreRejects => \A w \in writes \ writes' :
                            ~(Holds(w.from, w.slot) /\ grant[w.from][w.slot].fence = w.fence)]_turnVars

@@ -1,7 +1,7 @@
 ------------------------ MODULE LIVEExclusiveHandoff ------------------------
-(* Liveness: however a bounded number of crashes, losses, lapses of a lease, *)
-(* leader changes and false removals fall, every slot comes to be served     *)
-(* again.  No view and no constraint: all bounds are guards.                 *)
+(* Liveness: after a bounded number of crashes, losses, lease expiries,      *)
+(* leader changes and spurious removals, every slot is served again. All     *)
+(* bounds are guards; there is no view or constraint.                        *)
 EXTENDS MCExclusiveHandoff
 
 \* With Lapses a lease may run out at MaxFence, and TLC would report that bound as a slot that is never served again.
@@ -16,7 +16,7 @@ liveVars == <<vars, losses>>
 
 Dead(i) == process[i] \in {"stopped", "crashed"}
 
-\* Removals of the dead are not counted against the bound on versions: failure detection may always
+\* Removals of dead hosts are not counted against the bound on versions: failure detection may always
 \* act on them.
 LiveRemove(i) == (version < MaxVersion \/ Dead(i)) /\ Remove(i) /\ SlotsOwned
 LiveLose == losses < MaxLosses /\ losses' = losses + 1 /\ Lose
@@ -35,16 +35,16 @@ Others ==
 
 LiveNext == (Others /\ UNCHANGED losses) \/ LiveLose
 
-(* Fairness, and why it may be assumed.                                      *)
-(* - Hosts that run do what they can: install, let go within the drain time, *)
-(*   accept, report again with every renewal, leave when they are told.      *)
-(* - The leader does what it can, and the log commits what it proposes       *)
-(*   (RaftMembership): a leader epoch that lasts.                            *)
-(* - A member that runs gets its lease, as its renewals are answered.        *)
-(* - The failure detector removes the dead.                                  *)
-(* - A removed incarnation is not answered any more, so its lease runs out   *)
-(*   and stays out, and the leader's wait ends (Leases); since LeaseStarts   *)
-(*   allows more than that, strong fairness is needed to say so.             *)
+(* Fairness assumptions:                                                     *)
+(* - Running hosts install tables, release within the drain time, accept     *)
+(*   grants, report with every renewal, and leave when told to.              *)
+(* - The leader takes its enabled steps, and its epoch lasts long enough for *)
+(*   proposals to commit (RaftMembership).                                   *)
+(* - A running member's renewals get replies.                                *)
+(* - The failure detector removes dead hosts.                                *)
+(* - A removed incarnation gets no more replies, so its lease expires and    *)
+(*   the leader's wait ends (Leases). This needs strong fairness, because    *)
+(*   LeaseStarts is more permissive.                                         *)
 Fairness ==
     /\ \A i \in Incarnations :
            /\ WF_liveVars(Start(i) /\ UNCHANGED losses)
@@ -71,6 +71,6 @@ LiveSpec == LiveInit /\ [][LiveNext]_liveVars /\ Fairness
 
 Served(s) == \E i \in Incarnations : (Holds(i, s) /\ process[i] = "running" /\ grant[i][s].since = table[i].since[s])
 
-\* Every slot is served again and again, except while it has no owner.
+\* Every slot is served infinitely often, except while it has no owner.
 EventuallyServed == \A s \in Slots : []<>(Served(s) \/ owner[s] = Nobody)
 =============================================================================

@@ -1,21 +1,20 @@
 ------------------------- MODULE MCExclusiveHandoff -------------------------
-(* Bounds for exhaustive checking: guards on the actions that could go on    *)
-(* for ever (MCNext is Next with these), and a view that forgets what can no *)
-(* longer matter.                                                            *)
+(* Bounds for exhaustive checking. MCNext adds guards to the unbounded       *)
+(* actions of Next, and the view omits state that no longer matters.         *)
 EXTENDS ExclusiveProof, TLC
 
 CONSTANTS MaxVersion,   \* batches stop here; the first grant is of version 1
           MaxEpoch,
-          MaxFence,     \* bounds the lapses of a lease that are asked to be made good
+          MaxFence,     \* bounds the regrants after lease expiries
           MaxCrashes,
           MaxLosses,
-          HearEpochs,  \* whether hosts hear of a new leader otherwise than by its grants
-          Leaves,       \* whether processes leave on their own account
-          Lapses,       \* whether leases also run out and start again where that only takes rights away
+          HearEpochs,  \* whether hosts can learn of a new epoch without a grant
+          Leaves,       \* whether processes leave voluntarily
+          Lapses,       \* whether to include lease expiries and restarts that can only revoke grants
           Cordons       \* whether a slot may be without an owner although there are members
 
 \* With one slot, and where an epoch is heard only by its grants, a higher fence never comes from a
-\* lower epoch: no grant is ever refused for its epoch.
+\* lower epoch: no grant is ever rejected for its epoch.
 EpochsMatter == HearEpochs \/ Cardinality(Slots) > 1
 
 SlotsOwned == Cordons \/ members' = {} \/ \A s \in Slots : owner'[s] # Nobody
@@ -28,8 +27,9 @@ MCStartEpoch == (epoch < MaxEpoch \/ (~EpochsMatter /\ waited # {})) /\ StartEpo
 MCRaiseFence(s) == fence[s] < MaxFence /\ RaiseFence(s)
 MCHearEpoch(i) == HearEpochs /\ RecvEpoch(i)
 MCLeave(i) == Leaves /\ Leave(i)
-\* A lease that runs out while nothing is held only delays the next grant; that of a member whose right
-\* would not be renewed, or of a removed incarnation that starts again, only takes rights away.
+\* Skip lease changes that cannot affect safety. An expiry while nothing is held only delays the
+\* next grant. An expiry without a regrant, or a restart for a removed incarnation, only revokes
+\* grants.
 MCLeaseRunsOut(i) ==
     /\ \/ i \in tombs
        \/ \E s \in Slots : (grant[i][s].live /\ (Lapses \/ fence[s] < MaxFence))
@@ -41,7 +41,7 @@ MCCrash(i) ==
 \* Lost messages are not counted here: with MaxLosses > 0 any number of them may be lost.
 MCLose == MaxLosses > 0 /\ Lose
 
-\* Which of the first members owns the slots makes no difference (two names, alike).
+\* By symmetry, it does not matter which initial member owns the slots.
 MCInit == Init /\ \E s \in Slots : owner[s] = 1
 
 MCNext ==
@@ -58,29 +58,28 @@ MCNext ==
 
 MCSpec == MCInit /\ [][MCNext]_vars
 
-\* Names: incarnations 1, 3, 5 are lives of one host, 2 and 4 of another.
+\* Incarnations 1, 3 and 5 belong to one host, and 2 and 4 to another.
 MCHostOf == [i \in Incarnations |-> IF i % 2 = 1 THEN "a" ELSE "b"]
 
 -----------------------------------------------------------------------------
-\* It can never again hold a right: its process has ended, or its last possible lease.
+\* The incarnation can never hold a grant again: its process or its last possible lease has ended.
 Spent(i) == \/ process[i] \in {"stopped", "crashed"}
             \/ (i \in over /\ i \notin members)
 
 -----------------------------------------------------------------------------
-(* The view.  It forgets what cannot make a difference any more:             *)
-(* - a table that nobody can still install;                                  *)
-(* - a grant that its addressee can never accept (it is spent, its table has *)
-(*   passed the grant's since, the fence is used, the epoch is old);         *)
-(* - a release below the slot's since, or from somebody not pending: since   *)
-(*   only rises, and joins pending only together with a higher since;        *)
-(* - a request whose since or fence is not the slot's: both only rise;       *)
-(* - the farewell of a removed tombstone;                                    *)
-(* - a new epoch that nobody can still hear of;                              *)
-(* - a right that ended and is older than the table, except for the highest  *)
-(*   fence ever used;                                                        *)
-(* - whose the slots were in an installed table (since tells the grants      *)
-(*   apart), and everything about an incarnation that is spent;              *)
-(* - epochs, where they do not matter.                                       *)
+(* The view omits state that no longer matters:                              *)
+(* - tables that no host can still install;                                  *)
+(* - grants that can never be accepted (spent recipient, newer table, used   *)
+(*   token or old epoch);                                                    *)
+(* - releases below the slot's since or from a host that is not pending,     *)
+(*   because a host becomes pending only when since increases;               *)
+(* - requests with a stale since or token, because both only increase;       *)
+(* - deregistrations whose tombstone was removed;                            *)
+(* - epoch announcements that no host can still act on;                      *)
+(* - ended grants older than the table, except for the highest token used;   *)
+(* - the owners in installed tables (since identifies the grant), and all    *)
+(*   state of spent incarnations;                                            *)
+(* - epochs, unless EpochsMatter.                                            *)
 Useful(m) ==
     CASE m.kind = "table" ->
              \E i \in Incarnations :
@@ -119,10 +118,10 @@ View == <<version, members, issued, tombs, owner, since, pending, fence,
           over \cap tombs, {MessageView(m) : m \in {x \in msgs : Useful(x)}}>>
 
 -----------------------------------------------------------------------------
-(* The page Placement, for each slot.  Its history is in the messages: this  *)
-(* is for models in which none is lost.  Whoever gets a slot that nobody had *)
-(* is granted it in the same step, for which the page takes two: such steps  *)
-(* are left out.                                                             *)
+(* The refinement mapping to Placement, per slot. It rebuilds the history    *)
+(* from messages, so it requires a model without loss. Steps that assign and *)
+(* grant an unowned slot are excluded, because Placement needs two steps for *)
+(* that.                                                                     *)
 GrantedMoves(s) == {m.since : m \in {x \in Messages("grant") : x.slot = s}}
 History(s) ==
     [v \in 1..version |->
@@ -149,34 +148,34 @@ RefinesPlacement ==
                           \/ UNCHANGED Page(s)!vars]_vars
 
 -----------------------------------------------------------------------------
-(* Situations that must be reachable: each is denied, and must be violated.  *)
+(* Reachability checks. TLC must violate each of these invariants. *)
 
 Zombie(i) == i \in issued \ members /\ process[i] = "running"
 
-\* A slot is served after its earlier owner ran out of its lease and was removed without a farewell.
+\* A slot is served after its previous owner's lease expired without a deregistration.
 NeverServedAfterLeaseRanOut ==
     ~\E i, j \in Incarnations, s \in Slots :
         /\ Holds(i, s)
         /\ grant[j][s].live /\ ~lease[j] /\ grant[j][s].fence < grant[i][s].fence
-\* Version, owner and since from one leader, the grant from the next.
+\* One leader moves a slot and the next one grants it.
 MovesUnderFirstLeader == version' # version => epoch = 1
 NeverHandedOverAcrossLeaders ==
     ~\E i \in Incarnations, s \in Slots :
         /\ Holds(i, s) /\ heard[i] = 2
         /\ \E j \in Incarnations \ {i} : (grant[j][s].fence # 0 /\ grant[j][s].fence < grant[i][s].fence)
         /\ \A m \in Messages("grant") : ((m.to = i /\ m.since = grant[i][s].since) => m.epoch = 2)
-\* Somebody who served under version 1 goes straight to version 3, lets go, and says so.
+\* A host that served under version 1 skips to version 3 and reports a release.
 NeverReleasedAfterSkipping ==
     ~\E i \in Incarnations, s \in Slots :
         /\ i \in pending[s] /\ since[s] = 3 /\ Cardinality(pending[s]) = 2
         /\ grant[i][s].fence = 1
         /\ Released(i, s, 3) \in msgs /\ Released(i, s, 2) \notin msgs
-\* A removed incarnation, its old table still installed and its lease running, has a grant in reach.
+\* A grant is in flight to a removed incarnation that still has its old table and a valid lease.
 NeverLateGrantForRemoved ==
     ~\E i \in Incarnations, s \in Slots : (Zombie(i) /\ ENABLED Accept(i, s))
-\* Three lives wait for each other: two earlier owners are pending at the same time.
+\* Two previous owners are pending at the same time.
 NeverTwoPending == \A s \in Slots : Cardinality(pending[s]) < 2
-\* A restarted host serves again while its former life still runs and does not know.
+\* A restarted host serves while its previous incarnation is still running, unaware.
 NeverServedWithZombie ==
     ~\E i, j \in Incarnations, s \in Slots :
         (i # j /\ HostOf[i] = HostOf[j] /\ Holds(i, s) /\ grant[j][s].live /\ process[j] = "running")
@@ -185,7 +184,7 @@ NeverReturned ==
     ~\E i, j \in Incarnations, s \in Slots :
         (i # j /\ Holds(i, s) /\ grant[i][s].fence >= 3 /\ grant[j][s].fence \in 2..(grant[i][s].fence - 1)
             /\ \E m \in Messages("released") : (m.from = i /\ m.upto >= 2))
-\* A lease ran out and started again, and the slot is served again under a higher fence of the same since.
+\* After a lease expiry, the slot is served again with the same since and a higher token.
 NeverRegranted ==
     ~\E i \in Incarnations, s \in Slots :
         (Holds(i, s) /\ Request(i, s, grant[i][s].since, grant[i][s].fence - 1) \in msgs)

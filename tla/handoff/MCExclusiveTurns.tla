@@ -1,6 +1,6 @@
 -------------------------- MODULE MCExclusiveTurns --------------------------
 (* ExclusiveTurns within the bounds of MCExclusiveHandoff, and at most       *)
-(* MaxWrites writes on their way to the store at the same time.              *)
+(* MaxWrites writes in flight to the store at the same time.                 *)
 EXTENDS ExclusiveTurns, MCExclusiveHandoff
 
 CONSTANT MaxWrites
@@ -16,15 +16,15 @@ MCTurnsNext ==
 
 MCTurnsSpec == MCTurnsInit /\ [][MCTurnsNext]_turnVars
 
-\* A turn of an incarnation that can never again hold a right has no effects.
+\* A turn of an incarnation that can never again hold a grant has no effects.
 TurnsView == <<View, [i \in Incarnations |-> IF Spent(i) THEN NoTurns ELSE turn[i]], writes, stored>>
 
 -----------------------------------------------------------------------------
-(* Situations that must be reachable: each is denied, and must be violated.  *)
+(* Reachability checks. TLC must violate each of these invariants. *)
 
-\* The store meets a write of a former owner.
+\* A previous owner's write reaches the store.
 NeverStaleWrite == \A w \in writes : w.fence >= stored[w.slot]
-\* A turn that was admitted under an earlier right meets a live right of its own host.
+\* A turn from an earlier grant is still running when its host holds a new one.
 NeverTurnOutlivesGrant ==
     ~\E i \in Incarnations, s \in Slots : (turn[i][s] # 0 /\ Holds(i, s) /\ grant[i][s].fence # turn[i][s])
 =============================================================================

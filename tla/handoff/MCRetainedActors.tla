@@ -1,5 +1,5 @@
 -------------------------- MODULE MCRetainedActors --------------------------
-(* Bounds of RetainedActors: the hosts are alike.                            *)
+(* Bounds of RetainedActors: hosts are symmetric.                            *)
 EXTENDS RetainedProof, TLC
 
 Symmetry == Permutations(Hosts)

@@ -1,8 +1,7 @@
 ---------------------------- MODULE NamespaceLives ----------------------------
-(* How an exclusive namespace begins again: after it was deleted and created *)
-(* again, and after a backup was restored into a new cluster.  No version    *)
-(* and no fence is used twice, and nobody serves beside a host of an earlier *)
-(* life of the namespace.                                                    *)
+(* Recreating a deleted exclusive namespace, and restoring one into a new    *)
+(* cluster. No version or fencing token is reused, and no host serves        *)
+(* concurrently with a host from an earlier lifetime of the namespace.       *)
 (*                                                                           *)
 (* The log keeps the watermark of a deleted namespace: its highest version   *)
 (* and fence.  To free the name, it merges the watermark into a floor that   *)
@@ -10,16 +9,15 @@
 (* It has a higher generation, and each of its namespaces begins with one    *)
 (* tombstone, Former, that stands for all hosts that served before.          *)
 (*                                                                           *)
-(* One assumption is visible here: the operator stops the former cluster     *)
-(* before the restore (FormerClusterStops).  Otherwise the former cluster    *)
-(* goes on answering its hosts' renewals, the wait of the new cluster ends   *)
-(* although these hosts still serve, and a slot is served twice.  Fences     *)
-(* rise even then: a store that checks them accepts no write of the former   *)
-(* hosts after one of the new hosts.                                         *)
+(* The module assumes that the operator stops the old cluster before a       *)
+(* restore (FormerClusterStops). Otherwise the old cluster keeps renewing    *)
+(* leases past the new cluster's wait, and two hosts serve one slot. Tokens  *)
+(* increase even then, so a fencing store rejects an old host's writes once  *)
+(* a new host has written.                                                   *)
 (*                                                                           *)
-(* Left out: what happens within one life (ExclusiveHandoff).  So there is   *)
-(* one slot here, which the only member owns, and a host whose lease has run *)
-(* out does not come back.                                                   *)
+(* ExclusiveHandoff covers events within one lifetime. Here there is one     *)
+(* slot, owned by the only member, and a host whose lease expires never      *)
+(* returns.                                                                  *)
 (*                                                                           *)
 (* In the code: core/state/deleted_namespaces.py and slot_membership.py.     *)
 EXTENDS Naturals, TLC
@@ -35,16 +33,16 @@ VARIABLES
   generation,
   exists,             \* whether the cluster has the namespace
   version, fence,     \* the highest that the namespace has used
-  watermark,          \* what the log keeps under the name of the deleted namespace
-  floor,              \* what it keeps for all names that it has forgotten
+  watermark,          \* highest version and token of the deleted namespace
+  floor,              \* merged watermark of all forgotten names
   owner,              \* the member that owns the slot, or Nobody
   tombs,              \* tombstones: the slot is granted when there are none
   issued,             \* incarnations that were ever members
   \* @owner: host
-  grant,              \* fence of the host's right, 0 if it has none
+  grant,              \* fencing token of the host's grant, 0 if none
   \* @owner: environment
   lease,              \* "none", "running" or "over"
-  former,             \* hosts that are members in the eyes of a former cluster
+  former,             \* hosts that an old cluster still considers members
   old,                \* hosts whose running lease was given before the newest restore
   \* @owner: network
   grants,
@@ -122,8 +120,8 @@ Remove ==
     /\ tables' = tables \cup {[version |-> version + 1, owner |-> Nobody]}
     /\ UNCHANGED <<generation, exists, fence, watermark, floor, issued, grant, lease, former, old, grants>>
 
-\* The leader has waited for as long as a lease can run (module Leases).  Former is waited for from the start of the new
-\* cluster: every lease that was given before has run out, unless a former cluster has renewed it.
+\* The leader has waited out a full lease (module Leases). The wait for Former starts with the new
+\* cluster, so every earlier lease has expired unless an old cluster renewed it.
 \* @actor: environment
 WaitRunsOut(t) ==
     /\ t \in tombs
@@ -166,7 +164,7 @@ FormerRenews(h) ==
     /\ UNCHANGED <<generation, exists, version, fence, watermark, floor, owner, tombs, issued, grant, lease, former,
                    grants, tables>>
 
-\* A new cluster takes over, of a generation that no cluster had before.  Grants of the former one may still arrive.
+\* A new cluster takes over in an unused generation. The old cluster's grants may still arrive.
 \* @actor: environment
 Restore(g) ==
     /\ g > generation
@@ -193,7 +191,7 @@ SingleActivation == \A g, h \in Hosts : (g # h => ~(Serves(g) /\ Serves(h)))
 \* Each grant has a higher fence than all before it, those of former clusters included.
 FenceMonotonic == [][\A m \in grants' \ grants, n \in grants : m.fence > n.fence]_vars
 
-\* No version stands for two tables, also across deletions and restores.
+\* No version identifies two tables, even across deletions and restores.
 GenerationExact == \A t, u \in tables : (t.version = u.version => t.owner = u.owner)
 
 \* The leader waits only while a lease runs, and then the owner has a grant.
@@ -209,6 +207,6 @@ TypeOK ==
     /\ tombs \subseteq Hosts \cup {Former}
     /\ issued \subseteq Hosts /\ former \subseteq issued /\ old \subseteq issued
 
-\* For TLC: the hosts are alike.
+\* For TLC: hosts are symmetric.
 Symmetry == Permutations(Hosts)
 =============================================================================

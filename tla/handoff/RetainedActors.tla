@@ -1,24 +1,21 @@
 --------------------------- MODULE RetainedActors ---------------------------
-(* How one slot of an exclusive namespace moves while an actor of it still   *)
-(* has a turn: everybody else in the slot moves at once, and the actor when  *)
-(* its turn is over.                                                         *)
+(* Moving a slot while one of its actors is in a turn. The other actors move *)
+(* immediately, and that actor follows when its turn ends.                   *)
 (*                                                                           *)
-(* The slot has two parts here: the one actor whose turn may be long, and    *)
-(* the rest.  They share owner, since and pending in the replicated state.   *)
-(* A host ends its right to each part by itself, and reports each.  A leader *)
-(* grants a part to the owner as soon as every earlier owner has reported    *)
-(* that part, and proposes to empty pending when all have reported both.     *)
+(* The slot has two parts: the actor with the long turn, and the rest. They  *)
+(* share owner, since and pending. A host releases and reports each part     *)
+(* separately. A leader grants a part once every previous owner has released *)
+(* it, and proposes to clear pending once they have released both.           *)
 (*                                                                           *)
-(* A report is a fact that does not age: "when I had table v, I held no      *)
-(* right to this part from before v, and I never will again".  So it does    *)
-(* not matter which leader heard it, and a grant that was true once stays    *)
-(* true however late it arrives.  That is why leaders and grants on their    *)
-(* way need no variables: Serve is a grant of any leader, also of a deposed  *)
-(* one that knows only the table of version v, and its acceptance.           *)
+(* A report never becomes stale: "as of table v, I hold no older grant for   *)
+(* this part and never will". So it does not matter which leader received    *)
+(* it, or how late the resulting grant arrives. Leaders and in-flight grants *)
+(* therefore need no variables. Serve combines sending and accepting a grant *)
+(* from any leader, including a deposed one that knows only version v.       *)
 (*                                                                           *)
-(* A lease that lapses ends the rights to both parts, and the host may get   *)
-(* new ones.  Left out, because ExclusiveHandoff has them: the fences that   *)
-(* tell these rights apart, incarnations that return, several slots.         *)
+(* A lease expiry ends the grants for both parts, and the host may get new   *)
+(* ones. ExclusiveHandoff covers fencing tokens, restarts and multiple       *)
+(* slots.                                                                    *)
 EXTENDS Naturals
 
 CONSTANTS
@@ -29,14 +26,14 @@ ASSUME MaxVersion >= 1
 
 VARIABLES
   \* @owner: network
-  \* What the log has committed. Leaders and their tables and grants carry it to every host.
+  \* The committed state, which reaches every host through tables and grants.
   version,          \* of the newest table
-  pending,          \* by version: earlier owners that may hold a right
+  pending,          \* by version: earlier owners that may hold a grant
   members,
   owner, since,     \* by version: the tables
   \* @owner: host
   table,            \* the version that the host has installed
-  grant,            \* by part: since of the right that the host has, or 0
+  grant,            \* by part: since of the held grant, or 0
   alive,
   \* @owner: network
   reported          \* by host and part: the highest version of a report, or 0
@@ -80,7 +77,7 @@ Remove(h) ==
     /\ members' = members \ {h}
     /\ UNCHANGED <<version, pending, owner, since, table, grant, alive, reported>>
 
-\* The log empties pending: every earlier owner has let go of everything.
+\* Clear pending once every previous owner has released both parts.
 \* @actor: server
 Confirm ==
     /\ pending[version] # {}
@@ -88,7 +85,7 @@ Confirm ==
     /\ pending' = [pending EXCEPT ![version] = {}]
     /\ UNCHANGED <<version, members, owner, since, table, grant, alive, reported>>
 
-\* A removed host is gone for certain, by its farewell or because its last lease has run out.
+\* A removed host has deregistered, or its last lease has expired.
 \* @actor: environment
 GoneForCertain(h) ==
     /\ h \notin members
@@ -97,8 +94,8 @@ GoneForCertain(h) ==
     /\ pending' = [pending EXCEPT ![version] = @ \ {h}]
     /\ UNCHANGED <<version, members, owner, since, table, grant, alive, reported>>
 
-\* A leader that knows the table of version v grants a part of the slot, and the owner takes it: the
-\* grant is of the table that the host has, and no earlier right of the host to this part lives.
+\* A leader at version v grants one part of the slot. The owner accepts if the grant matches its
+\* table and it holds no earlier grant for that part.
 \* @actor: host h
 Serve(h, p, v) ==
     /\ v <= version
@@ -113,14 +110,14 @@ Serve(h, p, v) ==
 -----------------------------------------------------------------------------
 (* Hosts.                                                                    *)
 
-\* Any newer table, whatever was skipped: also one that is no longer the newest.
+\* Install any newer table, not necessarily the latest.
 \* @actor: host h
 Install(h) ==
     /\ alive[h]
     /\ \E v \in (table[h] + 1)..version : table' = [table EXCEPT ![h] = v]
     /\ UNCHANGED <<version, pending, members, owner, since, grant, alive, reported>>
 
-\* A part that the table took away is let go: the rest after the drain, the actor when its turn is over.
+\* Release a lost part: the actor after its turn, or the rest after the drain.
 \* @actor: host h
 Release(h, p) ==
     /\ alive[h]
@@ -129,7 +126,7 @@ Release(h, p) ==
     /\ grant' = [grant EXCEPT ![h][p] = 0]
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
-\* A renewal tells of both parts.
+\* A renewal reports on both parts.
 \* @actor: host h
 Report(h) ==
     /\ alive[h]
@@ -138,7 +135,7 @@ Report(h) ==
     /\ reported' # reported
     /\ UNCHANGED <<version, pending, members, owner, since, table, grant, alive>>
 
-\* The lease runs out, and starts again with the next answer: the host holds nothing, and retains no actor any more.
+\* The lease expires and restarts. The host loses all grants and retained actors.
 \* @actor: environment
 Lapse(h) ==
     /\ alive[h]
@@ -146,7 +143,7 @@ Lapse(h) ==
     /\ grant' = [grant EXCEPT ![h] = [p \in Parts |-> 0]]
     /\ UNCHANGED <<version, pending, members, owner, since, table, alive, reported>>
 
-\* The process dies, or its last lease runs out, or it has let go of everything and leaves.
+\* The process dies, or its last lease runs out, or it has released everything and leaves.
 \* @actor: environment
 Die(h) ==
     /\ alive[h]
@@ -162,9 +159,9 @@ Next ==
 
 Spec == Init /\ [][Next]_vars
 
-(* Fairness: hosts install, let go of idle actors, and report; leaders       *)
-(* remove the dead; removed hosts lose their lease.  Of the end of the       *)
-(* actor's turn nothing is assumed but in TurnsEnd.                          *)
+(* Fairness: hosts install tables, release idle actors and report; leaders   *)
+(* remove dead hosts; removed hosts lose their lease. Only TurnsEnd assumes  *)
+(* that the actor's turn ends.                                               *)
 Fair ==
     /\ \A h \in Hosts :
            /\ WF_vars(Install(h))
@@ -180,14 +177,14 @@ TurnsEnd ==
     /\ WF_vars(\E h \in Hosts : Serve(h, "actor", version))
 
 -----------------------------------------------------------------------------
-\* Two hosts never have a right to the same part, so that no actor is active twice.
+\* No two hosts hold the same part, so no actor is active twice.
 SingleActivation ==
     \A p \in Parts, g, h \in Hosts : (g # h => (grant[g][p] = 0 \/ grant[h][p] = 0))
 
 PendingCoversGrants ==
     \A p \in Parts, h \in Hosts : (grant[h][p] # 0 => (h = owner[version] \/ h \in pending[version]))
 
-\* An owner that lives serves the rest of the slot again and again, also while the actor's turn goes on for ever.
+\* A live owner serves the rest of the slot infinitely often, even if the actor's turn never ends.
 Served(p) == alive[owner[version]] => grant[owner[version]][p] = since[version]
 OthersServed == []<>Served("rest")
 

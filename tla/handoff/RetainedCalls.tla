@@ -1,16 +1,15 @@
 ---------------------------- MODULE RetainedCalls ----------------------------
-(* Which calls reach an actor while its slot moves.  The former owner        *)
-(* finishes the turn that it has.  Meanwhile it lets in calls of the same    *)
-(* chain, which the turn may wait for, and calls of methods that may         *)
-(* interleave.  All other calls wait at the slot's new owner.                *)
+(* Call admission for an actor whose slot is moving. While the previous      *)
+(* owner finishes its turn, it admits calls from the same chain, which the   *)
+(* turn may be waiting for, and calls to interleaving methods. All other     *)
+(* calls wait at the new owner.                                              *)
 (*                                                                           *)
-(* Rights come and go as in RetainedActors, whose steps are all steps here   *)
-(* too (CallsKept).  A lease may lapse while turns run.  The host cancels    *)
-(* them, and what is left of them has no effects: their fence is not that of *)
-(* a later right.                                                            *)
+(* Every step of RetainedActors is also a step here (CallsKept). If a lease  *)
+(* expires, the host cancels its turns. A cancelled turn has no further      *)
+(* effect, because its fencing token matches no later grant.                 *)
 EXTENDS RetainedActors, TLC
 
-CONSTANT MaxTurns   \* at the same time, at one host
+CONSTANT MaxTurns   \* concurrent turns per host
 
 VARIABLES
   \* @owner: host
@@ -20,7 +19,7 @@ callVars == <<vars, turns>>
 
 CallsInit == Init /\ turns = [h \in Hosts |-> 0]
 
-\* A host gives up its right to the actor between turns only.  Turns end with their process.
+\* A host releases the actor only between turns. Turns end with their process.
 \* @actor: everybody
 CallsKept ==
     /\ \A h \in Hosts : ((alive'[h] /\ grant'[h]["actor"] # grant[h]["actor"]) => turns[h] = 0)
@@ -35,8 +34,8 @@ Admit(h) ==
     /\ turns' = [turns EXCEPT ![h] = 1]
     /\ UNCHANGED vars
 
-\* A call of the running chain, or of a method that may interleave.  It may have been sent long ago: what counts
-\* is that a turn still runs when the call arrives, whoever owns the slot by then.
+\* Admit a call from the running chain or to an interleaving method. A turn must still be running
+\* when it arrives, regardless of who owns the slot.
 \* @actor: host h
 LetIn(h) ==
     /\ turns[h] > 0
@@ -66,18 +65,18 @@ CallsSpec == CallsInit /\ [][CallsNext]_callVars
 \* Turns of the actor never run at two hosts.
 TurnsAtOneHost == \A g, h \in Hosts : (g # h => (turns[g] = 0 \/ turns[h] = 0))
 
-\* A turn runs only where the host has a right to the actor.
+\* A turn runs only where the host has a grant for the actor.
 TurnsHaveGrants == \A h \in Hosts : (turns[h] > 0 => grant[h]["actor"] # 0)
 
-\* A call that finds no turn is admitted only by the host that owns the slot in its own table: others wait there.
+\* If no turn is running, only a host that owns the slot in its own table admits a call.
 OthersWaitAtTheOwner ==
     [][\A h \in Hosts : ((turns[h] = 0 /\ turns'[h] > 0) => owner[table[h]] = h)]_callVars
 
 -----------------------------------------------------------------------------
-\* For TLC: the hosts are alike.
+\* For TLC: hosts are symmetric.
 Symmetry == Permutations(Hosts)
 
-\* A situation that must be reachable, so this fails: a host lets a call in though its table says that the slot moved.
+\* Reachability check, expected to fail: a host admits a call after learning that the slot moved.
 NeverLetInAfterMove ==
     [][\A h \in Hosts : (turns'[h] > turns[h] => grant[h]["actor"] = since[table[h]])]_callVars
 =============================================================================

@@ -1,7 +1,7 @@
 ------------------------- MODULE SIMExclusiveTurns --------------------------
-(* Long random runs in bounds that are too large to exhaust.  Faults and     *)
-(* batches are rolled for, so that hosts and leader get far enough between   *)
-(* them to grant, serve and hand over.                                       *)
+(* Long random runs with bounds too large to check exhaustively. Faults and  *)
+(* batches are rare, so that grants, turns and handoffs can complete between *)
+(* them.                                                                     *)
 EXTENDS MCExclusiveTurns
 
 Chance(percent) == RandomElement(1..100) <= percent

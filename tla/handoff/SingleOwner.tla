@@ -1,11 +1,10 @@
 ----------------------------- MODULE SingleOwner -----------------------------
-(* What the exclusive policy promises, and nothing else: at every moment a   *)
-(* slot is served by nobody or by one incarnation, and whoever begins to     *)
-(* serve it does so under a fence above all that were used for it before.    *)
-(* ExclusiveHandoff refines this module (property RefinesSingleOwner).       *)
+(* The abstract guarantee of the exclusive policy: at most one incarnation   *)
+(* serves a slot at any time, and each new holder has a higher fencing token *)
+(* than all earlier ones. ExclusiveHandoff refines this module               *)
+(* (RefinesSingleOwner).                                                     *)
 (*                                                                           *)
-(* Left out: everything about how it is done (tables, grants, leases), and   *)
-(* when: this module never promises that a slot is served at all.            *)
+(* Not modelled: the mechanism (tables, grants, leases) and liveness.        *)
 EXTENDS Naturals
 
 CONSTANTS Incarnations,   \* positive numbers
@@ -22,14 +21,14 @@ Init ==
     /\ holder = [s \in Slots |-> Nobody]
     /\ used = [s \in Slots |-> 0]
 
-\* A right begins: only where there is none, and only under a fence above all earlier ones.
+\* Grant a free slot, with a token higher than all earlier ones.
 Begin(i, s) ==
     /\ holder[s] = Nobody
     /\ holder' = [holder EXCEPT ![s] = i]
     /\ used'[s] > used[s]
     /\ used' = [used EXCEPT ![s] = used'[s]]
 
-\* Rights end, any number of them at once: a lease that runs out ends all rights of one incarnation.
+\* Any number of grants may end in one step, as when a lease expires.
 End ==
     /\ \A s \in Slots : holder'[s] \in {holder[s], Nobody}
     /\ UNCHANGED used

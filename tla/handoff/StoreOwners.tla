@@ -1,24 +1,22 @@
 ----------------------------- MODULE StoreOwners -----------------------------
-(* A state store passes from one placement cluster to another, because       *)
-(* operators began a new cluster, restored one, or run two by mistake.  The  *)
-(* clusters know nothing of each other: only the store has seen both.  It    *)
-(* accepts what a host does only under fences of the cluster that took it    *)
-(* last.                                                                     *)
+(* A state store passes between placement clusters when operators create a   *)
+(* new cluster, restore one, or run two by mistake. The clusters do not know *)
+(* of each other, so the store arbitrates: it accepts only fencing tokens    *)
+(* from the cluster that claimed it last.                                    *)
 (*                                                                           *)
-(* The store keeps a floor: a token of its owner, and the generation of the  *)
-(* owner's fences.  A host looks at the floor and says in its hello what it  *)
-(* found.  The first host that joins with the store has its cluster take it: *)
-(* the fences of this cluster then begin in a later generation.  Each host   *)
-(* sets the floor before it serves, and only if the floor is still the one   *)
-(* that it found.                                                            *)
+(* The store's ownership record holds an owner token and the owner's         *)
+(* generation. A host reads the record and includes it in its hello. The     *)
+(* first host to join makes its cluster claim the store in a later           *)
+(* generation. Before serving, each host writes the record with a            *)
+(* compare-and-set.                                                          *)
 (*                                                                           *)
-(* A store that another cluster owns is taken only after an operator has     *)
-(* allowed it, once for each command.  A host polls the floor, and on seeing *)
-(* another owner stops serving and joins again (SendHello).                  *)
+(* Each takeover from another cluster requires an operator's command. Hosts  *)
+(* poll the record. A host that sees another owner stops serving and rejoins *)
+(* (SendHello).                                                              *)
 (*                                                                           *)
-(* Left out: leases.  A cluster that takes a store waits for those of the    *)
-(* former owner's hosts, but a former owner that lives goes on renewing      *)
-(* them (NamespaceLives_BadFormerClusterRenews).                             *)
+(* Not modelled: leases. A new owner waits for the previous owner's leases,  *)
+(* but a previous owner that is still running keeps renewing them            *)
+(* (NamespaceLives_BadFormerClusterRenews).                                  *)
 (*                                                                           *)
 (* In the code: core/state/store_owners.py, host/stores/ownership.py.              *)
 EXTENDS Naturals
@@ -30,17 +28,17 @@ CONSTANTS
 
 VARIABLES
   \* @owner: server
-  generation,   \* cluster: of its fences
-  taken,        \* cluster: the floor that its hosts have to set, NoOwnership if it has not taken the store
+  generation,   \* cluster: generation of its fencing tokens
+  taken,        \* cluster: the record that its hosts must write, NoOwnership before a claim
   former,       \* cluster: the token that was there when it took the store
   takings,      \* cluster: how often it took the store, so that each token is new
-  allowed,      \* cluster: whether an operator has allowed its next taking
+  allowed,      \* cluster: whether an operator has allowed a takeover
   \* @owner: host
   fence,        \* generation of the fences under which it serves, 0 if it does not serve
   \* @owner: network
-  hello,        \* host to cluster: the floor that the host found
-  welcome,      \* cluster to host: the floor to set, and the token that it replaces
-  ownership         \* of the store, which answers everybody
+  hello,        \* host to cluster: the record that the host read
+  welcome,      \* cluster to host: the record to write, and the token that it replaces
+  ownership         \* the store's record, readable by all hosts
 
 vars == <<generation, taken, former, takings, allowed, fence, hello, welcome, ownership>>
 
@@ -61,7 +59,7 @@ Init ==
     /\ ownership = NoOwnership
 
 -----------------------------------------------------------------------------
-\* A host starts, or starts again, and looks at the floor.
+\* A host starts or restarts, and reads the ownership record.
 \* @actor: host m
 SendHello(m) ==
     /\ fence' = [fence EXCEPT ![m] = 0]
@@ -91,7 +89,7 @@ Take(m) ==
         /\ Welcomes(m, mine, found.owner)
         /\ UNCHANGED <<fence, ownership>>
 
-\* Later hosts may join unless they have found the floor of somebody else.
+\* Later hosts may join unless they read another owner's record.
 \* @actor: server
 Join(m) ==
     LET c == m[1] IN
@@ -101,7 +99,7 @@ Join(m) ==
         /\ Welcomes(m, taken[c], found.owner)
         /\ UNCHANGED <<generation, taken, former, takings, allowed, fence, ownership>>
 
-\* The store compares and sets.  A host whose floor is not there afterwards does not serve, and has to look again.
+\* Compare-and-set the record. If it ends up different, the host must reread it and does not serve.
 \* @actor: host m
 SetOwnership(m) ==
     \E told \in welcome[m] :
@@ -126,16 +124,16 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-\* The store looks at the generation of a fence.  So it accepts only what hosts of its owner do.
+\* The store checks each token's generation, so it accepts only its owner's hosts.
 StoreHasOneCluster == \A m \in Members : fence[m] # 0 /\ fence[m] = ownership.generation => m[1] = ownership.owner[1]
 
-\* Each new owner of the store has a later generation, also a cluster that takes the store back.
-\* The generation of a cluster never falls.
+\* Each new owner, even a returning one, has a higher generation. A cluster's generation never
+\* decreases.
 GenerationsRise ==
     [][/\ ownership'.owner # ownership.owner => ownership'.generation > ownership.generation
        /\ \A c \in Clusters : generation'[c] >= generation[c]]_vars
 
-\* No cluster takes the store of another one by itself.
+\* No cluster takes another's store without an operator's command.
 TakeoverIsExplicit ==
     [][\A c \in Clusters : takings'[c] > takings[c] /\ former'[c][1] \notin {0, c} => allowed[c]]_vars
 

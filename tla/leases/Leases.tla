@@ -1,31 +1,30 @@
 ------------------------------- MODULE Leases -------------------------------
-(* How long a leader must wait before it may say of a removed host "gone for *)
-(* certain", when clocks run at different rates.                             *)
+(* How long a leader must wait before a removed host's lease has definitely  *)
+(* expired, given clock drift.                                               *)
 (*                                                                           *)
-(* Modelled: a clock for each process, read in whole units, that gains       *)
-(* between Slow and Fast parts of a unit in each instant of real time, so    *)
-(* that (1 + rho) / (1 - rho) = Fast / Slow; renewals that carry a number;   *)
-(* leaders that collect renewals, confirm their leadership by a round of the *)
-(* log, and only then answer; leaders that were deposed and do not know it;  *)
-(* removals; a host's last word; a host's three deadlines (admit, cancel,    *)
-(* gate) and pauses of a host at any point.                                  *)
+(* Modelled: per-process clocks, read in whole units, that advance by Slow   *)
+(* to Fast parts of a unit per instant, so that (1 + rho) / (1 - rho) = Fast *)
+(* / Slow; numbered renewals; leaders that collect renewals and confirm      *)
+(* their leadership through the log before replying; leaders unaware that    *)
+(* they were deposed; removals; deregistration; a host's three deadlines     *)
+(* (admission, cancellation, expiry); host pauses at any point.              *)
 (*                                                                           *)
-(* A host here is one incarnation: once removed it never comes back.  Left   *)
-(* out: slots, tables and grants (module ExclusiveHandoff, which takes from  *)
-(* here the one fact GoneImpliesLeaseExpired), and how the log is kept (module   *)
-(* RaftMembership): an entry commits in one step, in the epoch of that step. *)
+(* A host here is one incarnation and never returns once removed. Not        *)
+(* modelled: slots, tables and grants (see ExclusiveHandoff, which relies    *)
+(* only on GoneImpliesLeaseExpired), and log replication (see                *)
+(* RaftMembership). An entry commits in one step, in the epoch current at    *)
+(* that step.                                                                *)
 (*                                                                           *)
-(* In the implementation: the lease part of the host's side and of the       *)
-(* leader's side in core.                                                    *)
+(* In the code: core/hosts/leases.py and its use by hosts and leaders.       *)
 EXTENDS Integers, Sequences, FiniteSets
 
 CONSTANTS
   Hosts, Replicas,
-  Unit,             \* parts in one unit of a clock reading; what is below a unit is cut off
+  Unit,             \* parts per clock unit; readings are truncated to whole units
   Slow, Fast,       \* parts that a clock gains per instant of real time, at least and at most
   Lease,            \* units, as are the next two
   Drain,            \* a turn gets at least this long before it is cancelled
-  Margin            \* a cancelled turn has this long before the gate shuts
+  Margin            \* time between cancellation and lease expiry
 
 ASSUME /\ Slow \in Nat \ {0} /\ Fast >= Slow
        /\ Margin * Unit >= Fast          \* an instant is not longer than the margin
@@ -36,23 +35,23 @@ VARIABLES
   hostClock,        \* in parts
   sentAt,           \* reading at which each renewal was sent, by number
   base,             \* send time of the newest renewal known to be answered, or None
-  stopped,          \* it stopped admitting for ever and said so
+  stopped,          \* whether it has stopped and deregistered
   turn,             \* the running turn: state, and the reading at its admission
   \* @owner: replica
   replicaClock,     \* in parts
-  leads,            \* the epoch in which the replica believes to lead, 0 if none
+  leads,            \* the epoch that the replica believes it leads, 0 if none
   epochBegan,           \* reading when it began to lead
   round,            \* the round that confirms leadership: state, and the renewals <<host, number>> collected for it
-  lastReply,       \* reading at the last answer to each host in this epoch, or None
+  lastReply,       \* reading at the last reply to each host in this epoch, or None
   removed,          \* hosts whose removal the replica applied
-  deregistrations,        \* hosts whose farewell it heard in this epoch
+  deregistrations,        \* hosts that deregistered with it in this epoch
   \* @owner: network
   epoch,            \* the log: the newest committed leader epoch,
   out,              \* committed removals,
-  declaredGone,           \* hosts that some leader declared gone for certain
+  declaredGone,           \* hosts that some leader declared definitely gone
   msgs,
   \* @owner: ghost
-  paused            \* the host slept over a deadline of its running turn
+  paused            \* whether the host paused past a deadline of its running turn
 
 hostVars    == <<hostClock, sentAt, base, stopped, turn>>
 replicaVars == <<replicaClock, leads, epochBegan, round, lastReply, removed, deregistrations>>
@@ -71,16 +70,14 @@ Later(a, b) == IF a = None THEN b ELSE IF b = None THEN a ELSE IF a > b THEN a E
 \* lease * (1 + rho) / (1 - rho), rounded up.
 RoundedUp == (Lease * Fast + Slow - 1) \div Slow
 
-\* One unit more, because a difference of two readings that are cut off may show up to one unit more
-\* than has passed.
+\* Add one unit, because truncated readings can overstate elapsed time by up to that much.
 SafeWait == RoundedUp + 1
 
-\* The host's side: how much of the lease is used, on its own clock, counted from the moment at which
-\* it sent the renewal.
+\* Lease time used, measured on the host's clock from when it sent the renewal.
 Used(h) == HostNow(h) - base[h]
 LeaseValid(h) == ~stopped[h] /\ base[h] # None /\ Used(h) < Lease
 
-\* The leader's side: the host will never pass its gate again.
+\* The leader concludes that the host will never pass a lease check again.
 WaitIsOver(r, h) == ReplicaNow(r) - Later(epochBegan[r], lastReply[r][h]) >= SafeWait
 Gone(r, h) == leads[r] # 0 /\ h \in removed[r] /\ (h \in deregistrations[r] \/ WaitIsOver(r, h))
 
@@ -135,7 +132,7 @@ SendRenewal(h) ==
     /\ msgs' = msgs \cup {Renewal(h, Len(sentAt[h]) + 1)}
     /\ UNCHANGED <<hostClock, base, stopped, turn, replicaVars, logVars, paused>>
 
-\* The answer extends the lease from the send time of the renewal that it echoes.
+\* The reply extends the lease from the send time of the renewal that it echoes.
 \* @actor: host h
 RecvReply(h) ==
     /\ ~stopped[h]
@@ -146,7 +143,7 @@ RecvReply(h) ==
            /\ base' = [base EXCEPT ![h] = sentAt[h][m.number]]
     /\ UNCHANGED <<hostClock, sentAt, stopped, turn, replicaVars, logVars, msgs, paused>>
 
-\* First deadline: a turn that may need the whole drain time must fit in.
+\* First deadline: admit a turn only if its full drain time fits in the lease.
 \* @actor: host h
 Admit(h) ==
     /\ turn[h].state = "none"
@@ -155,14 +152,15 @@ Admit(h) ==
     /\ turn' = [turn EXCEPT ![h] = [state |-> "running", since |-> HostNow(h)]]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs, paused>>
 
-\* Second deadline: what still runs is cancelled, early enough to end before the gate shuts.
+\* Second deadline: cancel running turns early enough to finish before the lease expires.
 \* @actor: host h
 Cancel(h) ==
     /\ CancelDue(h)
     /\ turn' = [turn EXCEPT ![h] = [@ EXCEPT !.state = "cancelled"]]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs, paused>>
 
-\* Third deadline: the gate.  The clock is read again at every effect and reply; no timer is trusted.
+\* Third deadline: the lease check. Every effect and reply rereads the clock instead of trusting a
+\* timer.
 \* @actor: host h
 Effect(h) ==
     /\ turn[h].state = "running"
@@ -170,7 +168,7 @@ Effect(h) ==
     /\ turn' = [turn EXCEPT ![h] = [@ EXCEPT !.state = "replied"]]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs, paused>>
 
-\* The turn is over; where its reply found the gate shut the caller is told "unknown".
+\* The turn ends. If its reply fails the lease check, the outcome is unknown.
 \* @actor: host h
 EndTurn(h) ==
     /\ (turn[h].state \in {"replied", "cancelled"} \/ (turn[h].state = "running" /\ ~LeaseValid(h)))
@@ -178,7 +176,7 @@ EndTurn(h) ==
     /\ paused' = [paused EXCEPT ![h] = FALSE]
     /\ UNCHANGED <<hostClock, sentAt, base, stopped, replicaVars, logVars, msgs>>
 
-\* The host stops for ever, and says so when nothing runs any more.
+\* The host stops permanently and deregisters once no turn is running.
 \* @actor: host h
 Deregister(h) ==
     /\ ~stopped[h]
@@ -188,7 +186,7 @@ Deregister(h) ==
     /\ UNCHANGED <<hostClock, sentAt, base, turn, replicaVars, logVars, paused>>
 
 -----------------------------------------------------------------------------
-(* A replica that leads, or believes so.                                     *)
+(* A replica that believes it is the leader. *)
 
 \* The epoch command commits; the replica has applied everything before it and knows nothing of the
 \* leases that its predecessors gave.  The predecessor may not notice.
@@ -213,7 +211,7 @@ ProposeRoundOf(r, items) ==
     /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastReply, removed, deregistrations, logVars,
                    msgs, paused>>
 
-\* Of the renewals that reached the replica some are collected, and wait for one entry of the log.
+\* Collect some of the received renewals and propose one log entry for them.
 \* @actor: replica r
 ProposeRound(r) == \E items \in SUBSET Renewals : ProposeRoundOf(r, items)
 
@@ -226,8 +224,8 @@ ConfirmRound(r) ==
     /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, lastReply, removed, deregistrations,
                    logVars, msgs, paused>>
 
-\* One host of the round is answered, unless the replica has seen its removal.  By now the replica may
-\* have been deposed long ago.
+\* Reply to one host in the round, unless its removal was applied. The replica may have been deposed
+\* since.
 \* @actor: replica r
 SendReply(r, h) ==
     /\ round[r].state = "confirmed"
@@ -252,7 +250,7 @@ StepDown(r) ==
     /\ round' = [round EXCEPT ![r] = NoRound]
     /\ UNCHANGED <<hostVars, replicaClock, epochBegan, lastReply, removed, deregistrations, logVars, msgs, paused>>
 
-\* A removal commits; the leader applies it at once, a deposed one does not see it.
+\* A removal commits. The current leader applies it immediately; deposed leaders do not see it.
 \* @actor: replica r
 CommitRemoval(r, h) ==
     /\ leads[r] # 0
@@ -272,7 +270,7 @@ RecvDeregistration(r, h) ==
     /\ UNCHANGED <<hostVars, replicaClock, leads, epochBegan, round, lastReply, removed,
                    logVars, msgs, paused>>
 
-\* Gone for certain: from here on the slots of the host may be granted to others.
+\* Declare the host gone, so that its slots may be granted to others.
 \* @actor: replica r
 RemoveTombstone(r, h) ==
     /\ Gone(r, h)
@@ -305,29 +303,29 @@ TypeOK ==
            /\ removed[r] \subseteq out
     /\ declaredGone \subseteq out
 
-\* The fact that the handoff builds on: whoever is gone for certain, in the judgement of any replica,
-\* now or at an earlier time, has its gate shut, now and for ever.
+\* The handoff relies on this: once any replica considers a host gone, its lease has expired and
+\* stays expired.
 GoneImpliesLeaseExpired ==
     \A h \in Hosts :
         ((h \in declaredGone \/ \E r \in Replicas : Gone(r, h)) => ~LeaseValid(h))
 
-\* No effect passes the gate of a host that is gone for certain, or outside its lease.
+\* A host has no effects outside its lease or after it is considered gone.
 EffectsInsideLease ==
     [][\A h \in Hosts :
           ((turn[h].state = "running" /\ turn'[h].state = "replied")
               => (LeaseValid(h) /\ h \notin declaredGone))]_vars
 
-\* An answer never shortens the lease, however late it comes.
+\* A reply never shortens the lease, however late it comes.
 LeasesGrow == [][\A h \in Hosts : base'[h] >= base[h]]_vars
 
-\* A turn has at least the drain time before it is cancelled.  A difference of readings that are cut
-\* off must be greater for that.
+\* A turn gets at least the drain time before cancellation. The comparison is strict because
+\* readings are truncated.
 DrainIsGiven ==
     [][\A h \in Hosts :
           ((turn[h].state = "running" /\ turn'[h].state = "cancelled")
               => HostNow(h) - turn[h].since > Drain)]_vars
 
-\* A turn of a host that was not paused never meets a shut gate.
+\* A turn never fails the lease check unless its host paused.
 PromptTurnsEndInside ==
     \A h \in Hosts : ((turn[h].state = "running" /\ ~paused[h]) => LeaseValid(h))
 =============================================================================

@@ -1,20 +1,18 @@
 ---------------------------- MODULE LeasesProof ----------------------------
-(* Why GoneImpliesLeaseExpired holds for any number of hosts, replicas, epochs   *)
-(* and renewals, any length of a lease, and endless time.  Each step of      *)
-(* Leases that begins where all these lemmas hold ends where they hold:      *)
-(* `make prove` shows this from the text of the modules, and TLC checks the  *)
-(* lemmas on random runs too.  tla/Proofs.md explains them.                  *)
+(* An inductive invariant that implies GoneImpliesLeaseExpired for any number of *)
+(* hosts, replicas, epochs and renewals, any lease length, and unbounded time.   *)
+(* `make prove` shows that every step of Leases preserves these lemmas, and TLC  *)
+(* also checks them on random runs. See tla/Proofs.md.                           *)
 (*                                                                           *)
-(* Clocks differ, so the proof needs what no process knows: the instant at   *)
-(* which something happened.  The variables below remember instants and      *)
-(* steer nothing.                                                            *)
+(* Clocks drift, so the proof needs the real time of events. The ghost       *)
+(* variables below record it without affecting the protocol.                 *)
 EXTENDS Leases
 
 VARIABLES
   \* @owner: ghost
   now,              \* instants since the beginning
   sends,            \* for each host and renewal: the instant, and the host's clock in parts
-  stamps,           \* for each replica and host: the same of the later of its epoch's beginning and last answer
+  stamps,           \* for each replica and host: the same for the epoch start or last reply, whichever is later
   begun             \* for each replica: the instant at which its epoch began
 
 proofVars == <<vars, now, sends, stamps, begun>>
@@ -26,7 +24,7 @@ ProofInit ==
     /\ stamps = [r \in Replicas |-> [h \in Hosts |-> [clock |-> 0, when |-> 0]]]
     /\ begun = [r \in Replicas |-> 0]
 
-\* All steps of Leases, each with what is remembered of it.
+\* The steps of Leases, with their ghost updates.
 \* @actor: everybody
 ProofNext ==
     \/ Tick /\ now' = now + 1 /\ UNCHANGED <<sends, stamps, begun>>
@@ -73,7 +71,7 @@ DeregistrationsAreTrue ==
     /\ \A m \in Messages("deregistration") : stopped[m.from]
     /\ \A r \in Replicas, h \in Hosts : (h \in deregistrations[r] => stopped[h])
 
-\* The slowest clock bounds from below what a host's clock gained since it sent a renewal.
+\* Since a renewal was sent, the host's clock has advanced at least at the slowest rate.
 SendsAreOld ==
     /\ now >= 0
     /\ \A h \in Hosts :
@@ -94,7 +92,7 @@ RepliesAreToRenewals ==
     /\ \A h \in Hosts :
            (base[h] # None => \E m \in Messages("reply") : (m.to = h /\ base[h] = sentAt[h][m.number]))
 
-\* The fastest clock bounds from above what a leader's clock gained since its stamp.
+\* Since its timestamp, the leader's clock has advanced at most at the fastest rate.
 StampsAreOld ==
     \A r \in Replicas, h \in Hosts :
         /\ replicaClock[r] >= 0
@@ -105,13 +103,14 @@ StampsAreOld ==
                   /\ stamps[r][h].when <= now
                   /\ replicaClock[r] - stamps[r][h].clock <= Fast * (now - stamps[r][h].when))
 
-\* What a leader may still answer was sent before the next leader's epoch began.
+\* Every renewal that a leader may still acknowledge was sent before the next epoch started.
 ConfirmedBeforeTheNextLeader ==
     \A q, r \in Replicas :
         ((round[q].state = "confirmed" /\ leads[r] > leads[q])
             => \A x \in round[q].items : sends[x[1]][x[2]].when <= begun[r])
 
-\* Who knows of a removal, or leads the newest epoch, has a stamp later than every renewal that was answered.
+\* A leader that knows of the removal, or leads the newest epoch, has a timestamp after every
+\* acknowledged renewal.
 AnsweredBeforeTheStamp ==
     \A r \in Replicas : \A m \in Messages("reply") :
         ((leads[r] # 0 /\ (m.to \in removed[r] \/ leads[r] = epoch))

@@ -1,11 +1,10 @@
 ------------------------------ MODULE MCLeases ------------------------------
-(* Bounds for exhaustive checking.  Real time is not bounded: the view holds *)
-(* ages instead of readings, and an age beyond which nothing changes any     *)
-(* more counts as that age.                                                  *)
+(* Bounds for exhaustive checking. Real time is unbounded: the view replaces *)
+(* clock readings with ages, capped where they stop mattering.               *)
 EXTENDS Leases, TLC
 
 CONSTANTS MaxRenewals, MaxEpoch,
-          Turns, Deregistrations      \* whether turns run, and whether hosts may say a last word
+          Turns, Deregistrations      \* whether turns run, and whether hosts may deregister
 
 \* Which replica leads first makes no difference.
 FirstReplica == CHOOSE r \in Replicas : \A q \in Replicas : r <= q
@@ -36,7 +35,7 @@ TooFast == Slow..(Fast + 1)
 IsPaused == 0..Fast
 
 -----------------------------------------------------------------------------
-(* Situations that must be reachable: each is denied, and must be violated.  *)
+(* Reachability checks. TLC must violate each of these invariants. *)
 
 \* A deposed leader answers a round that was confirmed while it led.
 NeverAnsweredByDeposed ==
@@ -44,11 +43,11 @@ NeverAnsweredByDeposed ==
 \* Two leaders, one of them deposed, both have waited long enough for a host.
 NeverGoneInTwoEpochs ==
     ~\E r, q \in Replicas, h \in Hosts : leads[r] # leads[q] /\ Gone(r, h) /\ Gone(q, h)
-\* An answer extends a lease that has not run out.
+\* A reply extends a lease that has not run out.
 NeverRenewedTwice == [][\A h \in Hosts : LeaseValid(h) => base'[h] = base[h]]_vars
-\* A host slept with a turn running until its gate was shut.
+\* A host paused during a turn until its lease expired.
 NeverPausedPastExpiry == ~\E h \in Hosts : turn[h].state = "running" /\ ~LeaseValid(h)
-\* A host is gone by its own word, well before the wait is over.
+\* A host deregisters well before the wait is over.
 NeverGoneByDeregistration == ~\E r \in Replicas, h \in Hosts : Gone(r, h) /\ ~WaitIsOver(r, h)
 
 -----------------------------------------------------------------------------
@@ -70,7 +69,7 @@ ReplicaView(r) ==
            [h \in Hosts |-> Age(ReplicaNow(r), Later(epochBegan[r], lastReply[r][h]), SafeWait)],
            round[r], removed[r], deregistrations[r]>>
 
-\* A renewal whose number is worth nothing any more, and its answer, are forgotten.
+\* Omit superseded renewals and their replies.
 Useful(m) ==
     CASE m.kind = "renewal" -> (HostNow(m.from) - sentAt[m.from][m.number] < Lease /\ ~stopped[m.from])
       [] m.kind = "reply" -> /\ HostNow(m.to) - sentAt[m.to][m.number] < Lease
@@ -78,7 +77,7 @@ Useful(m) ==
                              /\ ~stopped[m.to]
       [] OTHER -> TRUE
 
-\* For the run without the view, in which clocks would go on for ever.
+\* Bounds the clocks in configs without the view.
 TimeEnds == \A h \in Hosts : HostNow(h) < 3 * Lease
 
 View == <<[h \in Hosts |-> HostView(h)], [r \in Replicas |-> ReplicaView(r)], epoch, out, declaredGone,

@@ -1,6 +1,6 @@
 --------------------------- MODULE SIMLeasesProof --------------------------
-(* The lemmas of LeasesProof on random runs: real time has no end, and no    *)
-(* view can leave it out here.                                               *)
+(* Checks the lemmas of LeasesProof on random runs, because they depend on   *)
+(* unbounded real time that no view can omit.                                *)
 EXTENDS LeasesProof
 
 CONSTANTS MaxRenewals, MaxEpoch
@@ -10,8 +10,8 @@ Bounded ==
     /\ epoch' <= MaxEpoch
     /\ \A h \in Hosts : Len(sentAt'[h]) <= MaxRenewals
 
-\* TLC draws one of the disjuncts, and takes each value of `share` for one. With equal shares, hosts would stop and
-\* leaders would resign before any lease is granted.
+\* TLC picks a random disjunct and counts each value of `share` as one. Without this weighting,
+\* hosts would stop and leaders resign before any lease was granted.
 Ends == <<stopped, out, leads>>' # <<stopped, out, leads>>
 SIMProofNext ==
     \/ \E share \in 1..12 : Bounded /\ now' = now /\ ~Ends

@@ -1,19 +1,18 @@
 -------------------------- MODULE MCRaftMembership --------------------------
 (***************************************************************************)
-(* Bounds for RaftMembership, as guards: nothing is cut off by constraints.*)
-(* Crashes need no bound. They bring no new values, so their number does   *)
-(* not make the model infinite.                                            *)
+(* Bounds for RaftMembership, as guards rather than constraints. Crashes   *)
+(* need no bound, because they introduce no new values.                    *)
 (***************************************************************************)
 EXTENDS RaftMembership, TLC
 
 CONSTANTS
   MaxTerm,      \* highest term that a replica may start
   MaxLog,       \* longest log that a leader may extend beyond its epoch entry
-  MaxCopies,    \* how often one submitted command may stand in one log
+  MaxCopies,    \* copies of one submitted command per log
   MaxGen,       \* highest generation that a restore may start
   MayExpire,    \* sessions that leaders may expire
   Faults,       \* "kill" and "power": which crashes there are
-  First, Second,\* who may stand in odd and in even terms; Nobody: anybody
+  First, Second,\* the candidates in odd and even terms; Nobody allows any
   Settled       \* TRUE: no command and no second leader before all replicas have applied the first leader's entry
 
 Raft == INSTANCE RaftMembership
@@ -29,7 +28,7 @@ MCBatchOf(c) ==
     [] c = "b1" -> [join |-> {"h2"}, leave |-> {"h1"}]
 
 MCIndices == 1..(MaxLog + MaxTerm)
-MCEpochs == 1..(MaxTerm * MaxGen)   \* a restored cluster counts epochs on from those of its backup
+MCEpochs == 1..(MaxTerm * MaxGen)   \* a restored cluster continues from its backup's epoch
 MCGenerations == 1..MaxGen
 
 Copies(r, kind, what, epoch) ==
@@ -72,20 +71,20 @@ MCRestore == reported < MaxGen /\ Raft!Restore
 Took(n) == CommittedState(n).times # CommittedState(n - 1).times
 Without(n, kind) == committed[n].kind = kind /\ ~Took(n)
 
-\* A command submitted under an older epoch was committed and refused.
+\* A command submitted under an older epoch was committed and rejected.
 NeverStaleEpochRejected == \A n \in 1..Len(committed) :
   ~(Without(n, "command") /\ committed[n].epoch < CommittedState(n - 1).epoch)
 
-\* A command that had taken effect was committed again and refused.
+\* A command that had taken effect was committed again and rejected.
 NeverRepeated == \A n \in 1..Len(committed) :
   ~(Without(n, "command") /\ CommittedState(n - 1).times[committed[n].what] = 1)
 
-\* A command of an expired session was committed and refused.
+\* A command of an expired session was committed and rejected.
 NeverExpired == \A n \in 1..Len(committed) :
   ~(Without(n, "command") /\ CommittedState(n - 1).last[SessionOf(committed[n].what)] = Expired
      /\ committed[n].epoch = CommittedState(n - 1).epoch)
 
-\* A command overtaken by a later one of its session was committed and refused.
+\* A command overtaken by a later one of its session was committed and rejected.
 NeverOvertaken == \A n \in 1..Len(committed) :
   ~(Without(n, "command") /\ CommittedState(n - 1).times[committed[n].what] = 0
      /\ CommittedState(n - 1).last[SessionOf(committed[n].what)] > SeqOf(committed[n].what))
@@ -99,7 +98,7 @@ NeverFinishedByNextLeader == \A r \in Replicas :
 NeverReadAcrossLeaders == \A m \in readReplies :
   bound[m.what].idx = 0 \/ CommittedState(m.idx).epoch <= CommittedState(bound[m.what].idx).epoch
 
-\* A restored cluster changed a table in its own way.
+\* A restored cluster diverged from the original.
 NeverForked == \A t \in past : Newest.gen > t.gen => (t.version # Newest.version \/ t.members = Newest.members)
 
 -----------------------------------------------------------------------------

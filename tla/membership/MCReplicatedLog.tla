@@ -1,15 +1,14 @@
 -------------------------- MODULE MCReplicatedLog --------------------------
 (***************************************************************************)
-(* Bounds for ReplicatedLog, as guards: nothing is cut off by constraints. *)
-(* Crashes need no bound. They bring no new values, so their number does   *)
-(* not make the model infinite.                                            *)
+(* Bounds for ReplicatedLog, as guards rather than constraints. Crashes    *)
+(* need no bound, because they introduce no new values.                    *)
 (***************************************************************************)
 EXTENDS ReplicatedLog, TLC
 
 CONSTANTS
   MaxTerm,      \* highest term that a replica may start
   Faults,       \* "kill" and "power": which crashes there are
-  First, Second,\* who may stand in odd and in even terms; Nobody: anybody
+  First, Second,\* the candidates in odd and even terms; Nobody allows any
   Settled       \* TRUE: no value and no second leader before all replicas have applied the first leader's entry
 
 Log == INSTANCE ReplicatedLog
@@ -37,7 +36,7 @@ MCLosePower(r) == "power" \in Faults /\ Log!LosePower(r)
 -----------------------------------------------------------------------------
 (* Situations that must be reachable: each of these invariants must fail. *)
 
-\* A replica's synced log contradicts what is committed, and has to be cut.
+\* A replica's synced log conflicts with committed entries and must be truncated.
 NeverContradicts == \A r \in Replicas, n \in 1..Len(committed) :
   ~(Len(synced[r]) >= n /\ synced[r][n] # committed[n])
 
@@ -45,7 +44,7 @@ NeverContradicts == \A r \in Replicas, n \in 1..Len(committed) :
 NeverTwoLeaders == \A r, s \in Replicas :
   ~(EpochStarted(r) /\ role[s] = "leader" /\ term[s] > term[r])
 
-\* Power was lost under a leader, and a value that it had not synced was committed all the same.
+\* A value was committed although the leader lost power before syncing it.
 NeverCommittedUnsynced == \A r \in Replicas, n \in 1..Len(committed) :
   ~(committed[n].kind = "value" /\ Len(synced[r]) < n /\ committed[n].term = term[r]
      /\ (\E m \in appends : m.from = r) /\ role[r] = "follower" /\ Len(log[r]) < n)

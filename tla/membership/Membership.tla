@@ -1,28 +1,28 @@
 ----------------------------- MODULE Membership -----------------------------
 (***************************************************************************)
-(* What clients of the membership are promised, without a word of          *)
-(* replicas, logs or leaders. RaftMembership is shown to keep this.        *)
+(* The client-visible guarantees of the membership, without replicas, logs *)
+(* or leaders. RaftMembership refines this module.                         *)
 (*                                                                         *)
-(* A command is a batch of joins and leaves. It takes effect as a whole,   *)
-(* at one instant between its call and its answer, and at most once        *)
-(* however often the client repeats it. A read answers with a table that   *)
-(* was the newest one at some instant between its call and its answer.     *)
+(* A command is a batch of joins and leaves. It takes effect atomically    *)
+(* between request and response, and at most once despite retries. A read  *)
+(* returns a table that was current at some instant between request and    *)
+(* response.                                                               *)
 (*                                                                         *)
-(* A command is named by a session and its place in that session. A later  *)
-(* command of a session overtakes the earlier ones: what the client gave   *)
-(* up before cannot take effect afterwards. Commands of an expired session *)
-(* have no effect any more.                                                *)
+(* A command is identified by its session and sequence number. It          *)
+(* supersedes the session's earlier commands, so an abandoned command      *)
+(* cannot take effect later. Commands from an expired session have no      *)
+(* effect.                                                                 *)
 (*                                                                         *)
-(* Left out: namespaces (each has a table of its own), actor types and     *)
+(* Not modelled: namespaces (each has a table of its own), actor types and *)
 (* slots (derived from the members in apply), weights and labels (more     *)
 (* fields of a member), and all that hosts do with a table.                *)
 (*                                                                         *)
-(* The code keeps the order only for commands that do not overlap. Those   *)
-(* of a leader may overlap, and then take effect in any order: a command   *)
-(* overtakes only those below the oldest that was open when it was made.   *)
+(* The code orders only non-overlapping commands. A leader's commands may  *)
+(* overlap and then take effect in any order: each supersedes only those   *)
+(* older than the oldest one in flight when it was issued.                 *)
 (*                                                                         *)
-(* In the code: the membership machine of the pure core (apply), its       *)
-(* sessions, and the engine interface's promise about proposals and reads. *)
+(* In the code: the core's membership state machine and sessions, and the  *)
+(* engine interface's guarantees for proposals and reads.                  *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets
 
@@ -43,7 +43,7 @@ VARIABLES
   past,       \* all tables that there have been, the newest one included
   open,       \* reads called and not answered
   may,        \* for each open read: the tables that may be its answer
-  after,      \* for each read: the commands of which success was told, or that a read showed, before it was called
+  after,      \* for each read: commands acknowledged or observed before it started
   got         \* for each read: its answer, a table or NoReply
 
 vars == <<called, acked, table, past, open, may, after, got>>
@@ -61,10 +61,8 @@ FirstTable ==
 VersionOf(t) == <<t.gen, t.version>>
 
 (***************************************************************************)
-(* The effect of a batch. A join always starts a new incarnation: it takes *)
-(* the place of an older one of the same name within the same batch. To    *)
-(* remove a host that is not a member changes nothing, and so raises       *)
-(* nothing.                                                                *)
+(* Apply a batch. A join always starts a new incarnation and replaces any  *)
+(* older one with the same name. Removing a non-member is a no-op.         *)
 (***************************************************************************)
 MembersAfter(t, batch) ==
   [h \in Hosts |-> IF h \in batch.join THEN t.issued + 1
@@ -143,9 +141,8 @@ ReadReply(r) ==
   /\ UNCHANGED <<called, acked, table, past, after>>
 
 (***************************************************************************)
-(* An operator restores a backup: some earlier table comes back under a    *)
-(* generation that was never used. What was acknowledged after the backup  *)
-(* is lost by that decision, and reads have to be called again.            *)
+(* An operator restores an earlier table under an unused generation.       *)
+(* Changes made after the backup are lost, and open reads must be retried. *)
 (***************************************************************************)
 Restore(g) ==
   /\ \A t \in past : g > t.gen
@@ -176,15 +173,14 @@ TypeOK ==
   /\ table \in past
   /\ open \subseteq Reads
 
-(* Success is told only of commands that were called and took effect. A read *)
-(* sees every change that was acknowledged, or that another read showed,     *)
-(* before it was called.                                                     *)
+(* Only commands that were called and took effect are acknowledged. A read   *)
+(* sees every change acknowledged or observed before it started.             *)
 LinearizableMembership ==
   /\ acked \subseteq table.applied
   /\ table.applied \subseteq called
   /\ \A r \in Reads : (got[r] # NoReply) => (got[r] \in past /\ after[r] \subseteq got[r].applied)
 
-(* What took effect stays so, except by an operator's restore. *)
+(* Only a restore can undo a command. *)
 DurableMembership ==
   [][(table'.gen = table.gen) => (table.applied \subseteq table'.applied)]_vars
 
@@ -194,7 +190,7 @@ VersionStep ==
         \/ (table'.members = table.members /\ table'.version = table.version)
         \/ (table'.members # table.members /\ table'.version = table.version + 1)]_vars
 
-(* No version ever stands for two tables, also across restores. *)
+(* No version ever identifies two tables, even across restores. *)
 GenerationExact ==
   \A t, u \in past : (VersionOf(t) = VersionOf(u)) => (t.members = u.members)
 
@@ -205,7 +201,7 @@ SessionOrder ==
           /\ SessionOf(c) \notin table.expired
           /\ \A d \in table.applied : (SessionOf(d) = SessionOf(c)) => (SeqOf(d) < SeqOf(c))]_vars
 
-(* Incarnation numbers are given out once for each effect: an effect that came twice would need two. *)
+(* Each effect issues incarnation numbers once, so a duplicate effect would show up in the counter. *)
 ApplyOnce ==
   table.issued = Cardinality({c \in table.applied : BatchOf(c).join # {}})
 =============================================================================

@@ -2,19 +2,16 @@
 (***************************************************************************)
 (* The membership on top of ReplicatedLog. It refines Membership.          *)
 (*                                                                         *)
-(* Each replica has a state and applies the entries of the log to it, one  *)
-(* after the other. A crash takes the replica back to the first state, and *)
-(* it applies the log again.                                               *)
+(* Each replica applies log entries to its state in order. After a crash,  *)
+(* it replays the log from the initial state.                              *)
 (*                                                                         *)
-(* A new leader's first entry starts an epoch. The leader submits commands *)
-(* of clients under its epoch. The engine may hold a submitted command     *)
-(* back and append it much later, in another leader's log: replicas refuse *)
-(* such a command when they apply it, because its epoch is stale. Clients  *)
-(* repeat commands whose outcome they do not know; sessions let replicas   *)
-(* recognise them.                                                         *)
+(* A new leader's first entry starts an epoch, and the leader tags client  *)
+(* commands with it. The engine may delay a command and append it under a  *)
+(* later leader; apply then rejects it as stale. Clients retry commands    *)
+(* with unknown outcomes, and sessions deduplicate them.                   *)
 (*                                                                         *)
-(* Left out: what ReplicatedLog leaves out. A restored backup stands in    *)
-(* place of the first state.                                               *)
+(* The omissions of ReplicatedLog apply here too. A restored backup        *)
+(* replaces the initial state.                                             *)
 (*                                                                         *)
 (* In the code: the membership machine of the core (ApplyEntry), and the   *)
 (* server (Submit, Answer, barriers before reads).                         *)
@@ -38,7 +35,7 @@ CONSTANTS
 VARIABLES
   \* @owner: replica
   term, vote, meta, log, synced, role, applied,       \* ReplicatedLog explains these
-  state,        \* what the entries that a replica has applied made of the first state
+  state,        \* the result of the entries that a replica has applied
   \* @owner: network
   candidacies, votes, appends, confirmed, commits,    \* ReplicatedLog explains these
   requests,     \* commands sent by clients
@@ -53,15 +50,15 @@ VARIABLES
   \* @owner: ghost
   committed,    \* entries that some replica has applied
   states,       \* the state after each of them
-  bound,        \* for each read: how many entries were committed, and which commands told or shown, when it was called
+  bound,        \* for each read: the commit index, and the acknowledged or observed commands, when it started
   past          \* tables that there were before the last restore
 
-(* What ReplicatedLog calls AsTheEngine: configs and traces of the engine set it. *)
+(* See ReplicatedLog. Engine configs and traces override this. *)
 AsTheEngine == FALSE
 
 Log == INSTANCE ReplicatedLog WITH Values <- {}
 
-\* Groups of variables, to say what an action leaves alone.
+\* Variable groups for UNCHANGED.
 logVars == <<term, vote, meta, log, synced, role, applied, candidacies, votes, appends, confirmed, commits, committed>>
 clientVars == <<requests, successes, submissions, readRequests, readReplies>>
 operatorVars == <<base, backup, reported, past>>
@@ -99,7 +96,7 @@ TakeEffect(st, c) ==
 
 ApplyCommand(st, e) ==
   IF e.epoch # st.epoch THEN st                                 \* submitted under a leader that is gone
-  ELSE IF st.last[SessionOf(e.what)] = Expired THEN st          \* nobody can tell any more whether it was applied
+  ELSE IF st.last[SessionOf(e.what)] = Expired THEN st          \* can no longer be deduplicated
   ELSE IF SeqOf(e.what) <= st.last[SessionOf(e.what)] THEN st   \* repeated, or overtaken
   ELSE TakeEffect(st, e.what)
 
@@ -216,8 +213,8 @@ AppendSubmitted(r, kind, what, epoch) ==
   /\ UNCHANGED serviceVars
 
 (***************************************************************************)
-(* Success is told by a replica that has applied the command. When a later *)
-(* command of the session has overtaken it, nothing is known any more.     *)
+(* A replica that has applied the command acknowledges it. Once a later    *)
+(* command in the session supersedes it, its outcome is unknown.           *)
 (***************************************************************************)
 \* @actor: replica r
 Reply(r, c) ==
@@ -235,9 +232,9 @@ ReadCall(d) ==
   /\ UNCHANGED <<logVars, state, requests, successes, submissions, readReplies, operatorVars, states>>
 
 (***************************************************************************)
-(* A read waits for a barrier that was appended after the read arrived.    *)
-(* Whoever has applied the barrier may answer; of several answers the      *)
-(* client takes the first.                                                 *)
+(* A read waits for a barrier appended after it arrived. Any replica that  *)
+(* has applied the barrier may respond, and the client takes the first     *)
+(* response.                                                               *)
 (***************************************************************************)
 \* @actor: replica r
 AppendBarrier(r, d) ==
@@ -274,10 +271,10 @@ Newest == CommittedState(Len(states))
 TablesSinceRestore == {TableOf(CommittedState(n)) : n \in 0..Len(states)}
 
 (***************************************************************************)
-(* All replicas are stopped and start again from the backup with empty     *)
-(* logs. The generation rises above what the backup, the hosts and the     *)
-(* operator know. Requests of clients are repeated; nothing else of the    *)
-(* old cluster arrives at the new one, which has another identity.         *)
+(* All replicas restart from the backup with empty logs, in a generation   *)
+(* higher than any known to the backup, the hosts or the operator. Clients *)
+(* retry their requests. No other message carries over, because the new    *)
+(* cluster has a different identity.                                       *)
 (***************************************************************************)
 \* @actor: environment
 Restore ==
@@ -314,10 +311,10 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 (***************************************************************************)
-(* Fairness, for progress under a leader that stays: each replica          *)
-(* goes on receiving, syncing and applying, and the service submits and    *)
-(* answers. Nothing is assumed of elections, clients and faults. Weak      *)
-(* fairness is enough because what was sent stays there to be received.    *)
+(* Fairness under a stable leader: replicas keep receiving, syncing and    *)
+(* applying, and the service keeps submitting and responding. Elections,   *)
+(* clients and faults have no fairness. Weak fairness suffices because     *)
+(* messages stay in the network.                                           *)
 (***************************************************************************)
 Fairness ==
   /\ \A r \in Replicas : WF_vars(Sync(r)) /\ WF_vars(Apply(r))
@@ -331,7 +328,7 @@ FairSpec == Spec /\ Fairness
 -----------------------------------------------------------------------------
 (* Properties. *)
 
-(* What ReplicatedLog promises. *)
+(* The properties of ReplicatedLog. *)
 TypeOK == Log!TypeOK
 OneLeaderInTerm == Log!OneLeaderInTerm
 LogMatching == Log!LogMatching
@@ -341,9 +338,9 @@ CommittedSurvives == Log!CommittedSurvives
 ReplicaAgreement == Log!ReplicaAgreement /\ \A r \in Replicas : state[r] = CommittedState(applied[r])
 
 (***************************************************************************)
-(* Success is told only of what was called and has taken effect; a read    *)
-(* answers with a table that was the newest at some instant since it was   *)
-(* called, with all changes that were acknowledged before.                 *)
+(* Only commands that were called and took effect are acknowledged. A read *)
+(* returns a table that was current at some instant since it started,      *)
+(* including all previously acknowledged changes.                          *)
 (***************************************************************************)
 LinearizableMembership ==
   /\ \A c \in successes : c \in requests /\ Newest.times[c] > 0
@@ -352,7 +349,7 @@ LinearizableMembership ==
        /\ m.table = TableOf(CommittedState(m.idx))
        /\ bound[m.what].acked \subseteq m.table.applied
 
-(* An acknowledged change survives a loss of power at all replicas. *)
+(* An acknowledged change survives a power loss at all replicas.    *)
 PositionOf(c) == CHOOSE n \in 0..Len(committed) :
   /\ CommittedState(n).times[c] > 0
   /\ (n > 0) => (CommittedState(n - 1).times[c] = 0)
@@ -362,7 +359,7 @@ DurableMembership ==
     /\ Newest.times[c] > 0
     /\ Log!SurvivesPowerLoss(PositionOf(c))
 
-(* The version rises by one exactly when the members change, and no version stands for two tables. *)
+(* The version rises by one exactly when the members change, and no version identifies two tables. *)
 GenerationExact ==
   /\ \A n \in 1..Len(committed) :
        LET old == CommittedState(n - 1)
@@ -382,12 +379,11 @@ EpochFenced ==
       (committed[n].epoch = CommittedState(n - 1).epoch)
 
 (***************************************************************************)
-(* While the leader of the highest term stays and crashes have ended,      *)
-(* every open read gets its answer, and every open command unless it was   *)
-(* overtaken or its session has expired. A leader alone is not enough:     *)
-(* the others could lose power again and again before they sync.           *)
-(* LeaderStays also assumes that the leader has started its epoch:         *)
-(* EpochStarts of LIVERaftMembership checks that it does.                  *)
+(* Once the leader of the highest term is stable and crashes stop, every   *)
+(* read gets a response, as does every command that is not superseded or   *)
+(* expired. Crashes must stop because followers could otherwise always     *)
+(* lose power before syncing. LeaderStays also assumes that the epoch has  *)
+(* started, which EpochStarts in LIVERaftMembership checks.                *)
 (***************************************************************************)
 Served == \A c \in requests : c \in successes \/ Newest.last[SessionOf(c)] \notin 0..SeqOf(c)
 ReadsServed == \A d \in readRequests : \E m \in readReplies : m.what = d

@@ -3,26 +3,22 @@
 (* A log that replicas agree on, as the embedded consensus engine keeps it *)
 (* (Raft). RaftMembership says what the entries mean.                      *)
 (*                                                                         *)
-(* A replica has                                                           *)
-(*   - memory: its role, and how much of the log it has applied. Any crash *)
-(*     loses both.                                                         *)
-(*   - what it has written: term, vote and log. The system keeps that when *)
-(*     the process is killed, and loses what was not synced when power is  *)
-(*     lost.                                                               *)
-(*   - what it has synced: `meta` and `synced`. Only this survives a loss  *)
-(*     of power.                                                           *)
-(* A crash and the restart after it are one step: a replica that is down   *)
-(* for a while is one that takes no steps.                                 *)
+(* A replica has three kinds of state:                                     *)
+(* - Volatile: its role and applied index, lost in any crash.              *)
+(* - Written: term, vote and log. These survive a process kill, but a      *)
+(*   power loss discards anything unsynced.                                *)
+(* - Synced: `meta` and `synced`, which survive a power loss.              *)
+(* Crash and restart are one step. A replica that is down simply takes no  *)
+(* steps.                                                                  *)
 (*                                                                         *)
-(* What was sent is never taken out of the network: each message can be    *)
-(* received late, more than once, in any order, or never. So there is no   *)
-(* action that loses or repeats a message, and to send early is to allow   *)
-(* any later delivery: a leader sends an entry in the step that appends it.*)
+(* Messages stay in the network, so each may be received late, repeatedly, *)
+(* out of order or never. Loss and duplication need no actions. Sending    *)
+(* early covers any later delivery, so a leader sends an entry in the step *)
+(* that appends it.                                                        *)
 (*                                                                         *)
-(* Left out: snapshots and compaction of the log; changes of the set of    *)
-(* replicas (it is fixed in callboard); batching of several entries in one *)
-(* message; the way in which a leader finds out how far back a follower's  *)
-(* log agrees (messages for all entries are there from the start); timers. *)
+(* Not modelled: snapshots, log compaction, reconfiguration (callboard's   *)
+(* replica set is fixed), entry batching, timers, and how a leader finds   *)
+(* where a follower's log diverges (it sends all its entries up front).    *)
 (*                                                                         *)
 (* In the code: the consensus engines (term, vote, log, sync).             *)
 (***************************************************************************)
@@ -55,7 +51,7 @@ VARIABLES
   \* @owner: ghost
   committed     \* entries that some replica has applied
 
-\* Groups of variables, to say what an action leaves alone.
+\* Variable groups for UNCHANGED.
 votingVars == <<term, vote, meta>>
 electionVars == <<candidacies, votes>>
 logVars == <<votingVars, log, synced, role, applied, electionVars, appends, confirmed, commits, committed>>
@@ -78,7 +74,7 @@ AppendMessage(t, r, l, i) == [term |-> t, from |-> r, idx |-> i, prevTerm |-> Te
 Confirmation(t, r, i) == [term |-> t, from |-> r, idx |-> i]
 CommitMessage(t, i, e) == [term |-> t, idx |-> i, entryTerm |-> e.term]
 
-(* Whether a log has the entry of a message at its place. *)
+(* Whether a log contains the message's entry at its index. *)
 Has(l, m) == Len(l) >= m.idx /\ TermAt(l, m.idx) = m.entry.term
 
 (***************************************************************************)
@@ -91,8 +87,8 @@ Confirmations(r, t, d) ==
 
 -----------------------------------------------------------------------------
 (***************************************************************************)
-(* Elections. A term and a vote are synced before anything is sent that    *)
-(* rests on them.                                                          *)
+(* Elections. A term and vote are synced before sending any message that   *)
+(* depends on them.                                                        *)
 (***************************************************************************)
 \* @actor: replica r
 Timeout(r) ==
@@ -152,9 +148,9 @@ BecomeLeader(r) ==
   /\ UNCHANGED <<votingVars, synced, applied, electionVars, confirmed, commits, committed>>
 
 (***************************************************************************)
-(* Replication. An entry that is there already is left alone, and so are   *)
-(* the entries behind it: a message that comes late must not cut the log.  *)
-(* Nothing is done with a message that brings no news.                     *)
+(* Replication. An existing entry and those after it are left alone, so    *)
+(* that a late message cannot truncate the log. Redundant messages are     *)
+(* ignored.                                                                *)
 (***************************************************************************)
 WithEntry(l, m) ==
   IF Has(l, m) THEN l ELSE Append(SubSeq(l, 1, m.idx - 1), m.entry)
@@ -226,7 +222,7 @@ Apply(r) ==
      /\ UNCHANGED <<votingVars, log, synced, role, electionVars, appends, confirmed>>
 
 (***************************************************************************)
-(* The leader appends what its users want, and sends the new entry.        *)
+(* The leader appends a client value and sends the new entry.              *)
 (***************************************************************************)
 \* @actor: replica r
 LeaderAppends(r, e) ==
@@ -260,7 +256,7 @@ Kill(r) ==
   /\ UNCHANGED <<votingVars, log, synced, electionVars, appends, confirmed, commits, committed>>
 
 (***************************************************************************)
-(* Without anything unsynced, a loss of power is no more than a kill.      *)
+(* Without anything unsynced, a power loss is no more than a kill.         *)
 (***************************************************************************)
 \* @actor: environment
 LosePower(r) ==
@@ -349,7 +345,7 @@ ReplicaAgreement ==
 (***************************************************************************)
 Holds(l, n) == Len(l) >= n /\ (\A i \in 1..n : l[i] = committed[i])
 
-\* By the rule by which replicas vote, so that a wrong rule shows before it decides an election.
+\* Uses the replicas' own voting rule, so that a wrong rule is caught before it decides an election.
 Electable(r, S) == \A s \in S \ {r} : UpToDate(Candidacy(0, r, synced[r]), synced[s])
 
 SurvivesPowerLoss(n) ==

@@ -1,14 +1,12 @@
 ------------------------------ MODULE GroupMove ------------------------------
 (***************************************************************************)
-(* How a cluster moves from one group of replicas into another             *)
-(* (`callboard resize`). The former group ends by an entry in its log that *)
-(* names its successor. The successor takes the state with which the       *)
-(* former group ended, and goes on as under a new leader.                  *)
+(* Moving a cluster to another replica group (`callboard resize`). The old *)
+(* group retires with a log entry that names its successor. The successor  *)
+(* imports the final state and continues as after a leader change.         *)
 (*                                                                         *)
-(* A group is its log here: commands take effect one after the other, and  *)
-(* ReplicatedLog says why. The state has one slot and the changes that     *)
-(* operators asked for. Commands of operators and their answers may be     *)
-(* lost, late or repeated, and a backup stays for ever.                    *)
+(* A group applies commands sequentially, as ReplicatedLog justifies. Its  *)
+(* state is one slot and a set of operator changes. Commands and responses *)
+(* may be lost, delayed or duplicated, and backups are kept forever.       *)
 (*                                                                         *)
 (* In the code: `core/state/moves.py` (End, Take), `cli/resize.py` (the      *)
 (* order of the commands), `server/leader/epoch.py` (StartEpoch).          *)
@@ -27,7 +25,7 @@ VARIABLES
   \* @owner: group
   slotOwner,      \* the host that owns the slot; None before the group has a state
   changes,        \* the changes in its state
-  successor,      \* the group for which it ended, or None
+  successor,      \* the successor that it named on retiring, or None
   epoch,
   serves,         \* the epoch in which its newest leader serves hosts, or 0
   waited,         \* this leader has waited until the last lease of the slot's owner was over
@@ -59,9 +57,9 @@ Init ==
   /\ acknowledged = {}
 
 -----------------------------------------------------------------------------
-(* A group at work. *)
+(* Normal operation. *)
 
-(* Such a command names no epoch: it may have waited in the network, for whichever leader. *)
+(* Operator commands carry no epoch, so a delayed one may reach any leader. *)
 \* @actor: group g
 Change(g) ==
   /\ Leads(g)
@@ -70,7 +68,7 @@ Change(g) ==
        /\ acknowledged' = acknowledged \cup {c}
   /\ UNCHANGED <<slotOwner, successor, epoch, serves, waited, awaiting, backups, lease>>
 
-(* A new leader, after the former one died or without its knowledge. *)
+(* A new leader takes over, possibly without the old one noticing. *)
 \* @actor: group g
 StartEpoch(g) ==
   /\ epoch' = [epoch EXCEPT ![g] = @ + 1]
@@ -82,8 +80,8 @@ StartEpoch(g) ==
 Confirmed(g) == serves[g] = epoch[g]
 
 (***************************************************************************)
-(* Leader and host in one step: a lease counts from the host's request, so *)
-(* an answer that is late gives nothing.                                   *)
+(* Leader and host act in one step. A lease counts from the request, so a  *)
+(* late reply cannot extend it.                                            *)
 (***************************************************************************)
 \* @actor: group g, host h
 Renew(g, h) ==
@@ -99,7 +97,7 @@ Expire(h) ==
   /\ lease' = [lease EXCEPT ![h] = FALSE]
   /\ UNCHANGED <<groupVars, awaiting, backups, acknowledged>>
 
-(* The assumption about time: a leader waits for longer than a lease that began before its epoch. *)
+(* The timing assumption: a leader's wait outlasts any lease from before its epoch. *)
 \* @actor: environment
 WaitRunsOut(g) ==
   /\ Confirmed(g)
@@ -120,7 +118,7 @@ GiveSlot(g) ==
 -----------------------------------------------------------------------------
 (* The move. *)
 
-(* The group ends. This begins an epoch that nobody leads, so the present leader can confirm nothing more. *)
+(* The group retires by starting an epoch with no leader, so nothing more can be confirmed. *)
 \* @actor: group g
 End(g) ==
   /\ Leads(g)
@@ -128,7 +126,7 @@ End(g) ==
   /\ epoch' = [epoch EXCEPT ![g] = @ + 1]
   /\ UNCHANGED <<slotOwner, changes, serves, waited, awaiting, backups, lease, acknowledged>>
 
-(* An operator gets the present state of a group: its last one, if it has ended. This can be repeated. *)
+(* An operator fetches a group's state, any number of times, even after it has retired. *)
 \* @actor: group g
 Backup(g) ==
   /\ HasState(g)
@@ -171,7 +169,7 @@ NothingLost == \A g \in Groups : Leads(g) => acknowledged \subseteq changes[g]
 (* No two hosts serve the slot, whichever groups gave them their leases. *)
 OneHostServes == \A h, i \in Hosts : lease[h] /\ lease[i] => h = i
 
-(* After the end of a group, its successor serves hosts at last, if the operator repeats the commands. *)
+(* If the operator keeps retrying, a retired group's successor eventually serves hosts. *)
 MoveCompletes == \A g \in Groups : successor[g] # None ~> \E x \in Groups : Leads(x) /\ Confirmed(x)
 
 Fairness ==

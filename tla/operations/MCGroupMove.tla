@@ -21,7 +21,7 @@ Symmetry == Permutations(Groups \ {First}) \cup Permutations(Hosts) \cup Permuta
 (* Must be reachable: a cluster that has moved can move again, and hosts are served there. *)
 NeverMovesTwice == \A g, k \in Groups \ {First} : successor[g] = k => ~Confirmed(k)
 
-(* Liveness: leaders begin only where none serves, so epochs end. *)
+(* For liveness, an epoch starts only if no leader is serving, which bounds the epochs. *)
 LiveStartEpoch(g) == Leads(g) /\ ~Confirmed(g) /\ Move!StartEpoch(g)
 LiveSpec == Spec /\ Fairness
 =============================================================================

@@ -25,7 +25,7 @@ MCPropose(d) ==
 
 MCNoPropose(d) == FALSE
 
-(* A single new directory is admitted from the start: that allows all that it can do otherwise, in fewer states. *)
+(* A single new directory starts out admitted, which covers the same behaviours in fewer states. *)
 MCAdmitted(d) == IF Cardinality(New) = 1 THEN TRUE ELSE Raft!Admitted(d)
 MCMeet(d) == Cardinality(New) > 1 /\ Raft!Meet(d)
 

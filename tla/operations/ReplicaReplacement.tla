@@ -1,18 +1,17 @@
 ------------------------- MODULE ReplicaReplacement -------------------------
 (***************************************************************************)
-(* How a replica that lost its data directory begins anew while the others *)
-(* serve (`callboard replica replace`). The others accept the replacement  *)
-(* one after the other. Whoever has accepted it has another peer set, and  *)
-(* exchanges messages only with directories of the same peer set.          *)
+(* Replacing a replica's lost data directory while the others keep serving *)
+(* (`callboard replica replace`). Survivors accept the replacement one by  *)
+(* one. Each then switches to a new peer set and communicates only within  *)
+(* it.                                                                     *)
 (*                                                                         *)
-(* A directory is what remembers: the lost replica has two, "old" and      *)
-(* "new". The old one goes on in the former peer set, because nobody can   *)
-(* know that it is really gone. Whoever keeps a copy of the ticket can     *)
-(* make more than one new directory.                                       *)
+(* State belongs to directories, and the lost replica has two: "old" and   *)
+(* "new". The old one keeps running in the old peer set, because it may    *)
+(* not really be gone. A copied ticket can create several new directories. *)
 (*                                                                         *)
-(* Raft is as small as it can be here: an entry is the term of the leader  *)
-(* that appended it, and everything is durable at once. ReplicatedLog has  *)
-(* the rest. Messages may arrive late, repeatedly or never.                *)
+(* Raft is minimal here: an entry is just its term, and writes are         *)
+(* immediately durable. See ReplicatedLog for the rest. Messages may be    *)
+(* delayed, duplicated or lost.                                            *)
 (*                                                                         *)
 (* In the code: `PysyncobjEngine.accept_replacement` (Accept),             *)
 (* `Core._finish_joining` (BecomeVoter), `Directory.register_peer` (Counts, Meet),  *)
@@ -58,8 +57,8 @@ TermAt(l, i) == IF i = 0 THEN 0 ELSE l[i]
 LastTerm(l) == TermAt(l, Len(l))
 
 (***************************************************************************)
-(* A link connects directories of one peer set, and ends when one of them  *)
-(* gets another. So a message is received only in the set it was sent in.  *)
+(* A link closes when either end changes its peer set, so a message is     *)
+(* received only in the set in which it was sent.                          *)
 (***************************************************************************)
 Counts(m, d) == m.set = peerSet[d]
 
@@ -121,7 +120,7 @@ GrantVote(d) ==
 
 VotersFor(d) == {m.from : m \in {v \in votes : v.to = d /\ v.term = term[d] /\ Counts(v, d)}}
 
-(* A new leader sends all its entries, with one of its own term behind them. *)
+(* A new leader sends all its entries, followed by one from its own term. *)
 \* @actor: replica d
 BecomeLeader(d) ==
   /\ role[d] = "candidate"
@@ -175,8 +174,8 @@ Commit(d) ==
 (* The replacement. *)
 
 (***************************************************************************)
-(* A survivor refuses the old directory from now on. It stops leading, and *)
-(* nothing that it was told before counts any more.                        *)
+(* A survivor starts rejecting the old directory. It steps down and        *)
+(* disregards all earlier messages.                                        *)
 (***************************************************************************)
 \* @actor: replica d
 Accept(d) ==
@@ -187,7 +186,7 @@ Accept(d) ==
   /\ UNCHANGED <<term, vote, log, voter, candidacies, votes, appends, confirmed, commits, committed, elected,
                  meetingVars>>
 
-(* A survivor stores the id of the first new directory that it meets, and refuses others. *)
+(* A survivor stores the id of the first new directory that it meets, and rejects others. *)
 \* @actor: replica d
 Meet(d) ==
   /\ d \in Survivors
@@ -199,10 +198,10 @@ Meet(d) ==
   /\ UNCHANGED <<replicaVars, candidacies, votes, appends, confirmed, commits, committed, elected>>
 
 (***************************************************************************)
-(* The new directory votes once it knows an entry of the present leader's  *)
-(* own term to be committed: that leader was elected without it, by        *)
-(* survivors who hold all that was committed before. In this term the old  *)
-(* directory may have voted, so it votes in later ones.                    *)
+(* The new directory becomes a voter once it knows that an entry from the  *)
+(* current leader's term is committed. That leader was elected by          *)
+(* survivors alone, so it has every earlier commit. The old directory may  *)
+(* have voted in this term, so the new one votes only in later terms.      *)
 (***************************************************************************)
 \* @actor: replica d
 BecomeVoter(d) ==

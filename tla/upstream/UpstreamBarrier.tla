@@ -2,26 +2,26 @@
 (***************************************************************************)
 (* What Dapr's placement does today (1.17 and 1.18), for comparison.       *)
 (*                                                                         *)
-(* The leader keeps the members in memory only: a new leader starts with   *)
-(* none, at version 0, and rebuilds them from whoever connects first; the  *)
-(* consensus engine serves to elect it and for nothing else.  A report     *)
-(* that changes a host's types starts a round at once, even during         *)
-(* another one (compressed rounds): a stream may be sent lock after lock.  *)
-(* A host that is cut off and does not notice goes on serving.             *)
+(* The leader keeps members only in memory, and consensus is used only for *)
+(* elections. A new leader starts with no members at version 0, and adds   *)
+(* hosts as they connect. A report that changes a host's types starts a    *)
+(* round immediately, even mid-round (compressed rounds), so a stream may  *)
+(* get two locks in a row. A host that has not noticed its disconnection   *)
+(* keeps serving.                                                          *)
 (*                                                                         *)
 (* Modelled: reports, orders and acknowledgements over streams; streams    *)
 (* whose two ends notice a break at different times; a host that changes   *)
-(* what it reports; the round timeout that cuts the silent and starts a    *)
+(* what it reports; the round timeout that closes silent streams and starts a *)
 (* new round; a new leader.                                                *)
 (*                                                                         *)
-(* Left out: additions and removals that wait behind a round, the coalesce *)
+(* Not modelled: additions and removals that wait behind a round, the coalesce *)
 (* window, hosts without actor types, hosts of 1.16, crashes (a host that  *)
 (* reconnects has lost its actors all the same), the host's own timers.    *)
 (* So the model has behaviours that Dapr lacks, such as a join in the      *)
 (* middle of a round.  The configs of counterexamples exclude that join.   *)
 (*                                                                         *)
-(* Nothing in callboard implements this module; the barrier policy's       *)
-(* BarrierDissemination is the answer to it.                               *)
+(* callboard does not implement this module. Its counterpart is            *)
+(* BarrierDissemination.                                                   *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets, Sequences
 
@@ -34,9 +34,9 @@ VARIABLES
   \* @owner: server
   members,          \* hosts known to the leader, in its memory
   version,          \* version of the last round, counted by this leader
-  phase,            \* what the round is at, or "idle"
+  phase,            \* current phase, or "idle"
   stream,           \* number of the stream that the leader serves, 0 = none
-  acked,            \* hosts that answered the present phase
+  acked,            \* hosts that answered the current phase
   lastLock,         \* version of the last lock sent on the host's stream
   \* @owner: host
   session,          \* the stream that the host uses, 0 = none
@@ -81,7 +81,7 @@ Init ==
 -----------------------------------------------------------------------------
 (* The leader.                                                             *)
 
-\* A new round for the streams of `str', whatever was going on; `wire' is the network so far.
+\* Start a round on the streams `str', abandoning any current one. `wire' is the network state.
 NewRound(str, wire) ==
     /\ version' = version + 1
     /\ phase' = "lock"
@@ -91,7 +91,7 @@ NewRound(str, wire) ==
                                THEN [wire[g] EXCEPT ![str[g]] = Sent(@, Order("lock", version + 1, {}))]
                                ELSE wire[g]]
 
-\* The first report on a stream makes a member, and a round at once.
+\* A stream's first report adds a member and starts a round.
 \* @actor: server
 Join(h) ==
     LET s == Len(net[h]) IN
@@ -105,7 +105,7 @@ Join(h) ==
                      ELSE IF i = stream[h] THEN Dropped(@[i]) ELSE @[i]]])
     /\ UNCHANGED <<hostVars, took, epoch>>
 
-\* A stream that ends takes its member along, and a round starts at once.
+\* A closed stream removes its member and starts a round.
 \* @actor: server
 StreamEnds(h) ==
     /\ stream[h] # 0 /\ ~net[h][stream[h]].open
@@ -114,7 +114,7 @@ StreamEnds(h) ==
     /\ NewRound([stream EXCEPT ![h] = 0], [net EXCEPT ![h][stream[h]] = Dropped(@)])
     /\ UNCHANGED <<hostVars, took, epoch>>
 
-\* A report on a stream that is known: the host changed its types, and a round starts at once.
+\* A later report changes the host's types and starts a round.
 \* @actor: server
 RecvChange(h) ==
     /\ stream[h] # 0
@@ -122,7 +122,7 @@ RecvChange(h) ==
     /\ NewRound(stream, [net EXCEPT ![h][stream[h]].up = Tail(@)])
     /\ UNCHANGED <<members, stream, hostVars, took, epoch>>
 
-\* An acknowledgement of the present version counts, whatever the phase; older ones are ignored.
+\* An acknowledgement of the current version counts, whatever the phase; older ones are ignored.
 \* @actor: server
 RecvAck(h) ==
     /\ stream[h] # 0
@@ -132,7 +132,7 @@ RecvAck(h) ==
     /\ net' = [net EXCEPT ![h][stream[h]].up = Tail(@)]
     /\ UNCHANGED <<members, version, phase, stream, lastLock, hostVars, took, epoch>>
 
-\* All streams have answered: the next order, or the end of the round.
+\* All streams have acknowledged: start the next phase or finish the round.
 \* @actor: server
 Advance ==
     /\ phase # "idle"
@@ -145,7 +145,7 @@ Advance ==
                   ELSE net[h]]
     /\ UNCHANGED <<members, version, stream, lastLock, hostVars, took, epoch>>
 
-\* The silent are cut, their members dropped, and a new round starts for the rest.
+\* Close silent streams, remove their members, and start a new round for the rest.
 \* @actor: server
 RoundTimeout ==
     /\ phase # "idle"
@@ -159,7 +159,7 @@ RoundTimeout ==
                                           ELSE net[h]])
     /\ UNCHANGED <<hostVars, took, epoch>>
 
-\* Another leader: it knows nobody and counts versions from nothing.
+\* A new leader starts with no members, at version 0.
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -234,7 +234,7 @@ RecvUnlock(h) ==
     /\ UNCHANGED <<leader, session, installed, table, epoch>>
 
 -----------------------------------------------------------------------------
-\* The network breaks a host's stream; the two ends learn of it later, each for itself.
+\* The network breaks a stream. Each end notices later, independently.
 \* @actor: environment
 Break(h) ==
     \E s \in 1..Len(net[h]) :
@@ -251,7 +251,7 @@ Next ==
 
 Spec == Init /\ [][Next]_vars
 
-(* The same fairness as BarrierDissemination grants itself.                *)
+(* The same fairness as in BarrierDissemination. *)
 Fairness ==
     /\ \A h \in Hosts : /\ WF_vars(Join(h)) /\ WF_vars(StreamEnds(h)) /\ WF_vars(RecvChange(h)) /\ WF_vars(RecvAck(h))
                         /\ WF_vars(Connect(h)) /\ WF_vars(SessionEnds(h))
@@ -269,7 +269,7 @@ TypeOK ==
        /\ locks[h] \in Nat /\ installed[h] \in Nat /\ lastLock[h] <= version
        /\ table[h] \subseteq Hosts /\ active[h] \subseteq Keys
 
-\* Between hosts whose streams both ends hold, under one leader, the barrier does its work.
+\* Under one leader, the barrier works among hosts whose streams are open at both ends.
 Linked(h) == session[h] # 0 /\ session[h] = stream[h]
 Admits(h) == locks[h] = 0 /\ installed[h] # 0
 ConnectedAgreement ==
@@ -283,7 +283,7 @@ UpdateAfterLock ==
     [][\A h \in Hosts : (took'[h] # took[h] /\ took'[h][2] = "update")
                            => took[h] = <<took'[h][1], "lock", took'[h][3]>>]_vars
 
-\* Everybody who is connected comes to serve by the newest table.
+\* Every connected host eventually serves from the newest table.
 InStep(h) == h \in members /\ Linked(h) /\ locks[h] = 0 /\ installed[h] = version
 Convergence == <>[](\A h \in Hosts : InStep(h))
 
