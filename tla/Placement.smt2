@@ -145,7 +145,7 @@
 (define-fun OneOwner ((s State)) Bool
   (forall ((g Host) (h Host)) (=> (and (distinct (serves s g) 0) (distinct (serves s h) 0)) (= g h))))
 
-; The queries
+; The questions
 (declare-const s State)
 (declare-const t State)
 (declare-const h Host)
