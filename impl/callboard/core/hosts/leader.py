@@ -387,6 +387,10 @@ class LeaderProtocol:
             case unreachable:
                 assert_never(unreachable)
 
+    def is_failover_imminent(self, now_ms: int) -> bool:
+        """Whether the wait for a lost host is nearly over. A new leader would have to restart it."""
+        return self._liveness.is_failover_imminent(now_ms)
+
     def was_late(self, now_ms: int) -> None:
         """Restart all timeouts for silent hosts: this process was frozen or overloaded until now."""
         self._liveness.reset_silence(now_ms)

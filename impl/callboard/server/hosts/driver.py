@@ -192,6 +192,10 @@ class LeaderRunner:
         """Slots whose owners wait for new fences."""
         return self._protocol.views.list_awaiting_fence(now_ms())
 
+    def is_failover_imminent(self) -> bool:
+        """See `LeaderProtocol`."""
+        return self._protocol.is_failover_imminent(now_ms())
+
     def leases(self) -> list[LeaseState]:
         return self._protocol.views.list_leases(now_ms())
 

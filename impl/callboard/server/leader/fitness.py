@@ -201,6 +201,9 @@ class FitnessMonitor:
     def _check_stalls(self) -> Problems:
         """Commits between stalls can be fast, although renewals wait in the sockets for too long."""
         failing = len(self._stalls_s) == STALLS_MAX and self._now_s - self._stalls_s[0] < STALL_WINDOW_S
+        if failing and (epoch := self._epochs.current) is not None and Condition.STALLING not in self.problems:
+            # Finish replacing a dead host first: a successor would wait for its whole lease again.
+            failing = not any(runner.is_failover_imminent() for runner in epoch.leader_runners.values())
         return self._hold(Condition.STALLING, "its event loop stalls repeatedly", failing=failing)
 
     def _check_certificate(self) -> Problems:
