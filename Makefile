@@ -39,7 +39,7 @@ Check the specification, and the code against it
 
 Look for bugs
   make simulate           35 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
-  make fault-matrix       10 min  gray failures on virtual time: SEEDS=1-5
+  make fault-matrix       15 min  gray failures on virtual time: SEEDS=1-5
                                   ONLY=leader/port selects; ONLY=list; JOBS=2
   make faults              1 min  check CP membership and convergence live
                                   ONLY=clock selects; ONLY=list lists

@@ -95,7 +95,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 17, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 8, [embedded]),
-        Part("matrix", "recovery from gray failures, on virtual time", 10, [matrix]),
+        Part("matrix", "recovery from gray failures, on virtual time", 15, [matrix]),
         Part("faults", "real clusters of every policy under faults", 17, [faults]),
         Part("controls", "seeded bugs that the fault suite must catch", 19, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),

@@ -17,7 +17,7 @@ from tests.seeded_bugs.detectors import Limits, matrix
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("name", ["control/restart-replicas"])
+@pytest.mark.parametrize("name", ["leader/port/black-hole", "host/store/refused", "control/restart-replicas"])
 def test_cell_meets_its_targets(name: str) -> None:
     assert run_cell(CELLS[name], seed=1, watch_s=25).list_misses() == []
 
