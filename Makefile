@@ -29,7 +29,7 @@ Run the long checks
   make verify                2 h  all in sequence; summary in .build/verify
                                   ONLY="slow traces" selects; ONLY=list lists
                                   SIZE=smoke (7 min), SIZE=full (5 h), JOBS=2
-  make model-check           2 h  every TLC model; not a part of make verify
+  make model-check           2 h  every TLC model; not part of make verify
 
 Check the specification, and the code against it
   make model-check-quick   2 min  the TLC models that make test runs
@@ -78,7 +78,7 @@ drill: setup-test
 	@$(PYTHON) -m harness.runbooks.drill
 
 serve: setup-product
-	@echo 'Other terminals get the command callboard by: . $(CURDIR)/.venv/bin/activate'
+	@echo 'To use callboard in another terminal, run: . $(CURDIR)/.venv/bin/activate'
 	@$(PYTHON) -m callboard.cli.main dev
 
 test: setup-test

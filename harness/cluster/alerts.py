@@ -1,5 +1,4 @@
-"""Scrapes processes as Prometheus does, and asks Prometheus's own rule engine (promtool) which of the alerts in
-impl/deploy fire on these metrics."""
+"""Scrapes metrics like Prometheus, and evaluates the alert rules in impl/deploy on them with promtool."""
 
 from __future__ import annotations
 
@@ -25,12 +24,12 @@ RULES = REPOSITORY / "impl" / "deploy" / "prometheus-rules.yml"
 REPLICAS, HOSTS = "callboard", "callboard-hosts"
 """The jobs that the rules expect."""
 LASTING_MIN = 90
-"""How long `find_firing` takes metrics to stay as they are."""
+"""How many minutes `find_firing` assumes that the metrics stay constant."""
 SCRAPE_TIMEOUT_S = 10.0
 """Prometheus's default."""
 
 Scrape: TypeAlias = Mapping[str, float]
-"""The values of one moment, by name with labels."""
+"""Sample values at one instant, keyed by metric name and labels."""
 
 
 @frozen
@@ -43,13 +42,13 @@ class Target:
 
     @classmethod
     def for_replica(cls, server: ServerProcess, instance: str = "") -> Target:
-        """The target of a replica. `instance`: if replicas of two groups have one name."""
+        """Return a replica's target. Pass `instance` to distinguish replicas that share a name."""
         return cls(REPLICAS, instance or server.name, server.ports.metrics)
 
 
 @frozen
 class Alert:
-    """An alert whose condition holds. `fires`: it has held as long as the rule demands; else the alert is pending."""
+    """An active alert. It is pending until its condition has held for the rule's duration, and then `fires`."""
 
     name: str
     labels: str
@@ -62,8 +61,14 @@ class Alert:
 
 @define(eq=False)
 class Scraper:
-    """Scrapes the `targets()` of each moment every `interval_s`, while `run_in_background`. `tls`: of a client that may
-    read."""
+    """Collects metrics periodically while `run_in_background` is active.
+
+    Attributes:
+        targets: Returns the current targets.
+        tls: A client context that is authorized to read metrics.
+        interval_s: The scrape interval.
+        scrapes: The samples collected so far.
+    """
 
     targets: Callable[[], Iterable[Target]]
     tls: ssl.SSLContext | None = None
@@ -82,7 +87,7 @@ class Scraper:
                 await scraping
 
     async def _scrape(self) -> None:
-        """Each target has its own pace, so that a frozen one keeps its last values only until its scrape fails."""
+        """Scrape targets independently. A frozen target keeps its last values until its scrape times out."""
         latest: dict[Target, Scrape] = {}
         asked: dict[Target, asyncio.Task[None]] = {}
 
@@ -100,17 +105,17 @@ class Scraper:
                 self.scrapes.append({name: value for each in targets for name, value in latest.get(each, {}).items()})
 
     async def alerts(self) -> list[Alert]:
-        """The alerts that are pending or fire now."""
+        """Return the alerts that are currently pending or firing."""
         return list(await asyncio.to_thread(_evaluate, "ALERTS", list(self.scrapes), self.interval_s))
 
     async def list_fired(self) -> dict[Alert, int]:
-        """The alerts that have fired since the first scrape, and how many seconds after it each began to."""
+        """Return each alert that has fired, with its start in seconds after the first scrape."""
         first = f'min_over_time(timestamp(ALERTS{{alertstate="firing"}})[1d:{self.interval_s}s])'
         return await asyncio.to_thread(_evaluate, first, list(self.scrapes), self.interval_s)
 
 
 async def fetch_metrics(target: Target, tls: ssl.SSLContext | None = None) -> str:
-    """The metrics that a process serves now; empty if it does not answer."""
+    """Return a target's metrics text, or an empty string if the request fails."""
     url = f"{'https' if tls else 'http'}://{HOST}:{target.port}/metrics"
     with suppress(aiohttp.ClientError, OSError):
         async with (
@@ -122,7 +127,7 @@ async def fetch_metrics(target: Target, tls: ssl.SSLContext | None = None) -> st
 
 
 def scrape(texts: Mapping[str, str], job: str = REPLICAS) -> dict[str, float]:
-    """What Prometheus keeps of the answers of processes, by instance; of one that did not answer, only that."""
+    """Parse each instance's metrics text into samples. Empty text yields only `up` = 0."""
     asked, found = set(re.findall(r"\w+", RULES.read_text())), {}
     for instance, text in texts.items():
         labels = {"job": job, "instance": instance}
@@ -135,24 +140,26 @@ def scrape(texts: Mapping[str, str], job: str = REPLICAS) -> dict[str, float]:
 
 
 async def find_firing(servers: Iterable[ServerProcess]) -> set[str]:
-    """The alerts that fire when the metrics of `servers` stay as they are now."""
+    """Return the alerts that would fire if the servers' current metrics persisted."""
     texts = {each.name: "" if each.frozen else await fetch_metrics(Target.for_replica(each)) for each in servers}
     return await asyncio.to_thread(find_firing_after, [scrape(texts)] * (LASTING_MIN + 1))
 
 
 def find_firing_after(scrapes: Sequence[Scrape]) -> set[str]:
-    """The alerts that fire when Prometheus has scraped this, once a minute."""
+    """Return the alerts that are firing after these scrapes, taken one minute apart."""
     return {each.name for each in _evaluate("ALERTS", scrapes, 60) if each.fires}
 
 
 def find_ever_firing(scrapes: Sequence[Scrape]) -> set[str]:
-    """The alerts that fire at any time while Prometheus scrapes this, once a minute."""
+    """Return the alerts that fire at any point during these scrapes, taken one minute apart."""
     return {each.name for each in _evaluate("max_over_time(ALERTS[1d])", scrapes, 60) if each.fires}
 
 
 def _evaluate(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> dict[Alert, int]:
-    """Evaluate an expression over alerts at the last scrape. promtool has no queries, only tests: this one expects no
-    result, and promtool's complaint has the result."""
+    """Return the value of an alert expression at the last scrape.
+
+    promtool cannot query offline data, so this runs a rule test that expects no result and parses the failure.
+    """
     inputs = []
     for name in dict.fromkeys(name for each in scrapes for name in each):
         values = [repr(each[name]) if name in each else "_" for each in scrapes]
@@ -165,7 +172,7 @@ def _evaluate(expression: str, scrapes: Sequence[Scrape], interval_s: int) -> di
         )
     query = {"expr": expression, "eval_time": f"{max(0, len(scrapes) - 1) * interval_s}s"}
     tests = [{"interval": f"{interval_s}s", "input_series": inputs, "promql_expr_test": [query]}]
-    promtool = find_program("promtool", "put one from Prometheus into PATH")
+    promtool = find_program("promtool", "install it from a Prometheus release and add it to PATH")
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:
         json.dump({"rule_files": [str(RULES)], "evaluation_interval": f"{interval_s}s", "tests": tests}, file)
         file.flush()  # JSON is YAML

@@ -27,13 +27,13 @@ KEYS: dict[str, Callable[[], Key]] = {
     "Ed25519": ed25519.Ed25519PrivateKey.generate,
     "RSA": lambda: rsa.generate_private_key(65537, 2048),
 }
-"""The kinds of keys that peers have."""
+"""Key generators by algorithm."""
 Name: TypeAlias = str | Identity
-"""A DNS name, IP address or URI; or somebody, for whose names it stands."""
+"""A DNS name, IP address or URI, or an identity that expands to its names."""
 
 
 def replica_identity(*ids: str) -> ReplicaIdentity:
-    """Whom the certificate of these replicas speaks for."""
+    """Return the certificate identity for the given replica ids."""
     return ReplicaIdentity(frozenset(ids))
 
 
@@ -54,10 +54,13 @@ def _general_name(name: str) -> x509.GeneralName:
 
 
 class CertificateAuthority:
-    """Issues certificates that are valid for a day.
+    """Issues test certificates, valid for a day by default.
 
-    `issuer`: the authority above this one. `names`: in its own certificate. `signs`: whether that has the key usage of
-    authorities. `usage`: the only extended key usage of the certificates that it issues; None for all.
+    Args:
+        names: Subject alternative names of the CA's own certificate.
+        issuer: The parent CA, if this is an intermediate.
+        signs: Whether the CA's certificate has the key usage for signing certificates.
+        usage: The extended key usage that issued certificates are restricted to, if any.
     """
 
     def __init__(
@@ -83,18 +86,18 @@ class CertificateAuthority:
             builder = builder.add_extension(x509.KeyUsage(**dict.fromkeys(KEY_USAGES, False) | uses), critical=True)
         self.own_pem = builder.sign(above._key, hashes.SHA256()).public_bytes(Encoding.PEM)
         self.certificate_pem: bytes = self.own_pem if issuer is None else issuer.certificate_pem
-        """What others trust: the certificate of the highest authority."""
+        """The root certificate, which peers trust."""
         self.key_pem = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         self._chain_pem: bytes = b"" if issuer is None else self.own_pem + issuer._chain_pem
 
     def issue(self, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> tuple[bytes, bytes]:
-        """A certificate for `names`, and its key of a kind in `KEYS`; both PEM."""
+        """Return a PEM certificate and key for `names`. `kind` selects the algorithm from `KEYS`."""
         key = KEYS[kind]()
         private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         return self.certify(key.public_key(), *names, valid=valid), private
 
     def certify(self, key: CertificatePublicKeyTypes, *names: Name, valid: dt.timedelta = DAY) -> bytes:
-        """A certificate in PEM for somebody else's key, with those of the authorities between."""
+        """Return a PEM certificate for an existing public key, followed by any intermediates."""
         builder = (
             self._builder(x509.Name([]), key, valid)
             .add_extension(x509.SubjectAlternativeName(_general_names(names)), critical=True)
@@ -105,7 +108,7 @@ class CertificateAuthority:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM) + self._chain_pem
 
     def write(self, directory: Path, *names: Name, kind: str = "ECDSA", valid: dt.timedelta = DAY) -> HostTls:
-        """Write authority, certificate and key files into `directory`, which need not exist."""
+        """Write the CA, certificate and key files to `directory`, creating it if needed."""
         directory.mkdir(parents=True, exist_ok=True)
         files = HostTls(directory / "ca.pem", directory / "certificate.pem", directory / "key.pem")
         files.ca.write_bytes(self.certificate_pem)
@@ -115,7 +118,7 @@ class CertificateAuthority:
         return files
 
     def context(self, directory: Path, *names: Name, kind: str = "ECDSA") -> ssl.SSLContext:
-        """A client that trusts this authority, and has a certificate of it; none if there are no names."""
+        """Return a client context that trusts this CA, with a client certificate if `names` are given."""
         context = ssl.create_default_context(cadata=self.certificate_pem.decode())
         if names:
             files = self.write(directory, *names, kind=kind)

@@ -1,6 +1,6 @@
-"""Real etcd clusters on loopback, for tests, faults and benchmarks. They die with the process that started them.
+"""Real etcd clusters on loopback, for tests and benchmarks. Members exit with their parent process.
 
-Administration (health, users, values) goes over etcd's own JSON gateway, not over the client under test.
+Administration uses etcd's JSON gateway, so it does not depend on the client under test.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from harness.cluster.programs import find_program
 
 
 class EtcdMember(Process):
-    """One member. `port` is for clients."""
+    """An etcd member that serves clients on `port`."""
 
     def __init__(self, name: str, port: int, command: list[str], directory: Path) -> None:
         super().__init__(name, command, directory / f"{name}.log")
@@ -30,18 +30,18 @@ class EtcdMember(Process):
 
     @property
     def endpoint(self) -> str:
-        """host:port for clients."""
+        """The client address, as host:port."""
         return f"{HOST}:{self.port}"
 
 
 @define
 class EtcdCluster:
-    """A cluster of `size` members under `directory`. `with EtcdCluster(...)` starts it and waits until it answers."""
+    """A context manager that starts `size` members in `directory` and waits until they are healthy."""
 
     directory: Path
     size: int = 1
     tls: ClientTlsFiles | None = None
-    """For clients: the members show `certificate` and ask for one signed by `ca`."""
+    """Enables mutual TLS for clients: members present `certificate` and require one signed by `ca`."""
     arguments: tuple[str, ...] = ()
     members: list[EtcdMember] = field(init=False, factory=list)
     _lease: PortLease = field(init=False)
@@ -85,12 +85,12 @@ class EtcdCluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """host:port of every member."""
+        """The client addresses of all members."""
         return tuple(member.endpoint for member in self.members)
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """The flag with which replicas find this cluster."""
+        """The flags that point a replica at this cluster."""
         return (f"--etcd-endpoints={','.join(self.endpoints)}",)
 
     def __enter__(self) -> Self:
@@ -108,23 +108,23 @@ class EtcdCluster:
         self._lease.release()
 
     def wait_healthy(self) -> None:
-        """Wait until every running member answers with a quorum. Raises ProcessError if one ends."""
+        """Wait until every running member serves quorum reads. Raises ProcessError if one exits."""
         deadline = time.monotonic() + DEADLINE_S
         for number, member in enumerate(self.members):
             while member.wanted and member.pid and not self.is_healthy(number):
-                assert time.monotonic() < deadline, f"{member.name} does not answer\n{member.log_tail()}"
+                assert time.monotonic() < deadline, f"{member.name} is not responding\n{member.log_tail()}"
                 time.sleep(0.02)
 
     def leader(self) -> int:
-        """Number of the member that leads etcd itself."""
+        """Return the index of etcd's leader."""
         for number in range(self.size):
             status = self.call_gateway("/v3/maintenance/status", {}, member=number)
             if status["header"]["member_id"] == status["leader"]:
                 return number
-        raise AssertionError("no member leads")
+        raise AssertionError("etcd has no leader")
 
     def call_gateway(self, path: str, body: dict[str, Any], *, member: int = 0, token: str = "") -> Any:
-        """POST to etcd's JSON gateway and return what it answers."""
+        """POST to etcd's JSON gateway and return the decoded response."""
         headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
         url = f"{self._scheme}://{self.members[member].endpoint}{path}"
         request = urllib.request.Request(url, json.dumps(body).encode(), headers)  # noqa: S310 - our own address
@@ -135,7 +135,7 @@ class EtcdCluster:
             return json.load(reply)
 
     def add_user(self, user: str, password: str, *, prefix: str, root_password: str) -> None:
-        """Turn authentication on, with `user` allowed to read and write the keys that start with `prefix` only."""
+        """Enable authentication, and give `user` read and write access to `prefix` only."""
         self.call_gateway("/v3/auth/user/add", {"name": "root", "password": root_password})
         self.call_gateway("/v3/auth/role/add", {"name": "root"})
         self.call_gateway("/v3/auth/user/grant", {"user": "root", "role": "root"})
@@ -146,7 +146,7 @@ class EtcdCluster:
         self.call_gateway("/v3/auth/enable", {})
 
     def make_read_only(self, *, prefix: str, root_password: str) -> None:
-        """Take the permission to write from the user of `add_user`."""
+        """Revoke write access from the user that `add_user` created."""
         login = self.call_gateway("/v3/auth/authenticate", {"name": "root", "password": root_password})
         self._grant("READ", prefix, login["token"])
 
@@ -156,7 +156,7 @@ class EtcdCluster:
         self.call_gateway("/v3/auth/role/grant", {"name": "keeper", "perm": permission}, token=token)
 
     def compact(self) -> None:
-        """Forget all history, as an operator or another program may do at any time."""
+        """Compact all history, as an operator or another client may do at any time."""
         revision = self.call_gateway("/v3/kv/range", {"key": _base64(b"none")})["header"]["revision"]
         try:
             self.call_gateway("/v3/kv/compaction", {"revision": revision})
@@ -166,11 +166,11 @@ class EtcdCluster:
                     raise
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Write a key, past the client under test."""
+        """Write a key, bypassing the client under test."""
         self.call_gateway("/v3/kv/put", {"key": _base64(key), "value": _base64(value)})
 
     def count_keys(self, prefix: bytes) -> int:
-        """How many keys start with `prefix`."""
+        """Count the keys that start with `prefix`."""
         end = prefix[:-1] + bytes([prefix[-1] + 1])
         body = {"key": _base64(prefix), "range_end": _base64(end), "count_only": True}
         return int(self.call_gateway("/v3/kv/range", body).get("count", 0))
@@ -181,12 +181,12 @@ class EtcdCluster:
         self.call_gateway("/v3/kv/deleterange", {"key": _base64(prefix), "range_end": _base64(end)})
 
     def is_healthy(self, number: int) -> bool:
-        """Whether a member answers with a quorum."""
+        """Return whether a member serves quorum reads."""
         try:
             self.call_gateway("/v3/kv/range", {"key": _base64(b"none")}, member=number)
         except urllib.error.HTTPError as error:
             error.close()
-            # 400 and 401: authentication is on and we have no token, so it does answer.
+            # We send no token, so an authentication error also shows that the member is up.
             return error.code in {400, 401, 403}
         except (OSError, ValueError):
             return False

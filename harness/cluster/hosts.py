@@ -1,4 +1,4 @@
-"""Hosts with actors as processes, each with a trace of what its actors did."""
+"""Runs actor hosts as processes and reads their traces."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ RUN = (sys.executable, "-m", "callboard.cli.main", "run", "--settle", "0", "--")
 
 
 class HostProcess(Process):
-    """One host: a module that takes the options `--name`, `--listen` and `--trace`, and those of `options`.
+    """A host process, run from a module that accepts `--name`, `--listen`, `--trace` and `options`.
 
-    `has_parent`: the host is started by `callboard run`, which is then the process that this object starts and stops.
+    With `has_parent`, `callboard run` supervises the host, and this object controls the supervisor.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class HostProcess(Process):
         super().__init__(name, command, directory / f"{name}.log", environment)
 
     def trace(self, since_ns: int = 0) -> list[dict[str, Any]]:
-        """Return the lines that the host wrote from an instant on, without the line that a kill may have torn."""
+        """Return the trace lines since `since_ns`, skipping any that a kill truncated."""
         found = []
         if self.trace_path.exists():
             for line in self.trace_path.read_bytes().splitlines():
@@ -54,7 +54,7 @@ class HostProcess(Process):
         return [line for line in found if line.get("at_ns", since_ns) >= since_ns]
 
     def members(self) -> set[str]:
-        """Return the names of the hosts that have to be members while this process runs."""
+        """Return the names of the hosts that must be members while this process runs."""
         return {self.name}
 
     def crash(self) -> None:
@@ -64,9 +64,9 @@ class HostProcess(Process):
 
 
 def child(parent: int) -> int:
-    """Return the process that `parent` has started."""
+    """Return the pid of a child of `parent`."""
     for status in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # processes end meanwhile
+        with suppress(OSError):  # processes may exit during the scan
             if int(status.read_text().rpartition(")")[2].split()[1]) == parent:
                 return int(status.parent.name)
     raise ProcessError(f"process {parent} has no child")
@@ -81,7 +81,7 @@ def demo_host(
     *,
     has_parent: bool = False,
 ) -> HostProcess:
-    """Return the process of a host of `harness.demo.host`. Hosts with the same `directory` share a state store."""
+    """Return an unstarted `harness.demo.host` process. Hosts with the same `directory` share a state store."""
     options = {"cluster": cluster, "directory": str(directory)}
     module = ["harness.demo.host"]
     return HostProcess(
@@ -91,9 +91,11 @@ def demo_host(
 
 @contextmanager
 def store_locked(path: Path) -> Iterator[None]:
-    """Hold the write lock of a SQLite file, so that a host that is frozen meanwhile does not hold it: its lock would
-    stop everybody who shares the file. (That is SQLite's limit, not the placement's.)"""
-    # The lock may be taken and given back by different threads.
+    """Hold a SQLite file's write lock, so that a host can be frozen without holding it.
+
+    A host frozen with the lock would block every other user of the file, regardless of placement.
+    """
+    # Different threads may acquire and release the lock.
     with closing(
         sqlite3.connect(path, timeout=DEADLINE_S, isolation_level=None, check_same_thread=False)
     ) as connection:

@@ -1,10 +1,10 @@
-"""`LoadTransport`: a client's side of gRPC for thousands of hosts in one process.
+"""A minimal gRPC client for running thousands of hosts in one process.
 
-gRPC's library takes several times the processor time of a host's whole protocol, which hosts on computers of their own
-do not take from the replicas. So this module writes and reads HTTP/2 itself, as far as replicas without TLS need it.
-Each call has a connection of its own, as each host has. To a replica it looks like gRPC's library.
+grpcio uses several times the CPU of the host protocol itself, and would starve replicas on the same machine. This
+module implements just enough plaintext HTTP/2 to look like grpcio to a replica. Each call has its own connection, as
+each real host does.
 
-It does not look at the windows of the replica: hosts write little, and replicas read it at once.
+It ignores the replica's flow-control windows: hosts write little, and replicas read it promptly.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from callboard.transport.grpc_transport import GrpcChannel, GrpcServer
 from callboard.util.addresses import parse_host_port
 
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
-"""Types of frames (RFC 9113)."""
+"""Frame types (RFC 9113)."""
 ACK = END_STREAM = 0x1
 END_HEADERS = 0x4
 FRAME_HEADER_BYTES = 9
 MESSAGE_HEADER_BYTES = 5
 WINDOW_BYTES = 2**31 - 1
-"""What a replica may send in one call, since this client opens no window again: years of renewals."""
+"""The receive window. It is never replenished, but lasts for years of renewals."""
 
 
 def encode_frame(kind: int, payload: bytes, flags: int = 0, stream: int = 0) -> bytes:
-    """One frame of HTTP/2."""
+    """Encode an HTTP/2 frame."""
     return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream.to_bytes(4, "big"), payload)
 
 
 def encode_preface(method: str) -> bytes:
-    """What a client sends first: settings, windows, and the headers of its call, none of them compressed."""
+    """Encode the client preface, settings, window update and uncompressed request headers."""
     headers = [(":method", "POST"), (":scheme", "http"), (":path", method), (":authority", "replica")]
     headers += [("te", "trailers"), ("content-type", "application/grpc")]
     encoded = b"".join(b"\0%c%b%c%b" % (len(name), name.encode(), len(text), text.encode()) for name, text in headers)
@@ -49,9 +49,8 @@ def encode_preface(method: str) -> bytes:
     )
 
 
-def complete(received: bytearray, header_bytes: int, length: slice) -> Iterator[bytes]:
-    """Take the complete frames, or messages, out of what was received. `length`: where their header says how long the
-    rest is."""
+def pop_complete(received: bytearray, header_bytes: int, length: slice) -> Iterator[bytes]:
+    """Remove and yield the complete frames or messages in a buffer. `length` locates the header's length field."""
     while len(received) >= header_bytes:
         end = header_bytes + int.from_bytes(received[length], "big")
         if len(received) < end:
@@ -61,14 +60,14 @@ def complete(received: bytearray, header_bytes: int, length: slice) -> Iterator[
 
 
 class LoadCall(asyncio.Protocol):
-    """See `callboard.transport.StreamCall`. `counts`: gets the bytes of messages, as `sent` and `received`."""
+    """A `callboard.transport.StreamCall` that adds its message bytes to `counts`, under `sent` and `received`."""
 
     def __init__(self, address: str, method: str, counts: Counter[str]) -> None:
         self._method = method
         self._counts = counts
         self._transport: asyncio.Transport | None = None
         self._frames, self._data = bytearray(), bytearray()
-        """What has come of the next frame, and of the next message."""
+        """Buffers for the incomplete frame and message."""
         self._messages: asyncio.Queue[bytes | StatusError] = asyncio.Queue()
         self._connecting = asyncio.ensure_future(self._connect(address))
 
@@ -85,7 +84,7 @@ class LoadCall(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """See `asyncio.Protocol`."""
-        self._end(f"the connection ended: {error}")
+        self._end(f"connection lost: {error}")
 
     def _end(self, reason: str) -> None:
         self._messages.put_nowait(StatusError(Code.UNAVAILABLE, reason))
@@ -93,18 +92,18 @@ class LoadCall(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""
         self._frames += data
-        for each in complete(self._frames, FRAME_HEADER_BYTES, slice(0, 3)):
+        for each in pop_complete(self._frames, FRAME_HEADER_BYTES, slice(0, 3)):
             kind, flags, payload = each[3], each[4], each[FRAME_HEADER_BYTES:]
             if kind == DATA:
-                self._take(payload)
+                self._on_data(payload)
             elif kind in {SETTINGS, PING} and not flags & ACK and self._transport is not None:
                 self._transport.write(encode_frame(kind, payload if kind == PING else b"", ACK))
             elif kind in {RESET, GO_AWAY} or (kind == HEADERS and flags & END_STREAM):
-                self._end(f"the replica ended the call: {payload!r}")  # a status is legible there, though compressed
+                self._end(f"the replica ended the call: {payload!r}")  # the status is readable despite HPACK
 
-    def _take(self, data: bytes) -> None:
+    def _on_data(self, data: bytes) -> None:
         self._data += data
-        for each in complete(self._data, MESSAGE_HEADER_BYTES, slice(1, 5)):
+        for each in pop_complete(self._data, MESSAGE_HEADER_BYTES, slice(1, 5)):
             self._messages.put_nowait(each[MESSAGE_HEADER_BYTES:])
             self._counts["received"] += len(each) - MESSAGE_HEADER_BYTES
 
@@ -136,7 +135,7 @@ class LoadCall(asyncio.Protocol):
 
 
 class LoadTransport:
-    """gRPC, but for streams of clients."""
+    """A gRPC transport that uses `LoadCall` for client streams."""
 
     bind = GrpcServer
 

@@ -1,4 +1,4 @@
-"""The runtime of hosts that are members and have no actors."""
+"""A runtime for hosts that join the cluster but run no actors."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from callboard.host.runtime.driver import HostRunner
 
 
 class NoActors:
-    """Drains at once."""
+    """Completes every drain immediately."""
 
     runner: HostRunner
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
-        """Report that no turn runs in slots that move."""
+        """Report slots as drained as soon as they stop admitting calls."""
         if isinstance(effect, StopAdmitting):
             for span in effect.spans:
                 self.runner.handle(Drained(span.actor_type, tuple(range(span.first, span.first + span.count))))

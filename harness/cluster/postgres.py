@@ -1,6 +1,6 @@
-"""A real PostgreSQL server on loopback, for tests of the state store. It dies with the process that started it.
+"""A real PostgreSQL server on loopback, for state store tests. It exits with its parent process.
 
-PostgreSQL refuses to run as root; then it runs as the user `postgres` of Debian's package, in a directory of its own.
+PostgreSQL cannot run as root, so root starts it as an unprivileged user in a separate directory.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ SETTINGS = {"listen_addresses": HOST, "unix_socket_directories": "", "fsync": "o
 
 
 def find_postgres() -> Path:
-    """The directory of PostgreSQL's programs.
+    """Return the directory of the PostgreSQL binaries.
 
     Raises:
-        MissingProgramError: there is none.
+        MissingProgramError: PostgreSQL is not installed.
     """
     on_path = shutil.which("postgres")
     places = [Path(on_path).resolve().parent] if on_path is not None else []
@@ -39,7 +39,7 @@ def find_postgres() -> Path:
 
 
 class PostgresServer:
-    """`with PostgresServer() as server:` makes a cluster, starts it, and waits until it answers.
+    """A context manager that initializes and starts a server, and waits until it accepts connections.
 
     Args:
         durable: Run with fsync and autovacuum, as in production. Tests are faster without.
@@ -80,42 +80,42 @@ class PostgresServer:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def new_database(self) -> str:
-        """Make a database; returns its dsn."""
+        """Create a database and return its DSN."""
         self._databases += 1
         name = f"state_{self._databases}"
         self._run("createdb", *self._connect, name)
         return self.dsn(name)
 
     def dsn(self, database: str) -> str:
-        """Of one database."""
+        """Return the DSN of a database."""
         return f"postgresql://callboard@{HOST}:{self.port}/{database}"
 
     def run_sql(self, *statements: str) -> str:
-        """Run statements in the database `postgres`, each in a transaction of its own. Returns what they print."""
+        """Run each statement in its own transaction in the `postgres` database, and return the output."""
         return self._run("psql", *self._connect, "-XAtq", *(f"--command={each}" for each in statements), "postgres")
 
     def await_true(self, query: str) -> None:
         """Wait until a query yields true."""
         deadline = time.monotonic() + DEADLINE_S
         while self.run_sql(query) != "t":
-            assert time.monotonic() < deadline, f"never true: {query}"
+            assert time.monotonic() < deadline, f"timed out waiting for: {query}"
             time.sleep(0.02)
 
     def start(self) -> None:
-        """Start on the data of before, and wait until the server answers."""
+        """Start the server on its existing data, and wait until it accepts connections."""
         self._process.start()
         self.await_reply(self._process, self.port)
 
     def await_reply(self, process: Process, port: int) -> None:
-        """Wait until a process answers as PostgreSQL does."""
+        """Wait until a process accepts PostgreSQL connections on `port`."""
         deadline = time.monotonic() + DEADLINE_S
         ready = [str(self._programs / "pg_isready"), "-h", HOST, "-p", str(port), "-U", "callboard", "-d", "postgres"]
         while process.pid and subprocess.run(ready, check=False, cwd="/", stdout=subprocess.DEVNULL).returncode != 0:
-            assert time.monotonic() < deadline, f"{process.name} does not answer\n{process.log_tail()}"
+            assert time.monotonic() < deadline, f"{process.name} is not responding\n{process.log_tail()}"
             time.sleep(0.02)
 
     def stop(self) -> None:
-        """Stop at once, without a checkpoint: connections end, what was committed stays."""
+        """Stop immediately, without a checkpoint. Committed data survives."""
         self._process.kill(signal.SIGQUIT)
 
     def _build_command(self, program: str, *arguments: str) -> list[str]:
@@ -130,7 +130,7 @@ class PostgresServer:
 
 
 class Standby(PostgresServer):
-    """`with Standby(primary) as standby:` copies a server, and follows it asynchronously."""
+    """An asynchronous streaming replica of `primary`. Use it as a context manager."""
 
     def __init__(self, primary: PostgresServer) -> None:
         super().__init__()
@@ -141,13 +141,13 @@ class Standby(PostgresServer):
         self._run("pg_basebackup", *self._connect, f"--port={self._primary.port}", *options)
 
     def cut_off(self) -> None:
-        """Receive what the primary has committed until now, and then nothing more."""
+        """Catch up with the primary, then stop replicating."""
         self.await_true(f"SELECT pg_last_wal_replay_lsn() >= '{self._primary.run_sql('SELECT pg_current_wal_lsn()')}'")
         self.run_sql("ALTER SYSTEM SET primary_conninfo = ''", "SELECT pg_reload_conf()")
         self.await_true("SELECT count(*) = 0 FROM pg_stat_wal_receiver")
 
     def switch_over(self) -> None:
-        """Take the primary's place without losing a commit. The primary keeps running, read-only."""
+        """Promote the standby without losing a commit. The old primary keeps running, read-only."""
         self._primary.run_sql("ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()")
         self._primary.await_true(
             "SELECT current_setting('default_transaction_read_only')::boolean AND count(*) = 0 FROM pg_stat_activity "
@@ -157,14 +157,18 @@ class Standby(PostgresServer):
         assert self.run_sql("SELECT pg_promote()") == "t", "the standby was not promoted"
 
     def take_over(self) -> None:
-        """Stop the primary, and take its place, on a new timeline."""
+        """Stop the primary and promote the standby onto a new timeline."""
         self._primary.stop()
         assert self.run_sql("SELECT pg_promote()") == "t", "the standby was not promoted"
 
 
 class PgBouncer:
-    """`with PgBouncer(server) as pooler:` runs a real PgBouncer that pools transactions. `options`: more lines of its
-    settings. Three connections to the server are for all clients."""
+    """A context manager that runs PgBouncer in transaction mode, with a pool of three connections.
+
+    Args:
+        server: The upstream server.
+        options: Additional lines for pgbouncer.ini.
+    """
 
     def __init__(self, server: PostgresServer, *options: str) -> None:
         pooler = find_program("pgbouncer", "sudo apt-get install pgbouncer")
@@ -183,7 +187,7 @@ class PgBouncer:
         self._process = Process("PgBouncer", command, self._directory / "log")
 
     def dsn(self, dsn: str) -> str:
-        """The address by which a database of the server is reached through the pooler."""
+        """Rewrite a server DSN to connect through the pooler."""
         return dsn.replace(f":{self._server.port}/", f":{self._lease.ports[0]}/")
 
     def __enter__(self) -> Self:
@@ -203,12 +207,14 @@ def _find_unprivileged_user() -> pwd.struct_passwd:
             return pwd.getpwnam(name)
         except KeyError:
             continue
-    raise ProcessError(f"PostgreSQL does not run as root, and there is none of the users {', '.join(UNPRIVILEGED)}")
+    raise ProcessError(f"PostgreSQL cannot run as root; create one of these users: {', '.join(UNPRIVILEGED)}")
 
 
 def _unprivileged_command(program: Path, *arguments: str) -> list[str]:
-    """Return the command line of a program; as root, of one that runs as another user. The kernel forgets that the
-    process ends with its parent when the user changes."""
+    """Return a command line that drops root privileges, if any.
+
+    Changing the user clears the parent-death signal, so the command sets it again.
+    """
     command = [str(program), *arguments]
     if os.geteuid() != 0:
         return command

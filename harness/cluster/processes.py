@@ -1,4 +1,4 @@
-"""Starts, watches, stops and kills processes: any program (`Process`), one replica, and clusters of replicas."""
+"""Starts, monitors and stops processes: arbitrary programs, single replicas and whole clusters."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from callboard.transport.tls import CertificateReloader
 REPOSITORY = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
 PORTS = range(20_000, 32_000)
-"""Below the range from which the kernel takes ports for outgoing connections, so that none of those gets in the way."""
+"""Below the kernel's ephemeral range, to avoid collisions with outgoing connections."""
 POLL_S = 0.05
 HTTP_TIMEOUT_S = 10.0
 DEADLINE_S = 300.0
-"""How long tests and runs wait for another process or task. On a slow and busy computer too only a hang reaches it."""
+"""Default timeout for waits. It is long enough that only a hang reaches it, even on a slow, busy machine."""
 ADMIN_TIMEOUT_MS = 10_000
 STATUS_TIMEOUT_S = 2.0
 LOG_TAIL_LINES = 15
@@ -46,11 +46,11 @@ ENVIRONMENT = {
     "PYTHONPATH": f"{REPOSITORY / 'impl'}{os.pathsep}{REPOSITORY}",
     "LANG": "C.UTF-8",
     "PYTHONFAULTHANDLER": "1",
-    "SSL_CERT_FILE": os.devnull,  # aiohttp reads all authorities of the system when it is imported; nobody needs them
+    "SSL_CERT_FILE": os.devnull,  # stops aiohttp from loading every system CA on import
 }
-"""Of every process."""
+"""The base environment of every process."""
 CALLBOARD = ("callboard.cli.main",)
-"""The module of callboard's commands."""
+"""The module that runs the CLI."""
 ADMIN = "/callboard.admin.v1.Admin/"
 
 Condition = Callable[[], bool | Awaitable[bool]]
@@ -58,11 +58,11 @@ Measured = TypeVar("Measured")
 
 
 class ProcessError(RuntimeError):
-    """A process did not do what it was started for; the message has the end of its log."""
+    """A process failed. The message usually includes the tail of its log."""
 
 
 async def run_command(*arguments: str, program: Sequence[str] = CALLBOARD) -> subprocess.CompletedProcess[str]:
-    """Run a command of callboard as a process."""
+    """Run a callboard command in a subprocess."""
     line = [sys.executable, "-m", *program, *arguments]
     return await asyncio.to_thread(
         subprocess.run, line, capture_output=True, text=True, timeout=DEADLINE_S, check=False
@@ -70,7 +70,14 @@ async def run_command(*arguments: str, program: Sequence[str] = CALLBOARD) -> su
 
 
 async def wait_until(condition: Condition, *, deadline_s: float = DEADLINE_S, what: str) -> float:
-    """Wait until `condition()` is true. Returns the seconds that it took; raises TimeoutError that names `what`."""
+    """Poll until `condition()` is true.
+
+    Returns:
+        The elapsed seconds.
+
+    Raises:
+        TimeoutError: The deadline passed. The message includes `what`.
+    """
     loop = asyncio.get_running_loop()
     start = loop.time()
     while True:
@@ -78,12 +85,12 @@ async def wait_until(condition: Condition, *, deadline_s: float = DEADLINE_S, wh
         if reply if isinstance(reply, bool) else await reply:
             return loop.time() - start
         if loop.time() - start > deadline_s:
-            raise TimeoutError(f"{what}: not within {deadline_s} s")
+            raise TimeoutError(f"timed out after {deadline_s} s waiting for: {what}")
         await asyncio.sleep(POLL_S)
 
 
 def is_frozen(pid: int) -> bool:
-    """Whether SIGSTOP has stopped a process: the kernel stops its threads one after the other."""
+    """Return whether all threads of a process are stopped. SIGSTOP does not stop them atomically."""
     try:
         threads = [(thread / "stat").read_text() for thread in Path(f"/proc/{pid}/task").iterdir()]
     except OSError:
@@ -93,17 +100,17 @@ def is_frozen(pid: int) -> bool:
 
 @frozen
 class UnexpectedExit:
-    """A process that ended although nobody had told it to. `expected`: a fault was there to make it end."""
+    """An exit that the harness did not request. It is `expected` if an injected fault explains it."""
 
     code: int
     expected: bool
 
 
 class Process:
-    """A program that runs as a process: a replica, a host, a member of etcd, a proxy server.
+    """A restartable child process, such as a replica, host, etcd member or proxy.
 
-    `start` may be called again once the program has ended. The program dies with the process that started it. It gets
-    no PATH, no HOME and an unwritable working directory; its output goes on in one file.
+    It exits with its parent. It runs without PATH or HOME in an unwritable working directory, and appends its output to
+    one log file across restarts.
     """
 
     def __init__(
@@ -114,43 +121,43 @@ class Process:
         self.log_path = log_path
         self.environment = dict(environment or {})
         self.started_ns = 0
-        """When the program was started last; 0 if never."""
+        """Monotonic time of the last start; 0 if never started."""
         self.wanted = False
-        """Whether the program was started, and neither killed nor told to end since."""
+        """Whether the process should be running: it was started, and not killed or terminated since."""
         self.may_end = False
-        """Whether a fault is there to make the program end by itself."""
+        """Whether an injected fault may cause the process to exit."""
         self.listener: Callable[[str], None] = lambda _what: None
-        """Is told what is done to the program: it is started, stopped, continued, leaving or killed."""
+        """Called with each lifecycle event: started, stopped, continued, leaving or killed."""
         self._process: subprocess.Popen[bytes] | None = None
-        self._unasked: list[UnexpectedExit] = []
+        self._unexpected_exits: list[UnexpectedExit] = []
 
     @property
     def pid(self) -> int:
-        """Of the running program. Raises ProcessError if it does not run."""
+        """The process id. Raises ProcessError if the process is not running."""
         if self._process is None or self._process.poll() is not None:
-            raise ProcessError(f"{self.name} does not run\n{self.log_tail()}")
+            raise ProcessError(f"{self.name} is not running\n{self.log_tail()}")
         return self._process.pid
 
     @property
     def alive(self) -> bool:
-        """True if the program runs (or is stopped by SIGSTOP)."""
+        """Whether the process is running or suspended."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def exit_code(self) -> int | None:
-        """Of the program that was started last; None while it runs, or if there was none."""
+        """The exit code of the last run; None while running or if never started."""
         return None if self._process is None else self._process.poll()
 
     @property
     def frozen(self) -> bool:
-        """True if SIGSTOP has stopped the program."""
+        """Whether SIGSTOP has suspended the process."""
         return self._process is not None and self.alive and is_frozen(self._process.pid)
 
     def start(self) -> None:
-        """Start the program; returns before it is ready. Raises ProcessError if it runs already."""
+        """Start the process without waiting for readiness. Raises ProcessError if it is already running."""
         if self.alive:
-            raise ProcessError(f"{self.name} runs already, as process {self.pid}")
-        self._note_end()
+            raise ProcessError(f"{self.name} is already running as process {self.pid}")
+        self._record_exit()
         self.listener("started")
         self.wanted, self.started_ns = True, time.monotonic_ns()
         with self.log_path.open("ab") as log:
@@ -165,32 +172,32 @@ class Process:
             )
 
     async def start_again(self) -> None:
-        """Start the program if it does not run, or once it has ended if it was told to end."""
+        """Ensure that the process is running, first waiting for any pending shutdown."""
         if self.alive and not self.wanted:
             await self.wait_exit()
         if not self.alive:
             self.start()
 
     def terminate(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """Send a signal that is to end the program, and do not wait. Does nothing if the program does not run."""
-        self._note_end()
+        """Send a terminating signal if the process is running, without waiting."""
+        self._record_exit()
         self.wanted = False
         if self.alive:
             self.listener("killed" if number is signal.SIGKILL else "leaving")
             os.kill(self.pid, number)
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Kill the program, and wait until it is gone. Does nothing if the program does not run."""
+        """Kill the process if it is running, and wait for it to exit."""
         self.terminate(number)
         self.reap()
 
     def reap(self) -> None:
-        """Wait until the program is gone, which was killed."""
+        """Wait for a killed process to exit."""
         if self._process is not None:
             self._process.wait(DEADLINE_S)
 
     async def stop(self) -> int:
-        """Tell the program to end, and wait. Returns the exit code; kills, and raises ProcessError, if it does not."""
+        """Stop the process gracefully and return its exit code. On timeout, kill it and raise ProcessError."""
         self.terminate()
         try:
             return await self.wait_exit()
@@ -199,50 +206,50 @@ class Process:
             raise
 
     async def wait_exit(self, *, deadline_s: float = DEADLINE_S) -> int:
-        """Wait until the program has ended. Returns the exit code; raises ProcessError if it does not end."""
+        """Wait for the process to exit and return its exit code. Raises ProcessError on timeout."""
         try:
-            await wait_until(lambda: not self.alive, deadline_s=deadline_s, what="its end")
+            await wait_until(lambda: not self.alive, deadline_s=deadline_s, what="process exit")
         except TimeoutError:
-            raise ProcessError(f"{self.name} still runs after {deadline_s} s\n{self.log_tail()}") from None
+            raise ProcessError(f"{self.name} is still running after {deadline_s} s\n{self.log_tail()}") from None
         if self.exit_code is None:
-            raise ProcessError(f"{self.name} does not run: it was never started")
+            raise ProcessError(f"{self.name} was never started")
         return self.exit_code
 
     async def suspend(self) -> None:
-        """Send SIGSTOP, and wait until no thread of the program runs. Raises ProcessError if it does not run."""
+        """Send SIGSTOP and wait until all threads have stopped. Raises ProcessError if not running."""
         os.kill(self.pid, signal.SIGSTOP)
         await wait_until(lambda: self.frozen, what=f"{self.name} is stopped")
         self.listener("stopped")
 
     def resume(self) -> None:
-        """Let the program go on (SIGCONT), if it is stopped."""
+        """Send SIGCONT if the process is suspended."""
         if self.frozen:
             os.kill(self.pid, signal.SIGCONT)
             self.listener("continued")
 
-    def take_unasked(self) -> list[UnexpectedExit]:
-        """Return the ends that nobody asked for, each once."""
-        self._note_end()
-        found, self._unasked = self._unasked, []
+    def pop_unexpected_exits(self) -> list[UnexpectedExit]:
+        """Return and clear the exits that the harness did not request."""
+        self._record_exit()
+        found, self._unexpected_exits = self._unexpected_exits, []
         return found
 
-    def _note_end(self) -> None:
-        """Note whether the program has ended without having been told to. Called before what would hide that."""
+    def _record_exit(self) -> None:
+        """Record an unrequested exit before a restart or kill hides it."""
         if self.wanted and self.exit_code is not None:
             self.wanted = False
-            self._unasked.append(UnexpectedExit(self.exit_code, self.may_end))
+            self._unexpected_exits.append(UnexpectedExit(self.exit_code, self.may_end))
 
     def cpu_seconds(self) -> float:
-        """Processor time that the process has used, of user and system together."""
+        """Return the user and system CPU time used so far."""
         times = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(times[11]) + int(times[12])) / os.sysconf("SC_CLK_TCK")
 
     def memory_bytes(self) -> int:
-        """Resident memory now."""
+        """Return the resident set size."""
         return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def log_tail(self) -> str:
-        """The last lines that the program wrote."""
+        """Return the last lines of the log."""
         with suppress(OSError):
             lines = self.log_path.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
             return "\n".join(f"  {self.name}| {line}" for line in lines)
@@ -250,16 +257,16 @@ class Process:
 
 
 def run_benchmark(measure: Callable[[Path], Coroutine[Any, Any, Measured]]) -> Measured:
-    """Run a benchmark in a folder of its own. Raises ClickException if it could not be finished."""
+    """Run a benchmark in a temporary directory. Raises ClickException if it does not finish."""
     with tempfile.TemporaryDirectory(prefix="callboard-bench-") as directory:
         try:
             return asyncio.run(measure(Path(directory)))
         except (TimeoutError, ProcessError) as error:
-            raise click.ClickException(f"the benchmark could not be finished: {error}") from None
+            raise click.ClickException(f"the benchmark did not finish: {error}") from None
 
 
 def kill_all(processes: Iterable[Process]) -> None:
-    """Kill processes, all before the first is waited for."""
+    """Send SIGKILL to all processes, then wait for them."""
     found = list(processes)
     for process in found:
         process.terminate(signal.SIGKILL)
@@ -268,7 +275,7 @@ def kill_all(processes: Iterable[Process]) -> None:
 
 
 class PortLease:
-    """Ports that no other lease on this computer has: each is held by a locked file until `release` or exit."""
+    """Reserves free ports against other leases on this machine, with file locks held until `release` or exit."""
 
     def __init__(self, count: int) -> None:
         self._files: list[IO[bytes]] = []
@@ -278,15 +285,15 @@ class PortLease:
         for port in random.sample(PORTS, len(PORTS)):
             if len(self.ports) == count:
                 return
-            if self._take(directory / str(port)):
+            if self._try_lock(directory / str(port)):
                 if _is_free(port):
                     self.ports.append(port)
                 else:
                     self._files.pop().close()
         self.release()
-        raise ProcessError(f"found no {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
+        raise ProcessError(f"cannot find {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
 
-    def _take(self, path: Path) -> bool:
+    def _try_lock(self, path: Path) -> bool:
         file = path.open("wb")
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -297,7 +304,7 @@ class PortLease:
         return True
 
     def release(self) -> None:
-        """Let others have the ports."""
+        """Release the ports."""
         for file in self._files:
             file.close()
         self._files.clear()
@@ -314,7 +321,7 @@ def _is_free(port: int) -> bool:
 
 @asynccontextmanager
 async def open_channel(address: str, certificates: CertificateReloader | None = None) -> AsyncIterator[Channel]:
-    """Give the body a channel to a server, and close it after that."""
+    """Yield a channel to a server, and close it on exit."""
     channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
     try:
         yield channel
@@ -358,18 +365,18 @@ class ServerProcess(Process):
 
     @property
     def address(self) -> str:
-        """Of its gRPC services."""
+        """The gRPC address."""
         return f"{HOST}:{self.ports.grpc}"
 
     async def http_get(self, path: str, tls: ssl.SSLContext | None = None) -> tuple[int, str]:
-        """GET on the healthz port: status and body. Raises aiohttp.ClientError or TimeoutError."""
+        """GET a path on the health port, and return status and body. Raises aiohttp.ClientError or TimeoutError."""
         timeout = aiohttp.ClientTimeout(total=HTTP_TIMEOUT_S)
         url = f"{'https' if tls else 'http'}://{HOST}:{self.ports.healthz}{path}"
         async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url, ssl=tls or True) as response:
             return response.status, await response.text()
 
     async def ready(self, tls: ssl.SSLContext | None = None) -> bool:
-        """Return whether /readyz says yes. Raises ProcessError if the process has ended."""
+        """Return whether /readyz succeeds. Raises ProcessError if the process has exited."""
         _ = self.pid
         with suppress(aiohttp.ClientError, TimeoutError):
             status, _text = await self.http_get("/readyz", tls)
@@ -377,9 +384,9 @@ class ServerProcess(Process):
         return False
 
     async def metrics(self) -> dict[tuple[str, str], float]:
-        """Samples by (name, value of its namespace label or ""); of histograms the sums over other labels.
+        """Return samples keyed by (name, namespace or ""), summed over all other labels.
 
-        Empty if the process does not answer.
+        Histogram buckets are omitted. The result is empty if the replica does not respond.
         """
         samples: dict[tuple[str, str], float] = {}
         with suppress(aiohttp.ClientError, TimeoutError):
@@ -393,30 +400,30 @@ class ServerProcess(Process):
         return samples
 
     async def status(self, *, linearizable: bool = False) -> admin_pb2.StatusReply:
-        """Ask for what `callboard status` shows. Raises StatusError."""
+        """Return the replica's status. Raises StatusError."""
         request = admin_pb2.StatusRequest(linearizable=linearizable)
         return admin_pb2.StatusReply.FromString(await self.call_admin("Status", request.SerializeToString()))
 
     async def members(self, namespace: str = "") -> list[admin_pb2.Member]:
-        """Ask for what `callboard members` shows. Raises StatusError."""
+        """List the members with a linearizable read. Raises StatusError."""
         request = admin_pb2.ListMembersRequest(namespace=namespace, linearizable=True)
         reply = await self.call_admin("ListMembers", request.SerializeToString())
         return list(admin_pb2.ListMembersReply.FromString(reply).members)
 
     async def owner(self, namespace: str, actor_type: str, actor_id: str) -> str:
-        """Ask for what `callboard lookup` shows. Raises StatusError."""
+        """Return the name of the host that owns an actor. Raises StatusError."""
         request = admin_pb2.LookupRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
         reply = await self.call_admin("Lookup", request.SerializeToString())
         return admin_pb2.LookupReply.FromString(reply).host
 
     async def call_admin(self, method: str, request: bytes) -> bytes:
-        """One call of the admin service. Raises StatusError."""
+        """Call an admin method and return the encoded reply. Raises StatusError."""
         async with open_channel(self.address) as channel:
             return await channel.unary(ADMIN + method, request, timeout_ms=ADMIN_TIMEOUT_MS)
 
 
 async def find_leader(servers: Sequence[ServerProcess]) -> ServerProcess | None:
-    """Return the leading replica, in the newest epoch of those that say so; None if nobody says so soon."""
+    """Return the replica that claims leadership in the highest epoch, or None if none does in time."""
 
     async def epoch(server: ServerProcess) -> int:
         with suppress(StatusError, TimeoutError):
@@ -432,10 +439,17 @@ async def find_leader(servers: Sequence[ServerProcess]) -> ServerProcess | None:
 
 
 class Cluster:
-    """Replicas of one group. An async context manager: starts all, waits until they are ready, kills all at the end.
+    """An async context manager that starts a group of replicas, waits for readiness, and kills them on exit.
 
-    Directory and ports stay the same over restarts. Without `directory` a temporary one is made, and removed unless
-    the body raised. `flags` go to every replica; `environment` is added to the little that a process gets.
+    Directories and ports are stable across restarts.
+
+    Args:
+        replicas: The group size.
+        engine: The consensus engine.
+        directory: Holds data and logs. The default is a temporary directory, which is kept if the body raises.
+        flags: Additional flags for every replica.
+        environment: Variables to add to `ENVIRONMENT`.
+        program: The module that runs the CLI, and its leading arguments.
     """
 
     def __init__(
@@ -449,7 +463,7 @@ class Cluster:
         program: Sequence[str] = CALLBOARD,
     ) -> None:
         self.keep = False
-        """Whether a temporary directory stays when this ends, for its logs."""
+        """Whether to keep the temporary directory after closing, for its logs."""
         self._temporary = directory is None
         self.directory = directory or Path(tempfile.mkdtemp(prefix="callboard-cluster-"))
         self._lease = PortLease(4 * replicas)
@@ -465,7 +479,7 @@ class Cluster:
 
     @property
     def addresses(self) -> list[str]:
-        """gRPC addresses of all replicas, running or not."""
+        """The gRPC addresses of all replicas, running or not."""
         return [server.address for server in self.servers]
 
     async def __aenter__(self) -> Self:
@@ -483,13 +497,13 @@ class Cluster:
         await self.close()
 
     def start(self) -> None:
-        """Start every replica that does not run."""
+        """Start every replica that is not running."""
         for server in self.servers:
             if not server.alive:
                 server.start()
 
     async def wait_ready(self) -> float:
-        """Wait until all replicas that should run are ready. Returns seconds; raises ProcessError if one has ended."""
+        """Wait until all started replicas are ready, and return the seconds taken. Raises ProcessError if one exits."""
 
         async def all_ready() -> bool:
             return all([await server.ready() for server in self.servers if server.wanted])
@@ -498,7 +512,7 @@ class Cluster:
             return await wait_until(all_ready, what="replicas are ready")
 
     async def leader(self, *, deadline_s: float = DEADLINE_S) -> ServerProcess:
-        """The leading replica; waits until there is one. Raises TimeoutError."""
+        """Wait for a leader and return it. Raises TimeoutError."""
         found: list[ServerProcess | None] = []
 
         async def known() -> bool:
@@ -511,7 +525,7 @@ class Cluster:
         return found[0]
 
     async def close(self) -> None:
-        """Kill all, give the ports back, and remove a temporary directory unless it is to be kept."""
+        """Kill the replicas, release their ports, and remove the temporary directory unless `keep` is set."""
         kill_all(self.servers)
         self._lease.release()
         if self._temporary and not self.keep:
@@ -519,7 +533,7 @@ class Cluster:
 
     @contextmanager
     def _attach_logs(self) -> Iterator[None]:
-        """Add the ends of all logs to an error."""
+        """Attach every replica's log tail to an error."""
         try:
             yield
         except (TimeoutError, ProcessError) as error:

@@ -87,7 +87,7 @@ class _Experiment:
         begun_ns = time.monotonic_ns()
         async with degrade(links, Link.silence):
             if await filter_responsive(links):
-                raise NoEffectError(f"replicas still answer {HOSTS[0]} through the partition")
+                raise NoEffectError(f"{HOSTS[0]} can still reach replicas through the partition")
             yield begun_ns
 
     @asynccontextmanager

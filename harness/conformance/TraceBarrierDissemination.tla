@@ -1,10 +1,8 @@
 -------------------- MODULE TraceBarrierDissemination --------------------
-(* Is a trace of the implementation a behaviour of BarrierDissemination?     *)
-(* As in TraceExclusiveHandoff, a line names an action and what was so       *)
-(* after it.  Batches are proposed first and commit later, as in the code.   *)
-(* The leader is the code's; the hosts are written to the module's rule, and *)
-(* take what the leader really sent: each order's stream, version and table  *)
-(* are compared.  README.md says where the lines come from.                  *)
+\* Validates traces against BarrierDissemination; see TraceExclusiveHandoff for
+\* the format. As in the code, a batch is proposed first and commits later.
+\* The leader is the real one, and the hosts follow the specification. Each
+\* order's stream, version and table are compared. README.md has the projection.
 EXTENDS BarrierDissemination, TraceData
 
 TraceHosts == 1..HostCount
@@ -14,7 +12,7 @@ By(name) == Is(name) /\ Line.i \in Hosts
 
 TraceInit == Init
 
-\* The leader hears this answer next.
+\* This acknowledgement is the next that the leader receives from h.
 Hears(h) ==
     /\ stream[h] # 0
     /\ net[h][stream[h]].up # <<>>

@@ -1,9 +1,7 @@
 -------------------- MODULE TraceEventualDissemination --------------------
-(* Is a trace of the implementation a behaviour of EventualDissemination?    *)
-(* As in TraceExclusiveHandoff, a line names an action and what was so       *)
-(* after it.  Incarnations are counted by their hosts, as in the module: the *)
-(* code's numbers are those of the log, and README.md says how one           *)
-(* becomes the other.                                                        *)
+\* Validates traces against EventualDissemination; see TraceExclusiveHandoff for
+\* the format. Incarnations are numbered per host here, but by the log in the
+\* code. README.md describes the mapping.
 EXTENDS EventualDissemination, TraceData
 
 TraceHosts == 1..HostCount
@@ -13,11 +11,11 @@ By(name) == Is(name) /\ Line.i \in Hosts
 
 TraceInit == Init
 
-\* The reports that a line may be about.
+\* The in-flight reports that match a line.
 Said(i, k, v) == {m \in msgs : m.h = i /\ m.type = "report" /\ m.inc = k /\ m.v = v}
 Took(ms) == ms # {} /\ msgs' \cap ms = {}
 
-\* A host has the committed table of version d, and says that it is version v.
+\* Host i holds the committed table of version d, labeled as version v.
 Has(i, v, d) == installed'[i] = v /\ d \in 1..version /\ table'[i] = At(d)
 
 Server ==
@@ -46,14 +44,14 @@ Host ==
        /\ RecvSame(Line.i) /\ ~stopped'[Line.i]
     \/ By("RecvGone") /\ RecvGone(Line.i) /\ incarnation'[Line.i] = Line.k
 
-\* It runs turns.
+\* Checks that the host may run turns, without taking a step.
 Look == /\ By("Serves") /\ up[Line.i] /\ ~stopped[Line.i] /\ incarnation[Line.i] = Line.k
         /\ table[Line.i][Line.i] = Line.k
         /\ UNCHANGED vars
 
 Around == By("Crash") /\ Crash(Line.i) /\ incarnation[Line.i] = Line.k
 
-\* No table rots here, so what is installed is at all times what was committed.
+\* Traces contain no corruption, so every installed table equals the committed one.
 InstalledIsCommitted == \A h \in Hosts : installed[h] # 0 => table[h] = At(installed[h])
 
 TraceStep == Server \/ Host \/ Around \/ Look

@@ -1,15 +1,13 @@
 ----------------------- MODULE TraceExclusiveHandoff -----------------------
-(* Is a trace of the implementation a behaviour of ExclusiveHandoff?  Each   *)
-(* line of a trace names an action, its arguments and what was so after it;  *)
-(* TraceStep takes the line if the action is enabled and leads to just that. *)
-(* The runner of TLC writes the module TraceData, which has the traces, the   *)
-(* next Line and Is(name), and follows each trace to its end.  Every state   *)
-(* on the way has to satisfy the invariants too.                             *)
-(*                                                                           *)
-(* A trace is about one slot and the incarnations that ever owned it or      *)
-(* acted on it; harness/conformance projects it from what all processes      *)
-(* wrote.  README.md says how, and why that is sound.  The namespace         *)
-(* begins empty here: version 1 is the one before the first batch.           *)
+\* Validates traces of the implementation against ExclusiveHandoff. Each line
+\* names an action, its arguments and the resulting state. TraceStep accepts
+\* the line if the action is enabled and produces that state. Every state must
+\* also satisfy the invariants. The TLC runner generates TraceData, which
+\* defines the traces, the current Line and Is(name).
+\*
+\* A trace covers one slot and the incarnations that owned it or acted on it.
+\* README.md describes this projection and why it is sound. The namespace
+\* starts empty: version 1 precedes the first batch.
 EXTENDS ExclusiveTurns, TraceData
 
 TraceIncarnations == 1..Numbers
@@ -39,10 +37,10 @@ TraceInit ==
     /\ stored = [s \in Slots |-> 0]
 
 -----------------------------------------------------------------------------
-\* A line may name anybody; only incarnations can act.
+\* Rejects lines that name an unknown incarnation.
 By(name) == Is(name) /\ Line.i \in Incarnations
 
-\* What the replicated state says of the slot after the step.
+\* The slot's replicated state after the step.
 ServerIs ==
     /\ version' = Line.v /\ members' = Line.m /\ tombs' = Line.t
     /\ owner'[S] = Line.o /\ since'[S] = Line.n /\ fence'[S] = Line.f /\ pending'[S] = Line.p
@@ -87,7 +85,7 @@ Turns ==
        /\ StoreRejects
        /\ writes' = writes \ {[from |-> Line.i, slot |-> S, fence |-> Line.f]}
 
-\* What is said must be what may be said: no step of the protocol, only a look at it.
+\* Checks that the specification allows a sent message, without taking a step.
 Said ==
     /\ \/ Is("SaysGranted") /\ Grant(S, Line.i, Line.n, Line.f, Line.e) \in msgs
        \/ Is("SaysReleased") /\ Released(Line.i, S, Line.v) \in msgs

@@ -1,12 +1,10 @@
 ---------------------------- MODULE TraceLeases ----------------------------
-(* Is a trace of the implementation a behaviour of Leases?  As in            *)
-(* TraceExclusiveHandoff, a line names an action and what was so after it.   *)
-(*                                                                           *)
-(* A trace is about one incarnation and all epochs; each epoch is a          *)
-(* replica of its own, with its own clock.  Time is logged: a line Tick      *)
-(* stands for as many instants as passed, in each of which every clock       *)
-(* gained its own rate, within the bounds.  README.md says how real          *)
-(* traces are projected to this.                                             *)
+\* Validates traces against Leases; see TraceExclusiveHandoff for the format.
+\*
+\* A trace covers one incarnation and all epochs. Each epoch is modeled as a
+\* separate replica with its own clock. A Tick line stands for n time steps,
+\* in which each clock advances at its own bounded rate. README.md describes
+\* the projection.
 EXTENDS Leases, TraceData
 
 TraceReplicas == 1..Epochs
@@ -38,7 +36,7 @@ TraceInit ==
 -----------------------------------------------------------------------------
 By(name) == Is(name) /\ Line.r \in Replicas
 
-\* Tick, so many times, each clock at its own rate.
+\* n Tick steps, with each clock at its own rate.
 Ticks(n) ==
     /\ n > 0
     /\ HostRate \in HostGain

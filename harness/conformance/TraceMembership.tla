@@ -1,9 +1,7 @@
 -------------------------- MODULE TraceMembership --------------------------
-(* Is a trace of the implementation a behaviour of Membership?  As in        *)
-(* TraceExclusiveHandoff, a line names an action and what was so after it.   *)
-(* Commands and sessions of all traces of a run are numbered together, so    *)
-(* that they share SessionOf, SeqOf and BatchOf; README.md says how real     *)
-(* traces are projected to this.                                             *)
+\* Validates traces against Membership; see TraceExclusiveHandoff for the format.
+\* Commands and sessions are numbered across a batch of traces, so that all
+\* share SessionOf, SeqOf and BatchOf. README.md describes the projection.
 EXTENDS Membership, TraceData
 
 TraceCommands == 1..Len(CommandSessions)

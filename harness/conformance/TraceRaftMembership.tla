@@ -1,9 +1,8 @@
 ------------------------ MODULE TraceRaftMembership ------------------------
-(* Is a trace of the embedded engine a behaviour of RaftMembership?  As in   *)
-(* TraceExclusiveHandoff, a line names an action and what was so after it.   *)
-(* To the engine an entry is opaque: each but a new leader's first counts as *)
-(* the barrier of a read of its own.  What commands mean is judged by        *)
-(* TraceMembership.  README.md says where the lines come from.               *)
+\* Validates the embedded engine's traces against RaftMembership; see
+\* TraceExclusiveHandoff for the format. Entries are opaque to the engine, so
+\* all but a leader's first are modeled as read barriers. TraceMembership
+\* checks command semantics. README.md describes the projection.
 EXTENDS RaftMembership, TraceData
 
 TraceReads == {ReadNames[i] : i \in 1..Len(ReadNames)}
@@ -17,7 +16,7 @@ Me == Line.r
 
 TraceInit == Init
 
-\* What is acknowledged must be durable and the leader's; said again, it is no step.
+\* An acknowledged entry must be durable and match the leader's. A repeat is a stuttering step.
 Confirms ==
     /\ term[Me] = Line.e
     /\ \/ Log!Confirmation(Line.e, Me, Line.n) \in confirmed /\ UNCHANGED vars

@@ -1,1 +1,1 @@
-"""Holds the code to its specification: TLC judges traces of the code (README.md)."""
+"""Trace validation: TLC checks recorded runs of the code against the specification. See README.md."""

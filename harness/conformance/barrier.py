@@ -1,6 +1,6 @@
-"""Records of a leader's barrier rounds and of sidecars (model_sidecar) as lines of BarrierDissemination.
+"""Projects leader and model sidecar records onto BarrierDissemination.
 
-README.md says why the projection is sound.
+README.md explains why the projection is sound.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ HOSTS = ("s0:80", "s1:80", "s2:80")
 
 
 def project(records: list[Record], label: str) -> Trace:
-    """The trace of one namespace. Raises NotProjectableError."""
+    """Return the trace of one namespace. Raises NotProjectableError."""
     view = _Projection(_map_streams(records))
     for at, record in enumerate(records):
         view.following = records[at + 1] if at + 1 < len(records) else {}
@@ -26,11 +26,11 @@ def project(records: list[Record], label: str) -> Trace:
 
 
 Stream = tuple[int, int]
-"""Epoch, and the leader's number."""
+"""A leader's epoch and its number for the stream."""
 
 
 def _map_streams(records: list[Record]) -> dict[Stream, int]:
-    """Map each attempt to connect, by its place in the records, to the stream that it became."""
+    """Map each stream to the index of the Connect record that opened it."""
     waiting: dict[tuple[str, str], list[int]] = {}
     found = {}
     for at, record in enumerate(records):
@@ -45,7 +45,7 @@ def _map_streams(records: list[Record]) -> dict[Stream, int]:
 
 @define
 class _Session:
-    """`open`: neither end, nor the network, has ended it in the lines so far."""
+    """A host's stream. It is `open` until the trace shows that either side or the network closed it."""
 
     host: int
     number: int
@@ -56,26 +56,26 @@ class _Session:
 class _Projection(Projection):
     attempts: dict[Stream, int]
     following: Record = Factory(dict)
-    """The record after the present one."""
+    """The next record, for lookahead."""
     at: int = -1
     epoch: int = 0
     connects: dict[int, Record] = Factory(dict)
-    """Attempts that became streams and are not in the lines yet."""
+    """The Connect records, by index."""
     sessions: dict[int, _Session] = Factory(dict)
-    """By attempt."""
+    """Sessions by connection attempt."""
     present: dict[str, int] = Factory(dict)
     """The newest attempt of each host."""
     counts: dict[int, int] = Factory(dict)
-    """Of sessions, by host."""
+    """The number of sessions of each host."""
     leaving: set[int] = Factory(set)
     proposed_leaves: set[int] = Factory(set)
     ordered_late: set[int] = Factory(set)
-    """Epochs of leaders that gave orders after the next one began."""
+    """The epochs of leaders that sent orders after their successor took over."""
     cut: set[int] = Factory(set)
-    """Streams that the round timeout cuts: the end of each is part of that step."""
+    """Streams closed by the round timeout. That step covers their closing."""
 
     def take(self, record: Record) -> None:
-        """Turn one record into lines. What a deposed leader still does is left out, unless sidecars follow it."""
+        """Project one record. A deposed leader's records are skipped, which is sound unless a sidecar obeys it."""
         self.at += 1
         if record["process"].startswith("replica"):
             if record.get("epoch", 0) >= self.epoch:
@@ -91,7 +91,7 @@ class _Projection(Projection):
     # ---- sessions
 
     def _get_session(self, attempt: int) -> _Session:
-        """A host counts as connecting when its hello is heard, or when it learns that the stream has ended."""
+        """Return an attempt's session, emitting Connect on first use: when its hello arrives or its stream ends."""
         if attempt not in self.sessions:
             host = HOSTS.index(self.connects[attempt]["host"]) + 1
             self.counts[host] = self.counts.get(host, 0) + 1
@@ -103,7 +103,7 @@ class _Projection(Projection):
         return self._get_session(self.attempts[record["epoch"], record["stream"]])
 
     def _break(self, session: _Session) -> None:
-        """The first end to learn of it shows that the network broke the stream."""
+        """Emit Break when the first side notices that the stream has failed."""
         if session.open:
             session.open = False
             self._emit_line("Break", i=session.host, s=session.number)
@@ -120,7 +120,7 @@ class _Projection(Projection):
     def _leader_Attach(self, record: Record) -> None:
         session = self._find_stream_session(record)
         if any(each.host == session.host and each.number > session.number for each in self.sessions.values()):
-            raise NotProjectableError("a hello is heard after that of a younger stream")
+            raise NotProjectableError("a hello arrives after a newer stream's hello")
         for each in self.sessions.values():
             if each.host == session.host and each is not session:
                 each.open = False
@@ -133,7 +133,7 @@ class _Projection(Projection):
             self.cut.discard(record["stream"])
             session.open = False
         elif not (self.following.get("event") == "Attach" and self.following["host"] == record["host"]):
-            # A push that stays unanswered ends its stream. In the module that is a stream that breaks.
+            # An unacknowledged push closes its stream, which the specification models as Break.
             self._break(session)
             self._emit_line("StreamEnds", i=session.host, s=session.number)
 

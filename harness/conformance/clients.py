@@ -1,8 +1,7 @@
-"""Clients with sessions at the log of a simulated cluster: they commit batches of sidecars, read, and give up.
+"""Simulated clients that commit sidecar batches to the replicated log and read the membership.
 
-They use the proposer of leaders (callboard.server.leader.proposer), in the process of the replica that leads. Commands
-are repeated when an answer is lost; a client gives up on some, whose copies may still commit; some name an epoch that
-is over.
+They run in the leader's process and use its proposer. They retry commands whose reply was lost, abandon some that may
+still commit, and occasionally use a stale epoch.
 """
 
 from __future__ import annotations
@@ -25,8 +24,8 @@ NAMESPACE = "default"
 HOSTS = ("h1", "h2", "h3")
 CLIENTS = 3
 LIMITS = ProposalLimits(attempt_timeout_ms=300, attempts_max=3, pause_ms=5)
-GIVEN_UP_S = 0.004
-"""Commands take about as long."""
+ABANDON_AFTER_S = 0.004
+"""Timeout for abandoned commands. It is close to the commit latency, so that the two race."""
 
 
 @define(eq=False)
@@ -42,7 +41,7 @@ class _Client:
         return self.process.replica.state_machine.state
 
     async def work(self) -> None:
-        """One session after another, while this replica leads."""
+        """Run sessions in a loop while this replica is the leader."""
         while True:
             await self._think()
             if not hasattr(self.process, "replica") or self.process.replica.leader_epoch is None:
@@ -69,7 +68,7 @@ class _Client:
             await proposer.propose_unprotected(RaiseGeneration(self.state.generation + 1))
         else:
             try:
-                async with asyncio.timeout(GIVEN_UP_S if self.random.random() < 0.2 else None):
+                async with asyncio.timeout(ABANDON_AFTER_S if self.random.random() < 0.2 else None):
                     await proposer.propose(self._make_batch())
             except TimeoutError:
                 pass
@@ -85,7 +84,7 @@ class _Client:
         return CommitBatch(self.state.epoch - (random.random() < 0.1), NAMESPACE, joins, leaves)
 
     async def _read(self) -> None:
-        """Read the members as `callboard members` does: linearizably."""
+        """Read the members linearizably, as `callboard members` does."""
         read = self.random.getrandbits(64)
         self.trace("ReadCall", {"read": read})
         await self.process.replica.engine.read_barrier(timeout_ms=500)
@@ -94,7 +93,7 @@ class _Client:
 
 
 async def run_clients(world: TracedWorld, process: ReplicaProcess, mean_ms: float = 40, count: int = CLIENTS) -> None:
-    """All clients of one life of a replica."""
+    """Run `count` clients for the lifetime of a replica process."""
     async with asyncio.TaskGroup() as group:
         for number in range(count):
             random = world.random(f"client {number} of {process.name} at {world.now_ns()}")

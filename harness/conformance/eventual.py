@@ -1,7 +1,7 @@
-"""Records of policy `eventual` as lines of EventualDissemination.
+"""Projects records of the `eventual` policy onto EventualDissemination.
 
-The specification counts the incarnations of each host by itself; here one begins when the log makes it a member.
-README.md says why the projection is sound.
+The specification numbers incarnations per host. Here, an incarnation starts when its join commits. README.md explains
+why the projection is sound.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from harness.modelcheck.traces import Trace
 
 HOSTS = ("h1", "h2", "h3")
 Life = tuple[int, int]
-"""Host, and the number of its incarnation, as the specification counts."""
+"""A host and its incarnation number in the specification."""
 
 
 def project(records: list[Record], label: str) -> Trace:
-    """The trace of one namespace. Raises NotProjectableError."""
+    """Return the trace of one namespace. Raises NotProjectableError."""
     view = _Projection()
     for record in insert_lapses(records):
         view.take(record)
@@ -27,11 +27,13 @@ def project(records: list[Record], label: str) -> Trace:
 
 @define
 class _Host:
-    """One host, as the trace describes it so far.
+    """A host's state in the trace so far.
 
-    `isolated`: it has stopped because it heard nothing for so long. `same`: the leader's answer that ends this is on
-    its way. `serves`: that it runs turns has been said since one of these changed. `connected`: its longest isolation
-    has not run out since the last answer.
+    Attributes:
+        isolated: It stopped serving after `max_isolation_ms` without contact.
+        same: A reply that will end the isolation is in flight.
+        serves: A Serves line was emitted since its table or isolation last changed.
+        connected: Its last reply arrived less than `max_isolation_ms` ago.
     """
 
     up: bool = False
@@ -48,28 +50,28 @@ class _Host:
 class _Projection(Projection):
     hosts: dict[int, _Host] = Factory(lambda: {at + 1: _Host() for at in range(len(HOSTS))})
     lives: dict[int, Life] = Factory(dict)
-    """By the incarnation in the log."""
+    """Maps the log's incarnations to the specification's."""
     over: set[int] = Factory(set)
-    """Incarnations that have learned that they are gone, have left or crashed."""
+    """Incarnations that have left, crashed or learned of their removal."""
     commits: list[Record] = Factory(list)
-    """That the leader has not followed yet."""
+    """Commits that the leader has not observed yet."""
     versions: dict[int, int] = Factory(lambda: {0: 0})
-    """From versions of the code to those of the specification."""
+    """Maps implementation versions to specification versions."""
     digests: dict[str, int] = Factory(dict)
-    """Versions of the code by the digests of their tables."""
+    """Maps table digests to implementation versions."""
     version: int = 0
     epoch: int = 0
-    """Of the newest leader, as the log counts."""
+    """The latest leader's epoch in the log."""
     leaders: int = 0
     base: int = 0
     isolation: bool = False
-    said: set[tuple[int, int, int]] = Factory(set)
-    """Reports on their way: host, life, version."""
+    reports: set[tuple[int, int, int]] = Factory(set)
+    """In-flight reports, as (host, life, version)."""
     rejected: set[Life] = Factory(set)
     renewed: dict[tuple[int, int], int] = Factory(dict)
-    """The version that a renewal told, by incarnation and number."""
+    """The version that each renewal reported, by incarnation and renewal number."""
     asked: int = 0
-    """The incarnation that wants the whole table."""
+    """The incarnation that requested a snapshot."""
 
     def take(self, record: Record) -> None:
         """Turn one record into lines."""
@@ -81,16 +83,16 @@ class _Projection(Projection):
         elif who in self.lives and who not in self.over:
             host, life = self.lives[who]
             if self.hosts[host].life != life:
-                raise NotProjectableError("two processes have one name")
+                raise NotProjectableError("two processes share a host name")
             self.dispatch("host", record, host, self.hosts[host])
             if event in {"LearnGone", "Deregister", "Crash"}:
                 self.over.add(who)
 
     def _require_newest_leader(self, record: Record) -> Record:
-        """Return a leader's record. Raises NotProjectableError if a later leader has sent something already."""
+        """Return the record, or raise NotProjectableError if it is a message from a deposed leader."""
         says = record["event"] in {"SendTable", "SendReply", "RejectGone"}
         if says and record["epoch"] < self.epoch:
-            raise NotProjectableError("a deposed leader speaks")
+            raise NotProjectableError("a deposed leader sends a message")
         return record
 
     def _map_version(self, wire: int) -> int:
@@ -108,7 +110,7 @@ class _Projection(Projection):
             self.digests[record["digest"]] = record["version"]
 
     def _follow(self, up_to: int) -> None:
-        """A batch becomes a version for each change in it; nobody is ever sent those between."""
+        """Emit one version per change in each batch. The intermediate versions are never sent."""
         while self.commits and self.commits[0]["version"] <= up_to:
             record = self.commits.pop(0)
             joined = {HOSTS.index(name) + 1: incarnation for incarnation, name in record["joined"]}
@@ -132,7 +134,7 @@ class _Projection(Projection):
         self.lives[incarnation] = host, self.hosts[host].life
         self._report(host, 0)
         self._emit_change("Join", *self.lives[incarnation])
-        self.said.discard((*self.lives[incarnation], 0))
+        self.reports.discard((*self.lives[incarnation], 0))
         self.hosts[host].known = 0
 
     def _emit_start(self, host: int, name: str) -> None:
@@ -150,7 +152,7 @@ class _Projection(Projection):
     # ---- leaders
 
     def _leader_NewLeader(self, record: Record) -> None:
-        """The next leader has no history: it compares versions with the one that it began with."""
+        """Emit a leader change and a compaction, since a new leader has no history before its initial version."""
         self.epoch, self.leaders = record["epoch"], self.leaders + 1
         self._follow(record["version"])
         if self.leaders > 1:
@@ -173,9 +175,9 @@ class _Projection(Projection):
         host, life = self.lives[who]
         self.asked = who if record["by"] == "request" else 0
         self._report(host, version)
-        if (host, life, version) not in self.said:
-            raise NotProjectableError("a report that was said once is heard twice")
-        self.said.discard((host, life, version))
+        if (host, life, version) not in self.reports:
+            raise NotProjectableError("a report is delivered twice")
+        self.reports.discard((host, life, version))
         self.hosts[host].known = version if version >= self.base else 0
         self._emit_line("RecvReport", i=host, k=life, v=version)
 
@@ -193,35 +195,35 @@ class _Projection(Projection):
         self.asked = 0
 
     def _leader_SendReply(self, record: Record) -> None:
-        """The leader answers a host, which ends its isolation whatever table it has."""
+        """Emit a reply, which ends the host's isolation regardless of its table version."""
         host, life = self.lives[record["incarnation"]]
         state, version = self.hosts[host], self.renewed[record["incarnation"], record["number"]]
         if self.isolation and state.up and state.life == life:
             self._report(host, version)
-            if (host, life, version) in self.said:
+            if (host, life, version) in self.reports:
                 self._emit_line("ReplyToRenewal", i=host, k=life, v=version)
                 state.same = True
 
     def _leader_RejectGone(self, record: Record) -> None:
-        """The leader refuses a removed incarnation. If its process has ended, nobody hears the answer."""
+        """Emit the rejection of a removed incarnation, if it has a report in flight."""
         if record["incarnation"] not in self.lives:
             return
         host, life = self.lives[record["incarnation"]]
         if self.hosts[host].life == life:
             self._report(host, self.hosts[host].installed)
-        versions = sorted(version for who, its, version in self.said if (who, its) == (host, life))
+        versions = sorted(version for who, its, version in self.reports if (who, its) == (host, life))
         if versions:
-            self.said.discard((host, life, versions[0]))
+            self.reports.discard((host, life, versions[0]))
             self.rejected.add((host, life))
             self._emit_line("RejectGone", i=host, k=life, v=versions[0])
 
     # ---- hosts
 
     def _report(self, host: int, version: int) -> None:
-        """Hosts say the same again and again: once more, if it is still so and no such report is on its way."""
+        """Emit a periodic report, if the version is still installed and no identical report is in flight."""
         state = self.hosts[host]
-        if state.up and state.installed == version and (host, state.life, version) not in self.said:
-            self.said.add((host, state.life, version))
+        if state.up and state.installed == version and (host, state.life, version) not in self.reports:
+            self.reports.add((host, state.life, version))
             self._emit_line("SendReport", i=host, k=state.life, v=version)
 
     def _host_SendReport(self, record: Record, host: int, _states: _Host) -> None:
@@ -247,7 +249,7 @@ class _Projection(Projection):
     _host_Start = _host_Install
 
     def _emit_isolation(self, host: int, state: _Host) -> None:
-        """Trace that an isolated host stops its turns. A host without a table has none."""
+        """Emit Isolate for a disconnected host, unless it has no table and so serves nothing."""
         if self.isolation and state.up and state.installed and not state.isolated and not state.connected:
             state.isolated, state.serves = True, False
             self._emit_line("Isolate", i=host, k=state.life)
@@ -261,7 +263,7 @@ class _Projection(Projection):
         if not state.isolated or not state.connected:
             return
         if not state.same:
-            raise NotProjectableError("two answers that were on their way together both end an isolation")
+            raise NotProjectableError("two concurrent replies each end an isolation")
         state.isolated = state.same = state.serves = False
         self._emit_line("RecvSame", i=host, k=state.life)
 
@@ -273,7 +275,7 @@ class _Projection(Projection):
     _host_Effect = _host_Admit
 
     def _host_LearnGone(self, _record: Record, host: int, state: _Host) -> None:
-        """A removed host joins again. If it learnt of its removal from a table, it counts as a new process."""
+        """Restart a removed host. If it learned of its removal from a table, model that as a crash."""
         if (host, state.life) in self.rejected:
             self.rejected.discard((host, state.life))
             self._emit_start(host, "RecvGone")

@@ -1,7 +1,7 @@
-"""Records of policy `exclusive` as lines of ExclusiveHandoff, for one slot.
+"""Projects records of the `exclusive` policy onto ExclusiveHandoff, one slot at a time.
 
-Why the projection is sound is said in README.md. Versions, fences and epochs become their ranks; a batch of the
-implementation becomes one step for each member that came or left, and the slot moves in the one in which it may.
+Versions, fencing tokens and epochs are replaced by their ranks. A batch becomes one step per member that joined or
+left, and the slot moves in the step that permits it. README.md explains why the projection is sound.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ TURN_EVENTS = {"Admit", "Effect", "StoreAccepts", "StoreRejects"}
 
 
 def list_projections(records: list[Record], namespace: str) -> list[tuple[str, int]]:
-    """Slots of a namespace that had an owner, those with the most to tell first."""
+    """Return the namespace's slots that ever had an owner, busiest first."""
     changes: dict[tuple[str, int], int] = {}
     for record in records:
         if record.get("namespace") == namespace and record["event"] in {"Commit", "RaiseFence", "ApplyConfirm"}:
@@ -31,7 +31,7 @@ def list_projections(records: list[Record], namespace: str) -> list[tuple[str, i
 
 
 def project(records: list[Record], namespace: str, kind: str, slot: int, label: str) -> Trace:
-    """The trace of one slot. Raises NotProjectableError."""
+    """Return the trace of one slot. Raises NotProjectableError."""
     view = _Projection(namespace, kind, slot)
     view.look_ahead(records)
     for record in insert_lapses(records):
@@ -45,10 +45,10 @@ def project(records: list[Record], namespace: str, kind: str, slot: int, label: 
 
 
 def insert_lapses(records: list[Record]) -> Iterator[Record]:
-    """The records, and among them where each incarnation's lease ran out in real time.
+    """Yield the records, inserting LeaseRunsOut where a lease expired in real time.
 
-    A host's decision that was made before that, on its own clock, may have been written down after it: then the lease
-    counts as over only after that record.
+    A host may record a decision after the expiry although its clock shows that it decided earlier. The expiry is then
+    placed after that record.
     """
     ends: dict[int, tuple[float, int]] = {}
     for record in records:
@@ -73,7 +73,7 @@ def _iter_lapses(ends: dict[int, tuple[float, int]], record: Record) -> Iterator
 
 @define
 class _Host:
-    """What the lines so far say of one incarnation."""
+    """An incarnation's state in the trace so far."""
 
     process: str = "unborn"
     version: int = 0
@@ -87,7 +87,7 @@ class _Host:
     turn: int = 0
     holding: bool = False
     left_early: bool = False
-    """The host let go of a slot that its table still gave it. For the specification, the host has left then."""
+    """Whether the host released a slot that its table still assigned to it. The specification calls that Leave."""
 
 
 @define
@@ -100,7 +100,7 @@ class _Projection(Projection):
     hosts: dict[int, _Host] = Factory(dict)
     fences: list[int] = Factory(list)
     stored: str = ""
-    """The actor whose state is followed: the store compares the fences of each actor by itself."""
+    """The one actor whose store accesses are traced, since the store fences each actor separately."""
     versions: dict[int, int] = Factory(dict)
     sinces: dict[int, int] = Factory(lambda: {0: 1})
     epochs: dict[int, int] = Factory(dict)
@@ -116,18 +116,18 @@ class _Projection(Projection):
     over: set[int] = Factory(set)
     proposed: set[int] = Factory(set)
     gone_by: dict[int, str] = Factory(dict)
-    said: set[tuple[object, ...]] = Factory(set)
+    emitted: set[tuple[object, ...]] = Factory(set)
     writes: set[tuple[int, int]] = Factory(set)
     passed: set[tuple[int, int]] = Factory(set)
-    """Incarnation and fence of each write that has ever passed the gate."""
+    """The (incarnation, fencing token) of every write that passed the lease check."""
     accepted: tuple[int, int] = (0, 0)
     """The write that the store accepted last."""
     begun: bool = field(init=False, default=False)
 
-    # ---- what is known only at the end
+    # ---- lookahead
 
     def look_ahead(self, records: Iterable[Record]) -> None:
-        """Find who ever owned the slot or acted on it, and all fences of it."""
+        """Collect the slot's fencing tokens, and every incarnation that owned it or acted on it."""
         fences, accesses = {0}, Counter[str]()
         for record in records:
             event = record["event"]
@@ -152,7 +152,7 @@ class _Projection(Projection):
         return (record["actor_type"], record["slot"]) == (self.kind, self.slot)
 
     def _filter_spans(self, spans: Iterable[list[Any]]) -> list[list[Any]]:
-        """Those of [actor type, first, count, ...] that hold the slot."""
+        """Return the [actor type, first, count, ...] spans that contain the slot."""
         return [each for each in spans if each[0] == self.kind and each[1] <= self.slot < each[1] + each[2]]
 
     def _map_fence(self, fence: int) -> int:
@@ -171,7 +171,7 @@ class _Projection(Projection):
         event = record["event"]
         if event == "CreateNamespace" and record["namespace"] == self.namespace:
             if record["tombstones"]:
-                raise NotProjectableError("the namespace begins with a tombstone for hosts of a former life")
+                raise NotProjectableError("the namespace starts with a tombstone for a previous cluster's hosts")
             self.begun = True
             self.versions[record["version"]] = 1
         elif event == "StartEpoch":
@@ -198,12 +198,12 @@ class _Projection(Projection):
 
     def _applied_Commit(self, record: Record) -> None:
         if set(record["tombstones"]) - self.names.keys():
-            raise NotProjectableError("the namespace takes a state store over, with a tombstone for its former hosts")
+            raise NotProjectableError("the namespace takes over a state store, with a tombstone for its former hosts")
         hosting = {who for who, *kinds in record["hosting"] if self.kind in kinds} & self.relevant
         joiners, leavers = hosting - self.members, self.members - hosting
         returned = joiners & self.issued
         if returned:
-            raise NotProjectableError(f"incarnations {sorted(returned)} take up {self.kind} after they gave it up")
+            raise NotProjectableError(f"incarnations {sorted(returned)} host {self.kind} again after dropping it")
         owner, since, fence, pending = self._slot_after(record)
         self.issued |= joiners
         self.tombs |= leavers & set(record["tombstones"])
@@ -233,7 +233,7 @@ class _Projection(Projection):
     def _split_batch(
         self, joiners: set[int], leavers: set[int], moves: bool, owner: int
     ) -> list[tuple[str, int, set[int]]]:
-        """Upserts and removals one by one, with the members after each: the step that ends the owner comes last."""
+        """Split a batch into (action, incarnation, resulting members) steps, removing the slot's owner last."""
         by_name = {self.names[who]: who for who in self.members}
         replaced = {by_name[self.names[who]]: who for who in joiners if self.names[who] in by_name}
         order: list[tuple[str, int]] = [("Upsert", who) for who in sorted(joiners, key=lambda who: (who != owner, who))]
@@ -272,7 +272,7 @@ class _Projection(Projection):
         for who in record["incarnations"]:
             if who in self.tombs:
                 if self.gone_by.get(who) != "deregistration":
-                    self._wait_over(who)
+                    self._emit_wait_expiry(who)
                 self.tombs.discard(who)
                 self.waited.discard(who)
                 self.pending = self.pending - {who}
@@ -282,7 +282,7 @@ class _Projection(Projection):
 
     # ---- leaders
 
-    def _wait_over(self, who: int) -> None:
+    def _emit_wait_expiry(self, who: int) -> None:
         if who in self.tombs and who not in self.waited:
             self.waited.add(who)
             self.over.add(who)
@@ -291,11 +291,11 @@ class _Projection(Projection):
     def _leader_Gone(self, record: Record) -> None:
         self.gone_by[record["incarnation"]] = record["by"]
         if record["by"] == "wait":
-            self._wait_over(record["incarnation"])
+            self._emit_wait_expiry(record["incarnation"])
 
     def _leader_ProposeConfirm(self, record: Record) -> None:
         for _, _, _, since in self._filter_spans(record["slots"]):
-            # A leader that lags behind the log proposes what apply will leave alone.
+            # A lagging leader may propose a confirmation that `apply` will ignore.
             if since == self.since and self.pending and since not in self.proposed:
                 self.proposed.add(since)
                 self._emit_line("ProposeConfirm", n=self._map_since(since))
@@ -310,8 +310,8 @@ class _Projection(Projection):
 
     def _emit(self, name: str, **fields: int) -> None:
         key = (name, *fields.items())
-        if key not in self.said:
-            self.said.add(key)
+        if key not in self.emitted:
+            self.emitted.add(key)
             self._emit_line(name, **fields)
 
     # ---- hosts
@@ -345,7 +345,7 @@ class _Projection(Projection):
             self._end_lapsed(who, host)
 
     def _emit_start(self, who: int, host: _Host) -> None:
-        """One that leaves before its first table counts as one that started from the table that made it a member."""
+        """Emit Start for a host that leaves before its first table, using the table in which it joined."""
         if host.process == "unborn":
             version = next(key for key, value in self.versions.items() if value >= self._joined_at(who))
             self._start(who, host, version, *self._table_at(self.versions[version]))
@@ -375,7 +375,7 @@ class _Projection(Projection):
         self._end_lapsed(who, host)
 
     def _end_lapsed(self, who: int, host: _Host) -> None:
-        """A right that ended with its lease, where the specification can say so only now."""
+        """Emit the deferred Release of a grant that expired with its lease, once the specification allows it."""
         if host.live_in_lines and not host.live and (host.process == "leaving" or host.table[1] != host.since):
             host.live_in_lines = False
             self._emit_line("Release", i=who)
@@ -405,7 +405,7 @@ class _Projection(Projection):
     def _host_Accept(self, record: Record, who: int, host: _Host) -> None:
         for _, _, _, since, fence in self._filter_spans(record["grants"]):
             if host.left_early:
-                raise NotProjectableError("a host takes a slot back that it had let go before its table moved it")
+                raise NotProjectableError("a host regains a slot that it released before its table moved it")
             host.live = host.live_in_lines = True
             host.since, host.heard = since, self._map_epoch(record["epoch"])
             self._emit_line("Accept", i=who, n=self._map_since(since), f=self._map_fence(fence), e=host.heard)
@@ -421,7 +421,7 @@ class _Projection(Projection):
             host.live_in_lines = False
             self._emit_line("Release", i=who)
         elif not host.lease and (who not in self.over or who in self.members):
-            # With its lease; that a lease may start and at once run out again is how the specification says this.
+            # The grant expired with its lease. The specification models this as a new lease that expires immediately.
             host.live_in_lines = False
             self._emit_line("LeaseStarts", i=who)
             self._emit_line("LeaseRunsOut", i=who)
@@ -436,7 +436,7 @@ class _Projection(Projection):
         if record["version"] and host.process != "unborn" and not host.holding and who not in self.over:
             version = self.versions.get(record["version"], UNKNOWN)
             if host.left_early and version != host.version:
-                raise NotProjectableError("a host that leaves lets go of a slot first, and installs a table later")
+                raise NotProjectableError("a leaving host installs a table after releasing the slot")
             self._emit("SaysReleased", i=who, v=version)
         for _, _, _, since, fence in self._filter_spans(record["requests"]):
             if who not in self.over:
@@ -456,7 +456,7 @@ class _Projection(Projection):
     # ---- turns and the store
 
     def _host_Admit(self, record: Record, who: int, host: _Host) -> None:
-        """All turns under one right are one, which ends when the host admits one under another right."""
+        """Model all turns under one grant as a single turn, which ends at the first admission under another."""
         fence = self._map_fence(record["fence"])
         if self._is_own_slot(record) and host.turn != fence:
             if host.turn:
@@ -465,7 +465,7 @@ class _Projection(Projection):
             self._emit_line("Admit", i=who, f=fence)
 
     def _host_Effect(self, record: Record, who: int, _host: _Host) -> None:
-        """Equal writes on their way are one in the specification."""
+        """Emit an effect. The specification merges identical in-flight writes."""
         if self._is_own_slot(record):
             self.writes.add((who, record["fence"]))
             self.passed.add((who, record["fence"]))
@@ -474,8 +474,10 @@ class _Projection(Projection):
                 self.lines.append(line)
 
     def _host_StoreAccepts(self, record: Record, who: int, _host: _Host) -> None:
-        """Add a store access to the trace, unless it repeats a write with the same fence or is for another actor.
-        Always add an access that has not passed the gate, so that TLC rejects the trace."""
+        """Emit a store access, unless it repeats a fencing token or belongs to another actor.
+
+        An access that did not pass the lease check is always emitted, so that TLC rejects the trace.
+        """
         write = (who, record["fence"])
         is_first = record["actor"] == self.stored and write in self.writes - {self.accepted}
         if self._is_own_slot(record) and (is_first or write not in self.passed):

@@ -19,23 +19,28 @@ PROJECTIONS_PER_RUN = 3
 
 @define
 class TraceSet:
-    """Traces of several runs, and how many projections the specification has no words for, by reason."""
+    """Traces from several runs. `left_out` counts, by reason, those that the specification cannot express."""
 
     runs: int = 0
     traces: list[Trace] = field(factory=list)
     left_out: Counter[str] = field(factory=Counter)
     not_checked: int = 0
-    """Projections beyond the number that was asked for."""
+    """The number of projections skipped because of the per-run limit."""
 
 
 Projection = Callable[[str], Trace]
-"""Makes one trace of a run, with this label. Raises NotProjectableError."""
+"""Builds one trace with the given label. Raises NotProjectableError."""
 
 
 @frozen
 class Subject:
-    """One specification: how its traces are judged, which runs of the simulator give them, and the projections of a
-    run, of which those with the most to tell come first."""
+    """A specification and the way to obtain its traces.
+
+    Attributes:
+        spec: The trace specification.
+        run: Simulates one seed.
+        projections: Lists a run's projections, busiest first.
+    """
 
     spec: TraceSpec
     run: Callable[[int], Recording]
@@ -52,7 +57,7 @@ class Subject:
         return found
 
     def project(self, records: list[Record], label: str, count: int, into: TraceSet) -> None:
-        """Project one run to `count` traces of one specification, or to fewer if there are no more."""
+        """Add up to `count` traces from one run to `into`."""
         into.runs += 1
         wanted = len(into.traces) + count
         for projection in self.projections(records):
@@ -96,10 +101,10 @@ SUBJECTS: dict[str, Subject] = {
     ),
     "RaftMembership": Subject(specs.RAFT, runs.record_raft, lambda records: [partial(raft.project, records)]),
 }
-OF_PROCESSES = ("ExclusiveHandoff",)
-"""Of these real processes give traces too. The others need true time, sidecars, clients of the log, another policy."""
+PROCESS_SPECS = ("ExclusiveHandoff",)
+"""Specifications that real processes can be checked against. The others need the simulator's clocks or workloads."""
 
 
 def count_actions(traces: Sequence[Trace]) -> Counter[str]:
-    """How often each action is in the traces."""
+    """Count the occurrences of each action."""
     return Counter(line["name"] for trace in traces for line in trace.lines)

@@ -1,6 +1,7 @@
-"""Records of policy `exclusive` as lines of Leases, for one incarnation and all epochs of leaders.
+"""Projects records of the `exclusive` policy onto Leases, for one incarnation and all leader epochs.
 
-Only the simulator knows true time, and what every clock showed. README.md says why the projection is sound.
+This needs true time and every clock's reading, which only the simulator has. README.md explains why the projection is
+sound.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from harness.conformance.tracelines import NotProjectableError, Projection, Reco
 from harness.modelcheck.traces import Trace
 
 UNIT = 100
-"""Parts of a clock's millisecond."""
-PPM_OF_A_PART = 1_000_000 // UNIT
+"""Clock ticks per millisecond."""
+PPM_PER_TICK = 1_000_000 // UNIT
 
 
 def list_incarnations(records: list[Record]) -> list[int]:
-    """Incarnations that were welcomed, those first of which there is the most to tell."""
+    """Return the incarnations that joined, busiest first."""
     weight: dict[int, int] = {}
     worth = {"Welcomed": 1, "Gone": 60, "RecvReply": 1, "Effect": 1, "Cancel": 10, "RecvDeregistration": 10}
     for record in records:
@@ -29,7 +30,7 @@ def list_incarnations(records: list[Record]) -> list[int]:
 
 
 def project(records: list[Record], who: int, label: str) -> Trace:
-    """The trace of one incarnation. Raises NotProjectableError."""
+    """Return the trace of one incarnation. Raises NotProjectableError."""
     view = _Projection(who, records)
     for at, record in enumerate(records):
         view.take(at, record)
@@ -49,14 +50,14 @@ class _Projection(Projection):
     rates: list[int] = Factory(list)
     leaders: dict[int, int] = Factory(dict)
     rounds: dict[int, tuple[int, str]] = Factory(dict)
-    """By epoch: the round that has this incarnation, and how far it is."""
+    """For each leader, the number and state of the round that includes this incarnation."""
     last_at: int = 0
     removal_at: int | None = None
     removal_by: int = 0
     following: tuple[str, int, int] | None = None
-    """Actor type, slot and fence of the turn that is followed."""
+    """The actor type, slot and fencing token of the turn being traced."""
     answered: bool = False
-    """No turn has been followed since the last answer."""
+    """Whether a reply has arrived since the last traced turn began."""
     deregistrations: set[int] = Factory(set)
     tombstone_removed: bool = False
     ended: bool = False
@@ -75,9 +76,13 @@ class _Projection(Projection):
         self._place_removal()
 
     def _place_removal(self) -> None:
-        """The specification has the leader see a removal as it commits. It does nothing with it before it does see it.
+        """Choose where CommitRemoval goes in the trace.
 
-        So the removal counts from there; if another starts its epoch first, from right after that, by the new leader.
+        In the specification, a leader sees a removal as it commits; in the code, it sees and acts on it later. The line
+        therefore goes where the leader sees it, or right after the next epoch starts if that is earlier.
+
+        Raises:
+            NotProjectableError: A deposed leader replied to the host before it saw the removal.
         """
         commit = next((at for at, each in enumerate(self.records) if self.who in each.get("left", ())), None)
         if commit is None:
@@ -96,7 +101,7 @@ class _Projection(Projection):
         else:
             between = [each for at, each in later if at < seen and self._is(each, "SendReply", epoch)]
             if any(each["incarnation"] == self.who for each in between):
-                raise NotProjectableError("a deposed leader answered after a removal that it saw still later")
+                raise NotProjectableError("a deposed leader replied between a removal and observing it")
             self.removal_at, self.removal_by = commit, epoch
 
     def _is_by_host(self, record: Record) -> bool:
@@ -140,7 +145,7 @@ class _Projection(Projection):
         self._emit_line_at(record, "RecvReply", k=record["number"], b=record["base_ms"], now=record["now_ms"])
 
     def _host_Admit(self, record: Record, at: int) -> None:
-        """One turn at a time is followed: the first after an answer that has an effect, and each that is cancelled."""
+        """Trace one turn at a time: the first with an effect after each reply, and any that is cancelled."""
         key = self._grant(record)
         end = self._end_of(key, at) if self.following is None else ""
         if end == "Cancel" or (end == "Effect" and self.answered):

@@ -1,6 +1,6 @@
-"""Records of the replicated state machine as lines of Membership, for one namespace of sidecars.
+"""Projects records of the replicated state machine onto Membership, for one sidecar namespace.
 
-README.md says why the projection is sound.
+README.md explains why the projection is sound.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ LINES_MAX = 140
 
 
 def project(records: list[Record], namespace: str, label: str) -> Trace:
-    """The trace of the namespace."""
+    """Return the trace of a namespace."""
     view = _Projection(namespace)
     for record in records:
         if len(view.lines) >= LINES_MAX:
@@ -36,27 +36,27 @@ def project(records: list[Record], namespace: str, label: str) -> Trace:
 
 @define
 class _Projection(Projection):
-    """`commands`: session, sequence, joins and leaves of each, as the specification wants them."""
+    """The projection's state. Each entry in `commands` is [session, sequence, joins, leaves]."""
 
     namespace: str
     commands: list[list[Any]] = Factory(list)
     numbers: dict[tuple[int, int], int] = Factory(dict)
-    """Of commands, by session and sequence."""
+    """Command numbers by session and sequence."""
     members: dict[str, int] = Factory(dict)
     issued: int = 0
-    """Batches in which hosts joined: the specification gives all hosts of one batch the same number."""
+    """The number of batches with joins. The specification gives all hosts in a batch the same number."""
     joined_in: dict[int, int] = Factory(dict)
     """The number of the batch in which an incarnation joined."""
     reads: dict[int, int] = Factory(dict)
     open: set[int] = Factory(set)
     applied: list[int] = Factory(list)
-    """Log positions of commands, and of ends of sessions."""
+    """The log indexes of applied commands. `expired` holds those of session expiries."""
     expired: list[int] = Factory(list)
     sessions: int = 0
     generation: int = 0
     version: Version = Factory(Version)
     watermark: int = 0
-    """The counter of the version at which the present generation began, less what it counts on from."""
+    """The offset between the version counter, which restarts with each generation, and the specification's."""
 
     def _describe_table(self, version: Version, members: dict[str, int]) -> Line:
         numbers = [self.joined_in.get(members[name], UNKNOWN) if name in members else 0 for name in HOSTS]
@@ -92,7 +92,7 @@ class _Projection(Projection):
     # ---- the log
 
     def _take_Apply(self, record: Record) -> None:
-        """The log applies an entry, which changes nothing if its epoch is over or it removes another incarnation."""
+        """Emit Apply. A command from a stale epoch, or a removal of a different incarnation, has no effect."""
         if record["namespace"] != self.namespace:
             return
         number = self.numbers[record["session"], record["sequence"]]
@@ -117,7 +117,7 @@ class _Projection(Projection):
         self._emit_line("Expire", s=record["session"])
 
     def _take_Restore(self, record: Record) -> None:
-        """All versions begin anew, and reads have to be called again."""
+        """Start a new generation, which resets the version counter and discards pending reads."""
         count, self.generation = self.version.counter - self.watermark, record["generation"]
         self.version = Version(self.generation, 1)
         self.watermark = 1 - count

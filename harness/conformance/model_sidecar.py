@@ -1,6 +1,6 @@
-"""A sidecar that does with each order just what the host of BarrierDissemination does, and traces its steps.
+"""A sidecar that handles orders exactly like a BarrierDissemination host, and traces its steps.
 
-Dapr's sidecars are more lenient, so they would only show that they are no hosts of the specification.
+Dapr's sidecars are more lenient than the specification, so their traces would be rejected even with a correct leader.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from harness.dapr.tables import Order
 
 
 class ModelSidecar(ModernSidecar):
-    """See the module's description. `trace` is set before the process starts."""
+    """A sidecar that follows the specification. Set `trace` before starting it."""
 
     trace: TraceSink
     lock_version = 0
@@ -27,30 +27,31 @@ class ModelSidecar(ModernSidecar):
         """See `SidecarProtocol`."""
         match event:
             case Started():
-                self.tell("SidecarStarts")
+                self.trace_event("SidecarStarts")
             case StreamOpened(attempt) if attempt == self.attempt:
-                self.tell("Connect", replica=f"replica r{(attempt - 1) % self._addresses + 1}")
+                self.trace_event("Connect", replica=f"replica r{(attempt - 1) % self._addresses + 1}")
             case OpenFailed(attempt) | StreamEnded(attempt) if attempt == self.attempt:
-                self.tell("SessionEnds")
+                self.trace_event("SessionEnds")
                 self.is_locked = True
             case _:
                 pass
         return super().handle(event, now)
 
-    def tell(self, event: str, **fields: object) -> None:
-        told: Fields = {"host": self.spec.name, "attempt": self.attempt, **fields}
-        self.trace(event, told)
+    def trace_event(self, event: str, **fields: object) -> None:
+        """Trace an event with this sidecar's name and stream attempt."""
+        traced: Fields = {"host": self.spec.name, "attempt": self.attempt, **fields}
+        self.trace(event, traced)
 
     def _on_order(self, order: Order, now: float) -> list[Effect]:  # noqa: ARG002
         obeyed = self._apply_order(order)
         members = sorted(self.tables.host_names) if self.tables is not None else []
         has = {"locked": self.is_locked, "installed": self.table_version, "members": members}
-        self.tell("TakeOrder", operation=order.operation, version=order.version, **has)
+        self.trace_event("TakeOrder", operation=order.operation, version=order.version, **has)
         report = Report(order.operation.upper(), self.spec.namespace, self.spec.app_id, version=order.version)
         return [Send(report)] if obeyed else []
 
     def _apply_order(self, order: Order) -> bool:
-        """Carry an order out; False if it is ignored."""
+        """Apply an order, and return False if it is ignored."""
         version = order.version
         if order.operation == "lock":
             if version < self.lock_version:

@@ -1,7 +1,7 @@
-"""Records of the embedded engine as lines of RaftMembership.
+"""Projects records of the embedded Raft engine onto RaftMembership.
 
-What a replica does after a change of its term that is not durable yet counts when that is. README.md says why
-the projection is sound.
+A replica's steps after a term change are deferred until the term is durable. README.md explains why the projection is
+sound.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from harness.conformance.tracelines import NotProjectableError, Projection, Reco
 from harness.modelcheck.traces import Trace
 
 REPLICAS = {"replica r1": "A", "replica r2": "B", "replica r3": "C"}
-NOTHING = 1
-"""The first entry of every journal, which the module's logs do not have."""
+INDEX_OFFSET = 1
+"""The index offset: every journal starts with a placeholder entry that the specification's logs lack."""
 FIRST_OF_LEADER = ""
 UNKNOWN = "?"
 LINES_MAX = 220
 """TLC takes much longer for later lines, since the logs are part of each state."""
 
 Entry = tuple[int, str]
-"""Term, and what it is."""
+"""An entry's term and label."""
 
 
 def project(records: list[Record], label: str) -> Trace:
-    """The trace of three replicas. Raises NotProjectableError."""
+    """Return the trace of three replicas. Raises NotProjectableError."""
     view = _Projection()
     for record in records:
         if len(view.lines) >= LINES_MAX:
@@ -46,7 +46,7 @@ class _ReplicaState:
     synced: list[Entry] = Factory(list)
     applied: int = 0
     held: list[Record] = Factory(list)
-    """What it did since its term changed and was not durable yet."""
+    """Records deferred until the new term is durable."""
     holds: bool = False
 
 
@@ -54,10 +54,10 @@ class _ReplicaState:
 class _Projection(Projection):
     state: dict[str, _ReplicaState] = Factory(dict)
     entries: dict[tuple[int, int, str], str] = Factory(dict)
-    """What each entry is: by index, term and content."""
+    """Entry labels by index, term and content."""
     reads: list[str] = Factory(list)
 
-    # ---- now, or when the term that came before it is durable
+    # ---- steps that wait for a durable term
 
     def _take_SetTerm(self, record: Record, who: str, state: _ReplicaState) -> None:
         state.holds = True
@@ -72,7 +72,7 @@ class _Projection(Projection):
     _take_AddEntry = _take_ApplyEntry = _hold
 
     def _take_Sync(self, _record: Record, who: str, state: _ReplicaState) -> None:
-        """All that is in the journal is durable now."""
+        """Emit the deferred records, now that the journal is durable."""
         held, state.held, state.holds = state.held, [], False
         for record in held:
             self.dispatch("on", record, who, state)
@@ -99,7 +99,7 @@ class _Projection(Projection):
         return None if record["vote"] is None else REPLICAS[f"replica {record['vote']}"]
 
     def _on_AddEntry(self, record: Record, who: str, state: _ReplicaState) -> None:
-        number, term = record["entry_index"] - NOTHING, record["term"]
+        number, term = record["entry_index"] - INDEX_OFFSET, record["term"]
         entry = (record["entry_index"], term, record["entry"])
         if record["leads"] and state.role != "leader":
             state.role = "leader"
@@ -121,7 +121,7 @@ class _Projection(Projection):
 
     def _on_ApplyEntry(self, record: Record, who: str, state: _ReplicaState) -> None:
         index = record["entry_index"]
-        number = index - NOTHING
+        number = index - INDEX_OFFSET
         term = state.log[number - 1][0] if 0 < number <= len(state.log) else 0
         state.applied = number
         self._emit_line("Apply", r=who, n=number, w=self.entries.get((index, term, record["entry"]), UNKNOWN))
@@ -129,11 +129,11 @@ class _Projection(Projection):
     # ---- messages to others
 
     def _take_Acknowledge(self, record: Record, who: str, _states: _ReplicaState) -> None:
-        if record["entry_index"] > NOTHING:
-            self._emit_line("Confirms", r=who, e=record["term"], n=record["entry_index"] - NOTHING)
+        if record["entry_index"] > INDEX_OFFSET:
+            self._emit_line("Confirms", r=who, e=record["term"], n=record["entry_index"] - INDEX_OFFSET)
 
     def _take_Committed(self, record: Record, who: str, state: _ReplicaState) -> None:
-        number = record["entry_index"] - NOTHING
+        number = record["entry_index"] - INDEX_OFFSET
         read = state.log[number - 1][1] if 0 < number <= len(state.log) else UNKNOWN
         if read != FIRST_OF_LEADER:
             self._emit_line("ReadReply", r=who, w=read)
@@ -141,8 +141,8 @@ class _Projection(Projection):
     # ---- crashes
 
     def _take_StartReplica(self, record: Record, who: str, state: _ReplicaState) -> None:
-        """A replica starts on what its disk kept, which shows how its last process ended."""
-        kept = [(entry[1], self.entries.get(tuple(entry), UNKNOWN)) for entry in record["entries"][NOTHING:]]
+        """Infer how the previous process ended from what survived on disk."""
+        kept = [(entry[1], self.entries.get(tuple(entry), UNKNOWN)) for entry in record["entries"][INDEX_OFFSET:]]
         has = record["term"], self._get_vote(record), kept
         if has != (state.term, state.vote, state.synced):
             # The last write was on the disk though its sync had not returned.
@@ -154,5 +154,5 @@ class _Projection(Projection):
         elif state.role != "follower" or state.applied:
             self._emit_line("Kill", r=who)
         if has != (state.term, state.vote, state.log):
-            raise NotProjectableError("a replica starts with something else than it had before a sync or after it")
+            raise NotProjectableError("a replica recovers a state that matches neither side of its last sync")
         state.role, state.applied = "follower", 0

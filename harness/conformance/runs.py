@@ -1,4 +1,4 @@
-"""Small runs of the simulator, drawn from a seed: one kind of them for each trace specification."""
+"""Small seeded simulator runs, with one scenario per trace specification."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ EVENTUAL: Kinds = {
     "elect": (3, 0, 0),
 }
 ISOLATIONS_MS = (0, 700, 2000)
-"""The longest isolation, seed after seed; 0 for none."""
+"""Values of `max_isolation_ms` that seeds cycle through; 0 means no limit."""
 BARRIER: Kinds = {
     "kill_sidecar": (4, 100, 6000),
     "freeze_sidecar": (5, 2500, 5000),
@@ -57,7 +57,7 @@ BARRIER: Kinds = {
 }
 MEMBERSHIP: Kinds = {"elect": (5, 0, 0), "kill_leader": (3, 50, 500), "isolate_leader": (2, 200, 800)}
 SESSIONS_MAX = 4
-"""So few that some expire in short runs."""
+"""Low enough that sessions expire in short runs."""
 RAFT: Kinds = {
     "kill_leader": (4, 50, 800),
     "kill_replica": (2, 50, 800),
@@ -71,17 +71,17 @@ RAFT: Kinds = {
 
 
 def record_exclusive(seed: int) -> Recording:
-    """Three hosts whose slots change hands every second."""
+    """Record three hosts whose slots move about once a second."""
     return _record_exclusive(_plan_exclusive(seed, 4000))
 
 
 def record_leases(seed: int) -> Recording:
-    """The same for half as long, with turns that outlast leases."""
+    """Record a shorter `exclusive` run, with turns that outlast their leases."""
     return _record_exclusive(evolve(_plan_exclusive(seed, 1500), long_percent=60, long_ms=1500))
 
 
 def _record_exclusive(plan: Plan) -> Recording:
-    """In a quarter of the runs hosts retain no actors: then moves of slots cut accesses to the store off."""
+    """Record a plan. Every fourth seed disables actor retention, so that slot moves interrupt store accesses."""
     if plan.seed % 4 != 2:
         return record(plan)
     with patch.object(HostProtocol, "_retains", return_value=False):
@@ -91,13 +91,13 @@ def _record_exclusive(plan: Plan) -> Recording:
 def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     random = Random(f"exclusive {seed}")
     faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)
-    if seed % 4 == 1:  # all hosts are cordoned, and one of them is removed: nobody owns its slots for a while
+    if seed % 4 == 1:  # cordon all hosts and remove one, which leaves its slots unowned for a while
         faults += [*(Fault(100 + host, "mark", host, for_ms=1900) for host in range(3)), Fault(700, "remove")]
-    if seed % 4 == 2:  # hosts leave or die while accesses of theirs are on the way to a slow store
+    if seed % 4 == 2:  # hosts leave or die with accesses to a slow store in flight
         slow = Fault(200, "slow_store", other=899, for_ms=4500)
         faults = [slow, *(Fault(at_ms, "leave", at_ms % 2) for at_ms in (900, 1501, 2600))]
         faults += [Fault(1700, "join"), Fault(1200, "kill_host", 2, for_ms=300)]
-    if seed % 4 == 3:  # two leaders, of which neither hears the other, wait until the lease of a removed host is over
+    if seed % 4 == 3:  # two partitioned leaders both wait for a removed host's lease to expire
         frozen, removed = Fault(500, "freeze_host", for_ms=3000), Fault(510, "remove")
         faults = [frozen, removed, Fault(700, "isolate_leader", for_ms=2000)]
     return Plan(
@@ -117,7 +117,7 @@ def _plan_exclusive(seed: int, until_ms: int) -> Plan:
 
 
 def record_eventual(seed: int) -> Recording:
-    """Three hosts that serve without contact."""
+    """Record three hosts under the `eventual` policy."""
     plan = Plan(
         seed=seed,
         faults=generate_faults(Random(f"eventual {seed}"), EVENTUAL, (4, 10), 5000),
@@ -134,7 +134,7 @@ def record_eventual(seed: int) -> Recording:
 
 
 def record_barrier(seed: int) -> Recording:
-    """Three sidecars, and no native hosts."""
+    """Record three sidecars and no Python hosts."""
     random = Random(f"barrier {seed}")
     plan = Plan(
         seed=seed,
@@ -148,11 +148,11 @@ def record_barrier(seed: int) -> Recording:
 
 
 async def _inject_rejections(world: TracedWorld, process: ReplicaProcess) -> None:
-    """Now and then the log takes no command for a while, as if too many waited."""
+    """Periodically reject all proposals, as if the queue were full."""
     random = world.random(f"queue of {process.name} at {world.now_ns()}")
 
     async def reject(_command: bytes, *, timeout_ms: int) -> ApplyResult:
-        raise QueueFull(f"nothing is taken for {timeout_ms} ms")
+        raise QueueFull(f"injected rejection (timeout {timeout_ms} ms)")
 
     while True:
         await asyncio.sleep(random.uniform(1, 4))
@@ -161,7 +161,7 @@ async def _inject_rejections(world: TracedWorld, process: ReplicaProcess) -> Non
 
 
 def record_membership(seed: int) -> Recording:
-    """Replicas that lose many answers, and no hosts: clients write to the log."""
+    """Record clients that write to the log while many replies are lost."""
     random = Random(f"membership {seed}")
     plan = Plan(
         seed=seed,
@@ -184,7 +184,7 @@ def _limit_sessions() -> Iterator[None]:
 
 
 def record_raft(seed: int) -> Recording:
-    """Replicas with the embedded engine, no hosts and no snapshots. Leaders stay until somebody else is elected."""
+    """Record the embedded engine without hosts or snapshots. Leaders stay until another is elected."""
     engine = CoreSettings(
         election_min_ms=200, election_max_ms=400, heartbeat_ms=50, fallback_ms=60_000, snapshot_entries=1_000_000
     )

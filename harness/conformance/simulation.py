@@ -1,7 +1,6 @@
-"""Runs small plans in the simulator, and records what its processes trace and what happens around them.
+"""Runs small simulator plans, and records process traces and environment events.
 
-True time moves in whole milliseconds here, and clocks gain whole hundredths of a millisecond in each, so that a trace
-can say exactly what every clock showed.
+True time advances in whole milliseconds and clock rates are whole percentages, so every clock reading is exact.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ from harness.simulation.sidecars import SidecarProcess
 from harness.simulation.world import ReplicaProcess, World
 
 CLOCK_PARTS = 100
-"""Of a millisecond."""
+"""Clock ticks per millisecond."""
 OVER_MS = 0.005
 START_WAIT_S = 0.5
-"""So long after the start of the processes come the first faults."""
+"""Delay between starting the processes and scheduling the faults."""
 Program = Callable[["TracedWorld", ReplicaProcess], Coroutine[Any, Any, None]]
-"""Runs in the process of each replica, beside the replica."""
+"""An additional task to run in each replica's process."""
 
 
 class MillisecondLoop(PerturbedLoop):
-    """Lets virtual time pass in whole milliseconds: timers fire up to one late.
+    """Advances virtual time in whole milliseconds, so timers fire up to 1 ms late.
 
-    A little more is always over, so that no rounding error takes a clock back into the millisecond before.
+    A small offset keeps rounding errors from moving a clock into the previous millisecond.
     """
 
     def _advance_time(self) -> None:
@@ -54,9 +53,9 @@ class MillisecondLoop(PerturbedLoop):
 
 @define(eq=False)
 class _StoreNotes(Recorder):
-    """Hears which accesses reach the state store, and whose they were."""
+    """Traces each state store access and the incarnation that made it."""
 
-    told: Callable[[str, Fields], None] = field(kw_only=True)
+    emit: Callable[[str, Fields], None] = field(kw_only=True)
     slot_bits: int = field(kw_only=True)
 
     def note(self, kind: str, **fields: Any) -> None:
@@ -66,7 +65,7 @@ class _StoreNotes(Recorder):
             actor_type, _, actor_id = fields["actor"].partition("/")
             where = {"actor_type": actor_type, "slot": slot_of(actor_type, actor_id, self.slot_bits), "actor": actor_id}
             who = {"incarnation": fields["incarnation"], "fence": fields["fence"]}
-            self.told("StoreAccepts" if fields["accepted"] else "StoreRejects", {**who, **where})
+            self.emit("StoreAccepts" if fields["accepted"] else "StoreRejects", {**who, **where})
 
 
 @define(eq=False)
@@ -77,16 +76,16 @@ class TracedWorld(World):
 
     program: Program | None = None
     records: list[Record] = field(init=False, factory=list)
-    beside: list[asyncio.Task[None]] = field(init=False, factory=list)
+    program_tasks: list[asyncio.Task[None]] = field(init=False, factory=list)
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
-        self.recorder = _StoreNotes(self.now_ns, told=partial(self._add, "store"), slot_bits=self.plan.slot_bits)
+        self.recorder = _StoreNotes(self.now_ns, emit=partial(self._add, "store"), slot_bits=self.plan.slot_bits)
         if isinstance(self.log, EmbeddedGroup):
             self.log.trace = self.sink
 
     def sink(self, name: str) -> TraceSink:
-        """Return the trace sink of the current process, which ignores what checkers ask its protocols."""
+        """Return a trace sink for the current process. It ignores events that checkers trigger from outside."""
         process = current_process()
         assert process is not None
 
@@ -108,7 +107,7 @@ class TracedWorld(World):
         return evolve(super()._make_system(node, life), trace=self.sink)
 
     def _clock_rate(self, name: str) -> float:
-        """Whole parts more or less than true time."""
+        """Return a random clock rate that is a whole number of ticks per millisecond."""
         most = self.plan.clock_error_ppm * CLOCK_PARTS // 1_000_000
         return 1 + self.random(f"clock of {name}").randint(-most, most) / CLOCK_PARTS
 
@@ -117,7 +116,7 @@ class TracedWorld(World):
         super().start_replica(name)
         if self.program is not None:
             process = self.replicas[name]
-            self.beside.append(process.start(self.program(self, process)))
+            self.program_tasks.append(process.start(self.program(self, process)))
 
     def start_sidecar(self, name: str) -> None:
         """See `World`. Every sidecar acknowledges all messages, as the specification assumes."""
@@ -138,7 +137,7 @@ class TracedWorld(World):
         super().kill_host(process)
 
     def start(self) -> None:
-        """See `World`. Without hosts there is nobody to call and nothing to operate."""
+        """Start the cluster, omitting callers and operators if the plan has no hosts."""
         if self.plan.hosts:
             super().start()
             return
@@ -157,7 +156,7 @@ class Recording:
 
 
 def record(plan: Plan, program: Program | None = None) -> Recording:
-    """Run the part of a plan that has faults."""
+    """Run a plan's fault phase and return its recording."""
     with capture_logs(lambda *_: None, everything=False), asyncio.Runner(loop_factory=MillisecondLoop) as runner:
         return runner.run(_run(plan, program))
 

@@ -1,4 +1,4 @@
-"""The trace specifications, and how lines become their data."""
+"""The trace specifications, with their constants and line encodings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.conformance import barrier, eventual, membership
-from harness.conformance.leases import PPM_OF_A_PART, UNIT
+from harness.conformance.leases import PPM_PER_TICK, UNIT
 from harness.modelcheck.traces import Line, Trace, TraceSpec
 
 HERE = Path(__file__).resolve().parent
@@ -16,7 +16,7 @@ SPECIFICATIONS = HERE.parents[1] / "tla"
 
 
 def _number_lives(traces: Sequence[Trace]) -> dict[str, int]:
-    """Incarnations are numbered so that all traces of a run share HostOf: life k of name n is k * Names + n."""
+    """Size the numbering that lets a batch of traces share HostOf: life k of name n is k * Names + n."""
     names = max(trace.constants["names"] for trace in traces)
     lives = [life for trace in traces for _, life in trace.constants["lives"].values()]
     return {"Names": max(names, 1), "Numbers": max(names, 1) * (max(lives, default=0) + 1)}
@@ -61,7 +61,7 @@ def _collect_clocks(traces: Sequence[Trace]) -> dict[str, Any]:
 
 def _leases_constants(traces: Sequence[Trace]) -> tuple[str, ...]:
     settings = traces[0].constants["settings"]
-    rate = settings["rate_error_ppm"] // PPM_OF_A_PART
+    rate = settings["rate_error_ppm"] // PPM_PER_TICK
     return (
         *("Hosts = {1}", "Replicas <- TraceReplicas", f"Unit = {UNIT}"),
         *(f"Slow = {UNIT - rate}", f"Fast = {UNIT + rate}"),
@@ -76,42 +76,42 @@ LEASES = TraceSpec(
     invariants=("TypeOK", "GoneImpliesLeaseExpired", "PromptTurnsEndInside"),
     data=_collect_clocks,
 )
-"""All traces of a run are of namespaces with the same times."""
+"""All traces in a batch must have the same lease settings."""
 
 
 def _collect_constants(traces: Sequence[Trace]) -> list[Mapping[str, Any]]:
-    """The constants of all traces, each once: changed traces share those of the trace that they were made of."""
+    """Return the distinct constants of the traces. A mutated trace shares those of its original."""
     return list({id(trace.constants): trace.constants for trace in traces}.values())
 
 
 def _collect_commands(traces: Sequence[Trace]) -> dict[str, Any]:
-    """Commands, sessions and reads of all traces, numbered together."""
-    stories = _collect_constants(traces)
-    commands = [command for story in stories for command in story["commands"]]
-    first = list(accumulate((story["sessions"] for story in stories), initial=0))
+    """Number the commands, sessions and reads across all traces."""
+    sources = _collect_constants(traces)
+    commands = [command for source in sources for command in source["commands"]]
+    first = list(accumulate((source["sessions"] for source in sources), initial=0))
     return {
         "CommandSessions": [
-            first[at] + command[0] for at, story in enumerate(stories) for command in story["commands"]
+            first[at] + command[0] for at, source in enumerate(sources) for command in source["commands"]
         ],
         "CommandSequences": [command[1] for command in commands],
         "CommandJoins": [set(command[2]) for command in commands],
         "CommandLeaves": [set(command[3]) for command in commands],
         "SessionCount": first[-1],
-        "ReadCount": max(story["reads"] for story in stories),
-        "GenerationCount": max(story["generations"] for story in stories),
+        "ReadCount": max(source["reads"] for source in sources),
+        "GenerationCount": max(source["generations"] for source in sources),
         "HostCount": len(membership.HOSTS),
     }
 
 
 def _renumber(line: Line, trace: Trace, traces: Sequence[Trace]) -> Line:
-    before = list(takewhile(lambda story: story is not trace.constants, _collect_constants(traces)))
+    before = list(takewhile(lambda source: source is not trace.constants, _collect_constants(traces)))
     commands, sessions = (sum(count) for count in _compute_sizes(before))
     moves = {"c": 1 + commands, "r": 1, "s": sessions}
     return {key: value + moves[key] if key in moves else value for key, value in line.items()}
 
 
-def _compute_sizes(stories: Sequence[Mapping[str, Any]]) -> tuple[list[int], list[int]]:
-    return [len(story["commands"]) for story in stories], [story["sessions"] for story in stories]
+def _compute_sizes(sources: Sequence[Mapping[str, Any]]) -> tuple[list[int], list[int]]:
+    return [len(source["commands"]) for source in sources], [source["sessions"] for source in sources]
 
 
 MEMBERSHIP = TraceSpec(

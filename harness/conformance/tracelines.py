@@ -1,8 +1,8 @@
-"""Trace events in one order, and the lines of a projected trace.
+"""Reads and merges trace records, and defines the base class for projecting them to lines.
 
-A record is what one process (or the tracer of the environment) wrote: a mapping with `at` (real time, in a unit of the
-source), `process`, `event` and the event's fields. A line is what a trace specification reads: the name of an action
-and short fields. Names of events and fields: callboard.core.state.tracing and README.md.
+A record is an event that a process or the harness wrote: a mapping with `at` (real time, in the source's unit),
+`process`, `event` and the event's fields. A line is the input of a trace specification: an action name and its fields.
+callboard.core.state.tracing and README.md list the events.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from harness.modelcheck.traces import Line
 
 Record = dict[str, Any]
 UNKNOWN = 999
-"""Stands for a number that the replicated state never gave out: no line with it is ever allowed."""
+"""Replaces a number that the replicated state never issued, so that TLC rejects the line."""
 
 
 class NotProjectableError(Exception):
-    """The records show what the specification leaves out; the text says what."""
+    """The records contain behavior that the specification does not model."""
 
 
 class TraceError(Exception):
-    """A trace file that cannot be read; one clear line."""
+    """A trace file is unreadable or unusable."""
 
 
 @define
 class Projection:
-    """Turns records into the lines of a trace. A subclass has a method `_KIND_EVENT` for each event that it shows."""
+    """Converts records to trace lines. Subclasses define a `_KIND_EVENT` method for each event that they handle."""
 
     lines: list[Line] = field(init=False, factory=list)
 
@@ -46,12 +46,12 @@ class Projection:
 
 
 def read_files(paths: Iterable[Path]) -> list[Record]:
-    """The records of all files in one order: by the time at which they were written.
+    """Return the records of all files, merged by timestamp.
 
-    Entries of the log that several replicas applied count once, when the first of them did.
+    Each log entry appears once, at the time when the first replica applied it.
 
     Raises:
-        TraceError: a file that cannot be read, a line that is no event, or a run on virtual time.
+        TraceError: A file is unreadable or malformed, or was recorded on virtual time.
     """
     found: list[Record] = []
     for path in paths:
@@ -60,7 +60,7 @@ def read_files(paths: Iterable[Path]) -> list[Record]:
         except (OSError, UnicodeDecodeError) as error:
             raise TraceError(f"cannot read trace file {path}: {error}") from None
         for number, line in enumerate(text.splitlines(), start=1):
-            found.append(_record(line, f"{path}:{number}"))
+            found.append(_parse_record(line, f"{path}:{number}"))
     found.sort(key=lambda record: record["at"])
     _reject_earlier_runs(found)
     _reject_virtual_time(found)
@@ -68,7 +68,7 @@ def read_files(paths: Iterable[Path]) -> list[Record]:
 
 
 def _reject_earlier_runs(records: list[Record]) -> None:
-    """A replica writes its old log into the file, but nobody writes what hosts and leaders did at that time."""
+    """Reject traces that start from an existing log, since the matching host and leader events are missing."""
     first = next((record for record in records if record["event"] == "StartReplica"), None)
     if first is not None and len(first.get("entries", ())) > 1:
         raise TraceError(
@@ -77,7 +77,7 @@ def _reject_earlier_runs(records: list[Record]) -> None:
 
 
 def _reject_virtual_time(records: list[Record]) -> None:
-    """Leases end by `at`, which is real time: on virtual time a correct leader would seem to wait too briefly."""
+    """Reject virtual-time traces. Expiry is computed in real time, so correct waits would look too short."""
     first_ms: dict[str, int] = {}
     for record in records:
         if "serve_until_ms" in record:
@@ -86,11 +86,11 @@ def _reject_virtual_time(records: list[Record]) -> None:
             if counted_ms > 2 * passed_ms + 100:
                 raise TraceError(
                     f"the clock of {record['process']} counted {counted_ms} ms in {passed_ms} ms of real time: "
-                    "a run on virtual time, as in ActorTestCluster, cannot be judged from its file"
+                    "a run on virtual time, as in ActorTestCluster, cannot be validated from its file"
                 )
 
 
-def _record(line: str, where: str) -> Record:
+def _parse_record(line: str, where: str) -> Record:
     try:
         record = json.loads(line)
     except ValueError as error:
@@ -98,7 +98,7 @@ def _record(line: str, where: str) -> Record:
     if not isinstance(record, dict) or not {"at_ns", "process", "event"} <= record.keys():
         raise TraceError(f"{where}: not a trace event: at_ns, process or event is missing")
     if record["event"] == "Truncated":
-        raise TraceError(f"{where}: the file reached its bound here; what came after is missing")
+        raise TraceError(f"{where}: the trace was truncated here at its size limit; record a shorter run")
     record["at"] = record.pop("at_ns")
     if "serve_until_ms" in record:
         record["ends_at"] = record["at"] + (record["serve_until_ms"] - record["now_ms"]) * 1_000_000
@@ -106,7 +106,7 @@ def _record(line: str, where: str) -> Record:
 
 
 def deduplicate_entries(records: list[Record]) -> list[Record]:
-    """Each entry of the log as the first replica applied it."""
+    """Drop all but the first application of each log entry."""
     seen: set[tuple[Any, ...]] = set()
     kept = []
     for record in records:
@@ -120,7 +120,7 @@ def deduplicate_entries(records: list[Record]) -> list[Record]:
 
 
 def _add_incarnations(records: list[Record]) -> list[Record]:
-    """Who killed a process knows its name only; its incarnation is the last that it was welcomed as."""
+    """Add each process's latest incarnation to its Crash records, which the harness writes by name only."""
     last: dict[str, int] = {}
     for record in records:
         if record["event"] == "Welcomed":

@@ -1,7 +1,6 @@
-"""`python -m harness.conformance`: are traces of the code behaviours of the specification?
+"""`python -m harness.conformance`: checks that traces of the code are behaviors of the specification.
 
-For each specification the traces of a source are judged by its trace specification in one run of TLC. A table shows how
-often each action was seen; a rejected trace is shown with the first line that no step takes.
+Prints how often each action occurred and, for a rejected trace, the first line that matches no step.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from harness.cluster.processes import ProcessError
-from harness.conformance.gather import OF_PROCESSES, PROJECTIONS_PER_RUN, SUBJECTS, Subject, TraceSet, count_actions
+from harness.conformance.gather import PROCESS_SPECS, PROJECTIONS_PER_RUN, SUBJECTS, Subject, TraceSet, count_actions
 from harness.conformance.tracelines import Record, TraceError, read_files
 from harness.demo.tour import Tour, run_tour
 from harness.modelcheck.cli import make_console
@@ -31,26 +30,26 @@ from harness.modelcheck.tools import TlaError
 from harness.modelcheck.traces import Mismatch, Trace, diagnose, validate_traces
 
 SIMULATION, PROCESSES = "simulation", "processes"
-_COPIES = "enabled only after Lose: what is repeated is one more copy of what was said"
-_SERVICE = "of the service above; to the engine an entry is opaque (AppendBarrier)"
-_RESTORES = "of the service above: the membership's traces restore"
+_COPIES = "enabled only after Lose: a retransmission is a copy of an existing message"
+_SERVICE = "service layer: entries are opaque to the engine (AppendBarrier)"
+_RESTORES = "service layer: covered by the Membership traces"
 NEVER: Mapping[str, Mapping[str, str]] = {
     "ExclusiveHandoff": {
-        "Lose": "what was said once stays true and may be heard later: a lost copy is one that nobody heard",
+        "Lose": "messages persist in the model; a lost one is simply never received",
         **dict.fromkeys(("RepeatTable", "RepeatGrants", "RepeatReports"), _COPIES),
     },
     "EventualDissemination": {
-        "Lose": "a lost message is one that nobody takes in",
-        "Rot": "no memory goes wrong in the simulator",
-        "Cut": "a message that never arrives is one that nobody takes in",
-        "Heal": "nobody is cut off",
+        "Lose": "a lost message is simply never received",
+        "Rot": "the simulator does not corrupt memory",
+        "Cut": "a partition appears as messages that are never received",
+        "Heal": "enabled only after Cut",
     },
     "RaftMembership": {
         **dict.fromkeys(("Call", "Submit", "SubmitExpiry", "AppendSubmitted", "Reply"), _SERVICE),
         **dict.fromkeys(("TakeBackup", "Restore"), _RESTORES),
     },
 }
-"""By specification and action: why no trace has the action."""
+"""Actions that never occur in traces, with the reason, by specification."""
 EXPLAINED_MAX = 3
 CONTEXT_LINES = 6
 _TAKEN = re.compile(r'(?:Is|By)\("(\w+)"\)')
@@ -60,9 +59,10 @@ _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
 
 @define
 class Result:
-    """What came out for one specification.
+    """The validation result for one specification.
 
-    `zero`: actions that no trace has, without a reason in `NEVER`, and those that are seen in spite of one.
+    `zero` lists coverage errors: actions that never occurred and are not in `NEVER`, or that occurred although they
+    are.
     """
 
     name: str
@@ -76,32 +76,32 @@ class Result:
 
     @property
     def good(self) -> bool:
-        """Everything accepted, nothing at zero."""
+        """Whether all traces were accepted, with no coverage errors."""
         return len(self.accepted) == len(self.gathered.traces) and not self.zero
 
 
 def list_actions(subject: Subject) -> list[str]:
-    """The actions of the specification that a trace is of, in the order of its modules."""
+    """Return the specification's actions in source order."""
     text = read_extended_text(subject.spec.path.read_text(encoding="utf-8"), subject.spec.directory)
     found = _ACTION.findall(text) or _CALLED.findall(text[text.index("\nNext ==") : text.index("\nSpec ==")])
     return list(dict.fromkeys(found))
 
 
 def list_known_lines(subject: Subject) -> list[str]:
-    """The names of lines that the trace specification knows."""
+    """Return the line names that the trace specification handles."""
     return _TAKEN.findall(subject.spec.path.read_text(encoding="utf-8"))
 
 
 def list_observations(subject: Subject) -> list[str]:
-    """Lines that the trace specification takes without a step: they only look."""
+    """Return the names of lines that check the state without taking a step."""
     return [each for each in dict.fromkeys(list_known_lines(subject)) if each not in list_actions(subject)]
 
 
 def run(name: str, gathered: TraceSet, *, whole: bool = True) -> Result:
-    """Judge what was gathered for one specification. `whole`: each action has to be seen, or to have a reason.
+    """Return the result of validating traces. With `whole`, also require every action not in `NEVER` to occur.
 
     Raises:
-        TlaError: TLC came to no result.
+        TlaError: TLC failed.
     """
     subject = SUBJECTS[name]
     validation = validate_traces(subject.spec, gathered.traces)
@@ -116,15 +116,15 @@ def run(name: str, gathered: TraceSet, *, whole: bool = True) -> Result:
 
 
 def check_coverage(actions: Sequence[str], seen: Mapping[str, int], excused: Mapping[str, str]) -> list[str]:
-    """What is wrong with the actions that no trace has, and with the reasons."""
+    """Return an error for each action that is missing without an exemption, or present despite one."""
     return [
         *(f"no trace has {each}" for each in actions if not seen.get(each) and each not in excused),
-        *(f"{each} is seen, so this is wrong: {why}" for each, why in excused.items() if seen.get(each)),
+        *(f"{each} occurred despite its exemption: {why}" for each, why in excused.items() if seen.get(each)),
     ]
 
 
 def print_result(result: Result, console: Console) -> None:
-    """For people."""
+    """Print the action counts, the skipped traces and the rejections."""
     gathered = result.gathered
     title = (
         f"{result.name}: {len(result.accepted)} of {len(gathered.traces)} traces accepted "
@@ -138,17 +138,17 @@ def print_result(result: Result, console: Console) -> None:
     for reason, count in gathered.left_out.items():
         console.print(f"left out {count} times: {reason}", markup=False)
     if gathered.not_checked:
-        console.print(f"not judged: {gathered.not_checked} further traces of these runs; see --slots", markup=False)
+        console.print(f"not checked: {gathered.not_checked} further traces of these runs; see --slots", markup=False)
     for problem in result.zero:
         console.print(f"{result.name}: {problem}", markup=False)
     if result.zero:
-        console.print(f"{result.name} FAILED: each action has to be in an accepted trace; more --runs reach more")
+        console.print(f"{result.name} FAILED: every action must occur in an accepted trace; try more --runs")
     for trace, stuck in result.stuck:
         print_stuck(subject, trace, stuck, console)
 
 
 def print_stuck(subject: Subject, trace: Trace, stuck: Mismatch, console: Console) -> None:
-    """A rejected trace: lines before, the line, the state before it. The lines have the numbers that TLC got."""
+    """Print a rejected line with the preceding lines and state, using the numbering that TLC saw."""
     console.print(f"REJECTED {trace.label}: line {stuck.number} of {len(trace.lines)}: {stuck.why}", markup=False)
     for at in range(max(0, stuck.number - CONTEXT_LINES), stuck.number):
         mark = ">" if at + 1 == stuck.number else " "
@@ -160,29 +160,29 @@ def print_stuck(subject: Subject, trace: Trace, stuck: Mismatch, console: Consol
 
 
 def format_line(line: dict[str, Any]) -> str:
-    """An action with its fields."""
+    """Format a line as `Action(field=value, ...)`."""
     return f"{line['name']}({', '.join(f'{key}={value}' for key, value in line.items() if key != 'name')})"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--spec", "names", multiple=True, type=click.Choice(list(SUBJECTS)), help="Only this one; repeatable.")
+@click.option("--spec", "names", multiple=True, type=click.Choice(list(SUBJECTS)), help="Spec to check; repeatable.")
 @click.option(
     "--source",
     default=SIMULATION,
     show_default=True,
-    help="simulation (clusters on virtual time), processes (those of the demo), or trace files with commas between.",
+    help="simulation (clusters on virtual time), processes (the demo's cluster), or comma-separated trace files.",
 )
-@click.option("--runs", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Seeds to run.")
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The first of them.")
+@click.option("--runs", type=click.IntRange(1, 100_000), default=20, show_default=True, help="Number of seeds.")
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
 @click.option(
     "--slots",
     type=click.IntRange(1, 64),
     default=PROJECTIONS_PER_RUN,
     show_default=True,
-    help="How many slots (Leases: incarnations) of each run are judged, the busiest first.",
+    help="How many slots (Leases: incarnations) to check per run, busiest first.",
 )
 def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: int) -> None:
-    """Check traces of the code against the specification. Exit code 1: something is wrong; 2: a bad setup."""
+    """Check traces against the specification. Exits with 1 if a check fails, and with 2 on a setup error."""
     console = make_console(stderr=False)
     try:
         results = []
@@ -196,9 +196,9 @@ def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: in
 
 
 def check_specs(names: Sequence[str], source: str, seeds: range, slots: int) -> Iterator[Result]:
-    """Yield the result of each named specification, or of all that the source says something of."""
+    """Yield the result for each named specification, or for all that the source supports."""
     records = None if source == SIMULATION else _read_records(source)
-    for name in names or (SUBJECTS if records is None else OF_PROCESSES):
+    for name in names or (SUBJECTS if records is None else PROCESS_SPECS):
         gathered = (
             SUBJECTS[name].simulate(seeds, slots) if records is None else gather_from_processes(name, records, slots)
         )
@@ -214,13 +214,13 @@ def _read_records(source: str) -> list[Record]:
 
 
 def gather_from_processes(name: str, records: list[Record], slots: int) -> TraceSet:
-    """The traces of one run of real processes. Raises TraceError if there are none."""
-    if name not in OF_PROCESSES:
-        raise TraceError(f"--spec {name}: processes say nothing of it, but --source {SIMULATION} does")
+    """Return the traces from one run of real processes. Raises TraceError if there are none."""
+    if name not in PROCESS_SPECS:
+        raise TraceError(f"--spec {name} requires --source {SIMULATION}")
     gathered = TraceSet()
     SUBJECTS[name].project(records, "cluster", slots, gathered)
     if gathered.left_out and not gathered.traces:
         raise TraceError(f"all of the trace is left out for {name}: {'; '.join(gathered.left_out)}")
     if not gathered.traces:
-        raise TraceError(f"the trace has no lines for {name}: is there all of a cluster in it from its beginning?")
+        raise TraceError(f"the trace has no lines for {name}: record every process from the cluster's first start")
     return gathered

@@ -1,9 +1,9 @@
-"""Simulated Dapr sidecars: what daprd 1.16 and 1.18 do at the placement protocol, without their applications.
+"""Simulated Dapr sidecars that speak the placement protocol of daprd 1.16 and 1.18.
 
-* `tables`: reading tables, independent of callboard's own code.
+* `tables`: a table parser that is independent of callboard's code.
 * `events`, `protocol`, `modern`, `heartbeat`: the sidecar as a pure state machine, handle(event, now) -> effects.
-* `checks`: what every sidecar checks of the orders that it gets.
-* `shell`: the same on streams.
+* `checks`: invariants over the orders that sidecars receive.
+* `shell`: the I/O layer, which connects the state machine to streams.
 
-What is not simulated: calls between actors, reminders, mTLS, app health.
+Applications, actor calls, reminders, mTLS and app health are not simulated.
 """

@@ -1,10 +1,10 @@
-"""Checks the orders that reach each sidecar of a fleet, whatever happens around it.
+"""Checks invariants over the orders that sidecars receive. They must hold under any fault.
 
-* `BarrierOrder`: on each stream lock, update and unlock come in this order, of one version, again and again.
-* `TableMonotonic`: no sidecar is given an older version after a newer one, also not on a later stream.
-* `TableAgreement`: one version of a namespace is one table, everywhere and always.
+* `BarrierOrder`: each stream carries rounds of lock, update and unlock, with one version per round.
+* `TableMonotonic`: a sidecar never receives an older version after a newer one, even across streams.
+* `TableAgreement`: within a namespace, a version always identifies the same table.
 
-The rules are those that a server of durable versions keeps. They are stricter than what daprd itself minds.
+These rules assume that the server persists its versions. They are stricter than daprd's own checks.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from harness.dapr.tables import Order
 
 VIOLATIONS_KEPT = 100
 FOLLOWS = {"lock": "unlock", "update": "lock", "unlock": "update"}
-"""Each order, and the one that has to come before it."""
+"""Maps each operation to its required predecessor."""
 
 
 @define
 class _OrderHistory:
-    """The orders that one sidecar got on its current stream, and the tables that it has had."""
+    """A sidecar's last order on its current stream, and its highest table version on any stream."""
 
     attempt: int = 0
     operation: str = "unlock"
@@ -30,7 +30,7 @@ class _OrderHistory:
 
 
 class OrderChecker:
-    """Told of every order by `on_order`; `violations` says what was wrong, one line each (the first 100)."""
+    """Checks each order passed to `on_order`, and keeps the first 100 `violations`."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []
@@ -39,7 +39,7 @@ class OrderChecker:
         self._digests: dict[tuple[str, int], str] = {}
 
     def on_order(self, spec: SidecarSpec, attempt: int, order: Order) -> None:
-        """An order reached the sidecar on its stream number `attempt`."""
+        """Check an order that a sidecar received on stream number `attempt`."""
         self.orders += 1
         seen = self._seen.setdefault((spec.namespace, spec.name), _OrderHistory())
         if attempt != seen.attempt:
@@ -53,7 +53,7 @@ class OrderChecker:
         seen.operation, seen.version = order.operation, order.version
 
     def forget(self, spec: SidecarSpec) -> None:
-        """The sidecar's process is gone; another one of its name starts afresh."""
+        """Discard the history of a sidecar that has exited, so that its name can be reused."""
         self._seen.pop((spec.namespace, spec.name), None)
 
     def _check_barrier_order(self, spec: SidecarSpec, seen: _OrderHistory, order: Order) -> None:

@@ -1,12 +1,12 @@
-"""`make real-sidecars`: Dapr's own sidecars route calls to actors by callboard's tables, while processes come and go.
+"""Route actor calls through real Dapr sidecars while replicas and sidecars fail.
 
-DAPRD names binaries of daprd, separated by blanks. Each version gets a cluster of three replicas, and all versions
-together get one more, as in an upgrade. If DAPR_SENTRY names a binary of Sentry, each cluster runs again with mutual
-TLS. Sentry 1.18.3 answers health checks on all addresses of this computer; everything else stays on 127.0.0.1.
+DAPRD is a space-separated list of daprd binaries. Each version runs against its own three replicas, and then all
+versions run together, as during an upgrade. If DAPR_SENTRY names a Sentry binary, each run is repeated with mutual TLS.
+Sentry 1.18.3 serves health checks on every interface; everything else stays on 127.0.0.1.
 
-An actor is active in an application from its first call there until the sidecar deactivates it or ends. The command
-fails if an actor is active in two applications, or if calls do not recover after a step. The last step is a control:
-a frozen sidecar cannot deactivate its actors, so the applications have to see them twice.
+An actor counts as active in an application from its first call until the sidecar deactivates it or exits. The command
+fails if an actor is active in two applications, or if calls do not recover after a step. The last step is a control: a
+frozen sidecar cannot deactivate its actors, so it must produce duplicates.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CONTROL = "control: a sidecar is frozen"
 FLAGS_FOR_1_16 = ("--disseminate-timeout", "6s", "--member-grace-period", "60s")
 """Replicas need these flags while sidecars of 1.16 run (spec/guide/dapr.md)."""
 RESOURCES = {
-    # Calls to actors need no name resolver. This one asks nobody, whereas the default would announce itself by mDNS.
+    # Actor calls need no name resolution. This resolver sends nothing, whereas the default advertises over mDNS.
     "config.yaml": {"kind": "Configuration", "spec": {"nameResolution": {"component": "kubernetes"}}},
     "resources/store.yaml": {
         "kind": "Component",
@@ -68,7 +68,7 @@ class Observations:
 
 
 class Sidecar(Process):
-    """A daprd with its application, which runs in this process, and a caller that calls all actors through it."""
+    """A daprd process, with an in-process application and a caller that calls every actor through it."""
 
     def __init__(self, trial: Trial, binary: Path, ports: Sequence[int]) -> None:
         name, directory = f"sidecar-{len(trial.sidecars) + 1}", trial.cluster.directory
@@ -88,10 +88,10 @@ class Sidecar(Process):
         self.trial = trial
         self.active: set[str] = set()
         self.answered: set[str] = set()
-        """The actors that have answered through this sidecar since the tables settled, and since a call failed."""
+        """The actors called successfully through this sidecar since the tables settled or a call last failed."""
 
     async def serve_application(self, request: web.BaseRequest) -> web.Response:
-        """Answer daprd, as an application with one actor type does."""
+        """Handle a request from daprd as an application with one actor type."""
         match request.method, request.path.split("/")[1:]:
             case "GET", ["dapr", "config"]:
                 return web.json_response({"entities": ["Cart"]})
@@ -107,15 +107,15 @@ class Sidecar(Process):
         return web.Response()
 
     async def is_ready(self, session: aiohttp.ClientSession) -> bool:
-        """Whether daprd reports itself as ready, so that its application would begin to call."""
+        """Return whether daprd reports that it is ready for calls."""
         try:
             async with session.get(f"http://{HOST}:{self.http_port}/v1.0/healthz") as response:
                 return self.wanted and response.ok
         except (aiohttp.ClientError, TimeoutError):
             return False
 
-    async def call_for_ever(self, session: aiohttp.ClientSession) -> None:
-        """Call one actor after the other. Calls that end after the trial has ended this sidecar do not count."""
+    async def call_forever(self, session: aiohttp.ClientSession) -> None:
+        """Call the actors in a loop, ignoring calls that finish after the trial has stopped this sidecar."""
         while True:
             await wait_until(lambda: self.is_ready(session), deadline_s=float("inf"), what=self.name)
             for actor in random.sample(ACTORS, len(ACTORS)):
@@ -142,7 +142,7 @@ class Sidecar(Process):
 
 @define
 class Trial:
-    """Four sidecars at one cluster. `sentry`: its address and the file of its trust anchors."""
+    """Four sidecars connected to one cluster. `sentry` is Sentry's address and trust anchors file."""
 
     cluster: Cluster
     sentry: tuple[str, Path] | None
@@ -150,7 +150,7 @@ class Trial:
     seen: Observations = Factory(Observations)
 
     async def run_steps(self) -> AsyncIterator[str]:
-        """Do one step after the other, and yield the name of each."""
+        """Run the steps in sequence, and yield the name of each."""
         first, second, third, fourth = self.sidecars
         for sidecar in (first, second, third):
             sidecar.start()
@@ -166,24 +166,24 @@ class Trial:
         await leader.suspend()
         await self.leader()
         leader.resume()
-        yield "the leader is frozen until another one leads"
+        yield "the leader is frozen until another is elected"
         await first.stop()
         yield "a sidecar is stopped"
         second.kill()
         yield "a sidecar is killed"
         second.active.clear()
         second.start()
-        yield "it starts again at its address"
+        yield "it restarts at the same address"
         third.wanted = False  # the step waits for the others only
         await third.suspend()
         yield CONTROL
 
     async def leader(self, sidecars: int | None = None) -> ServerProcess:
-        """Wait until a replica leads, and has so many sidecars. Replicas that Sentry certifies answer no `status`."""
+        """Wait for a leader with this many sidecars. Reads metrics, as `status` is unavailable with Sentry."""
         found: list[ServerProcess] = []
 
         async def leads() -> bool:
-            _ = [sidecar.pid for sidecar in self.sidecars if sidecar.wanted]  # raises if one has ended
+            _ = [sidecar.pid for sidecar in self.sidecars if sidecar.wanted]  # raises if one has exited
             for server in self.cluster.servers:
                 metrics = await server.metrics() if server.alive and not server.frozen else {}
                 streams = metrics.get(("dapr_placement_runtimes_total", "default"), 0)
@@ -192,12 +192,12 @@ class Trial:
             await asyncio.sleep(SCRAPE_PAUSE_S)
             return bool(found)
 
-        what = "a replica leads" if sidecars is None else f"{sidecars} sidecars are at the leader"
+        what = "a replica leads" if sidecars is None else f"{sidecars} sidecars are connected to the leader"
         await wait_until(leads, deadline_s=DEADLINE_S, what=what)
         return found[0]
 
     async def recover(self) -> Observations:
-        """Wait until every application has actors, and all actors answer through every sidecar. Ends the step."""
+        """Wait until all applications host actors and all calls succeed, then return the step's observations."""
         running = [sidecar for sidecar in self.sidecars if sidecar.wanted]
         await self.leader(len(running))
         await wait_until(lambda: all(each.active for each in running), deadline_s=DEADLINE_S, what="actors everywhere")
@@ -206,14 +206,14 @@ class Trial:
         await wait_until(
             lambda: all(len(each.answered) == len(ACTORS) for each in running),
             deadline_s=DEADLINE_S,
-            what="all actors answer through every sidecar",
+            what="all actors respond through every sidecar",
         )
         seen, self.seen = self.seen, Observations()
         return seen
 
 
-async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: Path) -> dict[str, Observations]:
-    """Run all steps with sidecars that take `binaries` in turns. Raises ProcessError or TimeoutError."""
+async def run_trial(binaries: Sequence[Path], sentry: Path | None, directory: Path) -> dict[str, Observations]:
+    """Run all steps, assigning `binaries` to sidecars round-robin. Raises ProcessError or TimeoutError."""
     async with AsyncExitStack() as stack:
         lease = PortLease(4 * SIDECARS + 2)
         stack.callback(lease.release)
@@ -252,7 +252,7 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
             stack.push_async_callback(runner.cleanup)
             await web.TCPSite(runner, HOST, sidecar.app_port).start()
             stack.callback(sidecar.kill)
-            stack.callback(asyncio.create_task(sidecar.call_for_ever(session)).cancel)
+            stack.callback(asyncio.create_task(sidecar.call_forever(session)).cancel)
         steps: dict[str, Observations] = {}
         async for step in trial.run_steps():
             click.echo(f"  {step}: ", nl=False, err=True)
@@ -266,20 +266,22 @@ async def try_cluster(binaries: Sequence[Path], sentry: Path | None, directory: 
 
 
 def read_version(binary: Path) -> str:
-    """Ask a daprd for its version. Raises BadParameter if it names none."""
+    """Return the version of a daprd binary. Raises BadParameter if it prints none."""
     reply = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     if reply.returncode or len(reply.stdout.split()) != 1:
-        raise click.BadParameter(f"{binary} does not answer --version as daprd does", param_hint="DAPRD")
+        raise click.BadParameter(f"{binary} --version printed no daprd version", param_hint="DAPRD")
     return reply.stdout.strip()
 
 
 @click.command(help=__doc__)
 @click.argument("daprd", nargs=-1, envvar="DAPRD", type=BINARY)
-@click.option("--sentry", envvar="DAPR_SENTRY", type=BINARY, help="A binary of Sentry.  [environment: DAPR_SENTRY]")
+@click.option(
+    "--sentry", envvar="DAPR_SENTRY", type=BINARY, help="Path to the Sentry binary.  [environment: DAPR_SENTRY]"
+)
 def main(daprd: tuple[Path, ...], sentry: Path | None) -> None:
-    """Try all clusters, and print the table."""
+    """Run every configuration and print the results."""
     if not 0 < len(daprd) <= SIDECARS:
-        raise click.UsageError(f"DAPRD names {len(daprd)} binaries of daprd; name 1 to {SIDECARS}: DAPRD=path/to/daprd")
+        raise click.UsageError(f"expected 1 to {SIDECARS} daprd binaries, got {len(daprd)}: set DAPRD=path/to/daprd")
     versions = {binary: read_version(binary) for binary in daprd}
     rows = []
     for binaries in [*([binary] for binary in daprd), *([daprd] if len(daprd) > 1 else [])]:
@@ -288,7 +290,7 @@ def main(daprd: tuple[Path, ...], sentry: Path | None) -> None:
             click.echo(f"daprd {cells[0]}, {cells[1]} TLS", err=True)
             directory = Path(tempfile.mkdtemp(prefix="callboard-daprd-"))
             try:
-                steps = asyncio.run(try_cluster(binaries, ca, directory))
+                steps = asyncio.run(run_trial(binaries, ca, directory))
             except (TimeoutError, ProcessError) as error:
                 raise click.ClickException(f"{error}\nThe logs are in {directory}") from None
             shutil.rmtree(directory)
@@ -298,8 +300,8 @@ def main(daprd: tuple[Path, ...], sentry: Path | None) -> None:
             rows.append(
                 [*cells, *sums, longest, sum(len(each.active_twice) for each in seen), len(control.active_twice)]
             )
-    headings = ("daprd", "TLS", "calls", "failed", "longest\ncall, s", "actors\ntwice", "in the\ncontrol")
-    Console().print(make_terminal_table("Sidecars of Dapr at three replicas of callboard", headings, rows, words=2))
+    headings = ("daprd", "TLS", "calls", "failed", "longest\ncall (s)", "duplicate\nactors", "duplicates\nin control")
+    Console().print(make_terminal_table("Dapr sidecars with three callboard replicas", headings, rows, words=2))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Events that happen to a simulated sidecar, and the effects that it wants carried out.
+"""Input events and output effects of the simulated sidecar's state machine.
 
-A stream has an attempt number, counted from 1 per sidecar. Events of an earlier attempt than the current one
-are dropped, as daprd drops late orders of a stream that it has given up.
+Each sidecar numbers its stream attempts from 1. Events from earlier attempts are dropped, just as daprd drops late
+orders from an abandoned stream.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class StreamOpened:
 
 @frozen
 class OpenFailed:
-    """The stream of this attempt could not be opened: nobody listens there, or the connection broke at once."""
+    """The stream could not be opened: the connection was refused or broke immediately."""
 
     attempt: int
 
@@ -82,7 +82,7 @@ class TypesChanged:
 
 @frozen
 class ShutdownAsked:
-    """SIGTERM: close the stream in the polite way and do not come back."""
+    """SIGTERM: close the stream gracefully and do not reconnect."""
 
 
 Event = Started | StreamOpened | OpenFailed | OrderReceived | StreamEnded | TimerFired | TypesChanged | ShutdownAsked
@@ -119,7 +119,7 @@ class SetTimer:
 
 @frozen
 class CancelTimer:
-    """Forget the timer, if it runs."""
+    """Cancel the timer if it is set."""
 
     timer: str
 
@@ -129,19 +129,18 @@ Effect = Dial | Send | CloseSend | SetTimer | CancelTimer
 
 @frozen
 class SidecarSettings:
-    """The times that a simulated sidecar takes. The defaults are daprd's, except `refused_pause_s`.
+    """Timing of a simulated sidecar. The defaults match daprd, except for `refused_pause_s`.
 
-    After an orderly refusal ("not a leader") daprd 1.18 dials the next address at once. Fifty sidecars that do
-    so on the computer on which the replicas hold their election would take the processor away from it, which on
-    as many computers they would not: hence a pause here, and 0 for daprd's own behaviour.
+    After a "not a leader" rejection, daprd 1.18 dials the next address immediately. Fifty sidecars doing that on the
+    replicas' machine would starve the election of CPU. Set `refused_pause_s` to 0 for daprd's behavior.
     """
 
     dissemination_timeout_s: float = 30.0
-    """1.18: from lock to update; then the sidecar closes its stream."""
+    """1.18: how long to wait for an update after a lock before closing the stream."""
     open_failed_pause_s: float = 0.5
-    """1.18: pause after a stream that could not be opened, drawn from half of it to one and a half."""
+    """1.18: delay after a stream fails to open, with 50% jitter."""
     refused_pause_s: float = 0.1
-    """1.18: pause after a stream that ended before its first order, drawn likewise."""
+    """1.18: delay after a stream ends before its first order, with 50% jitter."""
     heartbeat_s: float = 1.0
     """1.16: time between reports."""
     reconnect_pause_s: float = 1.0

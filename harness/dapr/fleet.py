@@ -1,6 +1,6 @@
-"""A thousand sidecars in one process, for benchmarks: they cost little, so that the servers are what is measured.
+"""Lightweight sidecars for benchmarks, cheap enough to run a thousand in one process.
 
-They say and acknowledge what daprd 1.18 does. `Sidecar` checks what servers say; these only read what they need.
+They send the same reports and acknowledgements as daprd 1.18. Unlike `Sidecar`, they do not validate orders.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from harness.cluster.load_client import LoadCall
 NAMESPACE = "default"
 METHOD = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
 NO_LEADER_PAUSE_S = 0.1
-"""After so long a sidecar goes on if all servers have refused it."""
+"""Retry delay after every server has rejected a sidecar."""
 OPERATIONS = {"lock": 2, "update": 3, "unlock": 4}
 TABLES_TAG = b"\x0a"
 
 
 class Fleet:
-    """All sidecars of one namespace, and whether they hold the same complete table."""
+    """Runs the sidecars of one namespace, and detects when all hold the same complete table."""
 
     def __init__(self, addresses: Sequence[str], types: Callable[[int], Sequence[str]]) -> None:
         self.addresses = addresses
@@ -31,15 +31,15 @@ class Fleet:
         self.sidecars: dict[int, FleetSidecar] = {}
         self.orders = 0
         self.last_start_s = 0.0
-        """When the newest sidecar started or went, by the loop's clock."""
+        """Event loop time of the latest join or leave."""
         self.unlocked_at: Counter[int] = Counter()
-        """The sidecars that have unlocked each version."""
+        """The number of sidecars unlocked at each version."""
         self.table = b""
         """The newest table that the first sidecar holds."""
         self._agreed = asyncio.Event()
 
     def join(self, numbers: Sequence[int], within_s: float = 0.0) -> None:
-        """Start these sidecars, at once or one after the other."""
+        """Start sidecars, evenly spread over `within_s`."""
         self._agreed.clear()
         loop = asyncio.get_running_loop()
         pause_s = within_s / len(numbers)
@@ -49,32 +49,36 @@ class Fleet:
             loop.call_at(self.last_start_s, self.sidecars[number].start)
 
     def leave(self, number: int) -> None:
-        """A sidecar ends its stream, as daprd does when it is stopped."""
+        """Close a sidecar's stream, as daprd does on shutdown."""
         self._agreed.clear()
         self.last_start_s = asyncio.get_running_loop().time()
         self.sidecars.pop(number).leave()
 
     def check_agreement(self, version: int) -> None:
-        """A sidecar has unlocked a version: is it the last one that had to?"""
-        if self.unlocked_at[version] == len(self.sidecars) and self._complete():
+        """Signal agreement if all sidecars have unlocked `version` and the table is complete."""
+        if self.unlocked_at[version] == len(self.sidecars) and self._is_complete():
             self._agreed.set()
 
-    def _complete(self) -> bool:
+    def _is_complete(self) -> bool:
         tables = PlacementTables.FromString(self.table)
         entries = sum(len(table.load_map) for table in tables.entries.values())
         return entries == sum(len(self.types_of(number)) for number in self.sidecars)
 
     async def wait_for_agreement(self, deadline_s: float) -> float:
-        """Wait until all hold the same complete table. Returns the seconds since the last one started or went.
+        """Wait until all sidecars hold the same complete table.
 
-        Raises TimeoutError.
+        Returns:
+            Seconds since the latest join or leave.
+
+        Raises:
+            TimeoutError: The deadline passed.
         """
         try:
             async with asyncio.timeout(deadline_s):
                 await self._agreed.wait()
         except TimeoutError:
             most = max(self.unlocked_at.values(), default=0)
-            text = f"not within {deadline_s:g} s: the same table for {len(self.sidecars)} sidecars; {most} have one"
+            text = f"only {most} of {len(self.sidecars)} sidecars hold the same table after {deadline_s:g} s"
             raise TimeoutError(text) from None
         return asyncio.get_running_loop().time() - self.last_start_s
 
@@ -85,7 +89,7 @@ class Fleet:
 
 
 class FleetSidecar:
-    """One sidecar, on one connection after the other."""
+    """A sidecar that reconnects until it leaves."""
 
     def __init__(self, fleet: Fleet, number: int) -> None:
         self._fleet = fleet
@@ -103,7 +107,7 @@ class FleetSidecar:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Connect to a server: to the next one after each refusal, as daprd does."""
+        """Connect, trying the next server after each rejection, as daprd does."""
         self._task = asyncio.ensure_future(self._connect())
 
     async def _connect(self) -> None:
@@ -129,7 +133,7 @@ class FleetSidecar:
         await call.end_writing()
 
     def leave(self) -> None:
-        """End the stream; the server then ends its side."""
+        """Half-close the stream, which prompts the server to close its side."""
         self._unlock(None)
         self._leaving.set()
 
@@ -150,7 +154,7 @@ class FleetSidecar:
         await call.write(reply.SerializeToString())
 
     def _unlock(self, version: int | None) -> None:
-        """Note the version that this sidecar has unlocked; None: it is locked, or has no stream."""
+        """Record the unlocked version, or None if the sidecar is locked or disconnected."""
         unlocked_at = self._fleet.unlocked_at
         if self._unlocked is not None:
             unlocked_at[self._unlocked] -= 1
@@ -161,7 +165,7 @@ class FleetSidecar:
 
 
 def split_table(payload: bytes) -> tuple[bytes, bytes]:
-    """An order's tables, which are its first field and too large for every sidecar to decode them, and the rest."""
+    """Split an encoded order into its tables, which are too costly for every sidecar to decode, and the rest."""
     if payload[:1] != TABLES_TAG:
         return b"", payload
     size = at = shift = 0

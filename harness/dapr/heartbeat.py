@@ -1,14 +1,15 @@
-"""A sidecar of daprd 1.16: repeats its full report every second, and pairs locks with unlocks by counting them.
+"""Simulates daprd 1.16, which repeats its full report every second and pairs locks with unlocks by counting.
 
-The counting is 1.16.2 to 1.16.19's, with its faults, because a server has to live with them: after two locks
-one unlock does not unlock, and once the fail-safe has made up for a late unlock, that unlock's arrival puts the
-counts out of step for good. Unlike daprd, this sidecar dials again while it holds a lock, and each lock starts a
-fail-safe.
+The counting reproduces the bugs of 1.16.2 to 1.16.19, because servers must cope with them. Two locks need two unlocks,
+and an unlock that arrives after the fail-safe has fired leaves the counters permanently out of step. Unlike daprd, this
+sidecar reconnects while locked, and starts a fail-safe timer for every lock.
 """
 
 from __future__ import annotations
 
 from random import Random
+
+from typing_extensions import override
 
 from harness.dapr.events import Effect, Report, Send, SetTimer, SidecarSettings, SidecarSpec
 from harness.dapr.protocol import Connection, SidecarProtocol
@@ -19,7 +20,7 @@ FAIL_SAFE_TIMER = "fail-safe "
 
 
 class HeartbeatSidecar(SidecarProtocol):
-    """daprd 1.16, as far as a placement server can tell. The counts live as long as the process, not the stream."""
+    """Behaves like daprd 1.16 toward a placement server. Its counters persist across streams."""
 
     def __init__(self, spec: SidecarSpec, addresses: int, settings: SidecarSettings, random: Random) -> None:
         super().__init__(spec, addresses, settings, random)
@@ -28,12 +29,13 @@ class HeartbeatSidecar(SidecarProtocol):
         self.holds_lock = False
 
     @property
+    @override
     def locked(self) -> bool:
         return self.holds_lock
 
     @property
     def wedged(self) -> bool:
-        """The counts are out of step: the unlock of the current round will not match, and no fail-safe will fire."""
+        """Whether the counters are out of step, so that neither the next unlock nor the fail-safe will unlock."""
         return self.holds_lock and self.unlocks >= self.locks
 
     def _on_opened(self, now: float) -> list[Effect]:
@@ -82,7 +84,7 @@ class HeartbeatSidecar(SidecarProtocol):
         return []
 
     def _on_types_changed(self) -> list[Effect]:
-        """The next heartbeat tells it."""
+        """Send nothing: the next heartbeat reports the change."""
         return []
 
     def _on_lost(self) -> list[Effect]:

@@ -1,8 +1,10 @@
-"""A sidecar of daprd 1.18: reports itself once, then acknowledges every order by operation and version."""
+"""Simulates daprd 1.18, which reports once and then acknowledges each order by operation and version."""
 
 from __future__ import annotations
 
 from random import Random
+
+from typing_extensions import override
 
 from harness.dapr.events import CancelTimer, Effect, Report, Send, SetTimer, SidecarSettings, SidecarSpec
 from harness.dapr.protocol import SidecarProtocol
@@ -12,10 +14,11 @@ TABLE_TIMER = "table"
 
 
 class ModernSidecar(SidecarProtocol):
-    """daprd 1.18, as far as a placement server can tell.
+    """Behaves like daprd 1.18 toward a placement server. Its tables persist across streams.
 
-    `version` is the version of the round that it is in, or was in last; `operation` the last order that it obeyed.
-    Both start afresh with every stream, the tables do not.
+    Attributes:
+        version: The version of the latest round on this stream.
+        operation: The last order applied on this stream.
     """
 
     def __init__(self, spec: SidecarSpec, addresses: int, settings: SidecarSettings, random: Random) -> None:
@@ -24,15 +27,16 @@ class ModernSidecar(SidecarProtocol):
         self.operation = "report"
         self.blocked_types: frozenset[str] = frozenset()
         self.waits_for_update = True
-        """Since the stream opened no update has come: all calls wait."""
+        """Whether this stream has yet to deliver an update. Until then, all calls block."""
 
     @property
+    @override
     def locked(self) -> bool:
         return self.waits_for_update or bool(self.blocked_types)
 
     @property
     def wedged(self) -> bool:
-        """Never: it looks at versions, not at counts."""
+        """Always false: 1.18 matches orders by version instead of counting them."""
         return False
 
     def _on_opened(self, now: float) -> list[Effect]:  # noqa: ARG002

@@ -15,12 +15,12 @@ placement_option = click.option(
     envvar="DAPR_PLACEMENT",
     show_envvar=True,
     type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=True, path_type=Path),
-    help="A binary of Dapr's placement service.",
+    help="Path to Dapr's placement binary.",
 )
 
 
 class DaprPlacement(ServerProcess):
-    """One replica. Dapr 1.18.3 ignores --healthz-listen-address, and answers health checks on every interface."""
+    """One replica. Dapr 1.18.3 ignores --healthz-listen-address, and serves health checks on every interface."""
 
     def __init__(self, binary: Path, name: str, ports: Ports, directory: Path, peers: str) -> None:
         super().__init__(name, ports, directory)
@@ -32,7 +32,7 @@ class DaprPlacement(ServerProcess):
         ]
 
     async def ready(self, _tls: object = None) -> bool:
-        """Return whether the replica is healthy. Raises ProcessError if the process has ended."""
+        """Return whether the replica is healthy. Raises ProcessError if the process has exited."""
         _ = self.pid
         with suppress(aiohttp.ClientError, TimeoutError):
             return (await self.http_get("/healthz"))[0] == 200
@@ -51,7 +51,7 @@ class DaprCluster(Cluster):
         ]
 
     async def leader(self, *, deadline_s: float = DEADLINE_S) -> ServerProcess:
-        """Wait until the metrics of exactly one replica say that it leads, and return it. Raises TimeoutError."""
+        """Wait until exactly one replica reports leadership in its metrics, and return it. Raises TimeoutError."""
         leaders: list[ServerProcess] = []
 
         async def has_one() -> bool:

@@ -1,8 +1,7 @@
-"""A simulated sidecar without its sockets: what both generations of daprd have in common.
+"""The sidecar state machine that both daprd generations share.
 
-`handle(event, now)` returns the effects that the sidecar wants; there is no clock, no task and no I/O here, and
-the only randomness is the jitter drawn from the generator that it is given. What differs between generations
-is in `modern` (1.18: acknowledges orders) and `heartbeat` (1.16: repeats its report every second).
+`handle(event, now)` returns effects. It uses no clock, tasks or I/O, and takes its jitter from an injected random
+generator. Version-specific behavior is in `modern` (1.18) and `heartbeat` (1.16).
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ class Connection(StrEnum):
     DIALLING = "dialling"
     OPEN = "open"
     CLOSING = "closing"
-    """It sent its half-close and waits for the server to end the response side; daprd has no deadline here."""
+    """Half-closed, and waiting for the server to close its side. daprd has no timeout here."""
     STOPPED = "stopped"
 
 
 class SidecarProtocol(ABC):
-    """State and rules of one simulated sidecar. Read its public attributes freely; change them never."""
+    """The state machine of one simulated sidecar. Treat its public attributes as read-only."""
 
     def __init__(self, spec: SidecarSpec, addresses: int, settings: SidecarSettings, random: Random) -> None:
         if addresses < 1:
@@ -54,7 +53,7 @@ class SidecarProtocol(ABC):
         self.connection = Connection.NONE
         self.attempt = 0
         self.served = False
-        """Whether the current stream has brought an order yet."""
+        """Whether the current stream has delivered an order."""
         self.ready = False
         self.tables: Tables | None = None
         self.table_version = 0
@@ -62,17 +61,17 @@ class SidecarProtocol(ABC):
         self._random = random
         self._stopping = False
 
-    # What differs between generations.
+    # Version-specific behavior.
 
     @property
     @abstractmethod
     def locked(self) -> bool:
-        """True if the sidecar holds calls back (of any actor type)."""
+        """Whether the sidecar is blocking calls to any actor type."""
 
     @property
     @abstractmethod
     def wedged(self) -> bool:
-        """True if the sidecar is locked and no order of an ordinary round will ever unlock it."""
+        """Whether the sidecar is locked and no normal round can unlock it."""
 
     @abstractmethod
     def _on_opened(self, now: float) -> list[Effect]: ...
@@ -92,7 +91,7 @@ class SidecarProtocol(ABC):
     @abstractmethod
     def _pause(self, reason: str) -> float: ...
 
-    # What does not.
+    # Shared behavior.
 
     @property
     def digest(self) -> str:
@@ -101,11 +100,11 @@ class SidecarProtocol(ABC):
 
     @property
     def settled(self) -> bool:
-        """Connected, told everything that it was promised, and serving."""
+        """Whether the sidecar is connected, ready and unlocked."""
         return self.connection is Connection.OPEN and self.served and self.ready and not self.locked
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Let `event` happen at monotonic time `now`, in seconds."""
+        """Apply an event at monotonic time `now` (seconds), and return its effects."""
         match event:
             case Started():
                 return self._dial(0.0) if self.connection is Connection.NONE else []
@@ -135,7 +134,7 @@ class SidecarProtocol(ABC):
                 return self._on_stream_ended("lost" if self.served else "refused")
 
     def _on_stream_ended(self, reason: str) -> list[Effect]:
-        """The stream is over, for whatever reason: try the next address."""
+        """Dial the next address, unless the sidecar is stopping."""
         self.served = False
         effects = self._on_lost()
         if self._stopping:
@@ -149,7 +148,7 @@ class SidecarProtocol(ABC):
         return [Dial(self.attempt, (self.attempt - 1) % self._addresses, pause_s)]
 
     def _close(self) -> list[Effect]:
-        """Give the stream up. It counts as ended only when the server ends the response side."""
+        """Half-close the stream. It ends only when the server closes its side."""
         self.connection = Connection.CLOSING
         return [CloseSend()]
 
@@ -159,11 +158,10 @@ class SidecarProtocol(ABC):
             return self._close()
         if self.connection is not Connection.CLOSING:
             self.connection = Connection.STOPPED
-            self.attempt += 1  # whatever still happens on the old stream is nobody's business
+            self.attempt += 1  # ignore further events from the old stream
         return []
 
     def _install(self, tables: Tables, version: int) -> None:
-        """Put new tables in force."""
         self.tables = tables
         self.table_version = version
 

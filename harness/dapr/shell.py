@@ -1,4 +1,4 @@
-"""The streams of a simulated sidecar: feeds a protocol with what happens on them, and on timers."""
+"""The I/O layer of a simulated sidecar: feeds stream and timer events to its state machine."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from harness.dapr.tables import BadOrder, read_order
 METHOD = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
 API_LEVEL = 20
 MESSAGE_BYTES = 4 * 1024 * 1024
-"""gRPC's default limit: daprd sets no other."""
+"""gRPC's default limit, which daprd does not override."""
 
 
 @lru_cache(maxsize=4096)
@@ -53,7 +53,7 @@ def _encode_full_host(spec: SidecarSpec, operation: str) -> bytes:
 
 
 def encode(report: Report) -> bytes:
-    """The bytes of one message to the server. Acknowledgements name no host and no actor types."""
+    """Encode a message to the server. Acknowledgements omit the host name and actor types."""
     if report.host is not None:
         return _encode_full_host(report.host, report.operation)
     return Host(
@@ -66,26 +66,26 @@ def encode(report: Report) -> bytes:
 
 @frozen
 class Connector:
-    """Opens streams to placement addresses, each on a connection of its own, as from as many processes."""
+    """Opens each placement stream on its own connection, as separate processes would."""
 
     addresses: tuple[str, ...]
     transport: Transport = field(factory=GrpcTransport)
 
     def open(self, index: int) -> tuple[StreamCall, Channel]:
-        """A stream to the address with this index, and the channel to close after it."""
+        """Return a stream to the address at `index`, and its channel, which the caller must close."""
         channel = self.transport.dial(self.addresses[index], message_bytes=MESSAGE_BYTES)
         return channel.stream(METHOD), channel
 
 
 def _is_open_failure(error: StatusError) -> bool:
-    """Return whether no server was there to refuse the stream: the state in which daprd cannot even open it."""
+    """Return whether the error is a connection failure, as opposed to a rejection by a server."""
     return error.code == Code.UNAVAILABLE and ("onnect" in error.text or "socket" in error.text.lower())
 
 
 class Sidecar:
-    """One simulated sidecar on real connections. `protocol` holds everything that there is to observe.
+    """A simulated sidecar on real connections, for use within one event loop.
 
-    Use it in one event loop. `checks` see every order.
+    `protocol` exposes its state, and `checks` validates every order.
     """
 
     def __init__(self, protocol: SidecarProtocol, connector: Connector, checks: OrderChecker) -> None:
@@ -99,21 +99,22 @@ class Sidecar:
 
     @property
     def name(self) -> str:
-        """Its name on the ring."""
+        """The sidecar's name on the hash ring."""
         return self.protocol.spec.name
 
     def start(self) -> None:
-        """Begin to connect."""
+        """Start connecting."""
         self._feed(Started())
 
     def change_types(self, *actor_types: str) -> None:
-        """The application registers other actor types."""
+        """Replace the actor types that the application hosts."""
         self._feed(TypesChanged(actor_types))
 
     async def stop(self, *, deadline_s: float = 10.0) -> None:
-        """Like SIGTERM: half-close, and wait until the server has ended the stream.
+        """Simulate SIGTERM: half-close the stream and wait for the server to end it.
 
-        Raises TimeoutError if it did not within `deadline_s`; the sidecar is killed then.
+        Raises:
+            TimeoutError: The stream was still open after `deadline_s`. The sidecar is killed.
         """
         task = self._task
         self._feed(ShutdownAsked())
@@ -128,7 +129,7 @@ class Sidecar:
             await self.kill()
 
     async def kill(self) -> None:
-        """Like SIGKILL: the connection breaks without a last message."""
+        """Simulate SIGKILL: drop the connection without a final message."""
         self._killed = True
         for timer in self._timers.values():
             timer.cancel()
@@ -203,7 +204,7 @@ class Sidecar:
 
 
 async def _write(stream: StreamCall, outbox: asyncio.Queue[bytes | None]) -> None:
-    """Write what is in the outbox, in order. A stream that broke is reported by its reader, not here."""
+    """Send queued messages in order. The reader reports stream errors."""
     with suppress(StatusError):
         while (message := await outbox.get()) is not None:
             await stream.write(message)

@@ -1,7 +1,7 @@
-"""Reads a placement order as a sidecar does: the tables, and a digest that names them.
+"""Parses placement orders as a sidecar does, and computes table digests.
 
-Written from the protocol alone, without a line of callboard's own code. Equal messages are parsed once: sidecars that
-got the same bytes hold the same `Tables`.
+Written from the protocol alone, independently of callboard's code. Parsing is cached, so sidecars that receive the same
+bytes share one `Tables` object.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from google.protobuf.message import DecodeError
 from callboard.server.dapr.generated.placement_pb2 import PlacementOrder, PlacementTables
 
 REPLICATION_FACTOR = 100
-"""Virtual nodes per host, unless a flag of the server says otherwise."""
+"""The default number of virtual nodes per host."""
 
 
 class BadOrder(ValueError):
-    """The bytes of an order are not a PlacementOrder, or contradict themselves."""
+    """An order is malformed or inconsistent."""
 
 
 @frozen(order=True)
 class TableHost:
-    """A host as a table names it. A change of any field makes the sidecar treat its actor types as changed."""
+    """A host entry in a table. If any field changes, the sidecar treats the host's actor types as changed."""
 
     name: str
     app_id: str
@@ -34,10 +34,12 @@ class TableHost:
 
 @frozen(eq=False)
 class Tables:
-    """The tables of one namespace: for each actor type its hosts, by name.
+    """The placement tables of one namespace. Digests ignore the version and the encoding order.
 
-    `version` is the decimal string inside the tables, which old sidecars read. `digest` and `type_digests` name
-    the content: equal for equal hosts and replication factor, whatever the version and the order on the wire.
+    Attributes:
+        hosts: For each actor type, its hosts by name.
+        replication_factor: Virtual nodes per host.
+        version: The decimal version embedded in the tables, which old sidecars read.
     """
 
     hosts: Mapping[str, Mapping[str, TableHost]]
@@ -66,7 +68,7 @@ class Tables:
         return frozenset(name for hosts in self.hosts.values() for name in hosts)
 
     def changed_types(self, previous: Tables | None) -> frozenset[str]:
-        """Actor types whose ring is not the one of `previous`: new, gone, or with other hosts."""
+        """Return the actor types whose ring was added, removed or changed since `previous`."""
         if previous is None:
             return frozenset(self.hosts)
         if previous.replication_factor != self.replication_factor:
@@ -76,13 +78,13 @@ class Tables:
 
 
 NO_TABLES = Tables(hosts={})
-"""What a sidecar of the heartbeat generation holds between a lock and the update."""
+"""The empty tables that a 1.16 sidecar holds between a lock and the update."""
 
 
 def build_tables(
     members: Iterable[tuple[TableHost, Iterable[str]]], replication_factor: int = REPLICATION_FACTOR
 ) -> Tables:
-    """The tables that a namespace with these (host, actor types) must have; the digest tells if others are equal."""
+    """Return the expected tables for the given (host, actor types) pairs."""
     hosts: dict[str, dict[str, TableHost]] = {}
     for host, actor_types in members:
         for actor_type in actor_types:
@@ -92,7 +94,7 @@ def build_tables(
 
 @frozen
 class Order:
-    """One order of the server. `version` is the order's own, or for old servers the one inside the tables."""
+    """An order from the server. For old servers, `version` falls back to the one embedded in the tables."""
 
     operation: str
     version: int = 0

@@ -1,6 +1,6 @@
-"""`python -m harness.demo.frozen_worker lock|actors`: what customers see if a worker freezes while it changes a cart.
+"""Show what customers see when a worker freezes while updating a cart.
 
-Two real workers run an application of spec/guide/from-a-lock.md: the one with a lock in Redis, or the one with actors.
+Two real workers run an application from spec/guide/from-a-lock.md, built on either a Redis lock or actors.
 """
 
 from __future__ import annotations
@@ -31,19 +31,18 @@ from harness.tools.docs import GUIDE, NAME, extract_blocks
 WAREHOUSE = """
 import os, signal
 
-os.chdir(os.path.dirname(__file__))  # for the state of actors
+os.chdir(os.path.dirname(__file__))  # the actor state file goes here
 
 async def in_stock(article):
     if article == "book":
         os.kill(os.getpid(), signal.SIGSTOP)
     return True
 """
-"""In place of the page's: it stops its worker, which has read the cart, and has not written it."""
+"""Replaces the guide's warehouse module. It freezes the worker between reading and writing the cart."""
 
 
 async def add(port: int, article: str, *, until_added: bool = True) -> object:
-    """Put an article into the cart by the worker at this port, as soon as it listens. Returns the cart, or the status
-    of a failure."""
+    """Add an article through the worker on `port`, and return the cart or the HTTP error status."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             try:
@@ -56,7 +55,7 @@ async def add(port: int, article: str, *, until_added: bool = True) -> object:
 
 
 async def freeze(application: str, directory: Path) -> str:
-    """Freeze a worker while it adds a book to a cart, until another worker has added a pen. Returns what happened."""
+    """Freeze one worker while it adds a book, add a pen through another, and return a transcript."""
     async with AsyncExitStack() as stack:
         lease = PortLease(3)
         stack.callback(lease.release)
@@ -77,7 +76,7 @@ async def freeze(application: str, directory: Path) -> str:
         line = [sys.executable, "-m", "uvicorn", f"{application}:app", f"--app-dir={directory}"]
         first, second = (Process("worker", [*line, f"--port={each}"], directory / "log", environment) for each in ports)
         stack.callback(kill_all, (first, second))
-        first.start()  # alone, so that it has the cart's actor
+        first.start()  # started alone, so that it owns the cart
         book = asyncio.ensure_future(add(ports[0], "book", until_added=False))
         await wait_until(lambda: is_frozen(first.pid), what="a worker is frozen")
         second.start()
@@ -86,8 +85,8 @@ async def freeze(application: str, directory: Path) -> str:
         return f"""\
 a worker freezes while it adds a book
 another worker adds a pen: {pen}
-the first one goes on, and its customer gets status {await book}
-somebody adds a cup: {await add(ports[0], "cup")}"""
+the first worker resumes, and its customer gets status {await book}
+a customer adds a cup: {await add(ports[0], "cup")}"""
 
 
 @click.command(help=__doc__)

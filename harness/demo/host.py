@@ -1,7 +1,6 @@
-"""A host with actors, for the demo and the benchmarks.
+"""The actor host for the demo and the benchmarks.
 
-The demo's actors are counters that keep their count and, with a fence of their own, a ledger, and exports, which take
-long. Those of benchmarks only answer.
+The demo uses `Counter`, which also writes to a fenced external ledger, and the slow `Export`. Benchmarks use `Echo`.
 """
 
 from __future__ import annotations
@@ -45,24 +44,26 @@ class Echo(Actor):
 
 
 def served_by(client: Client, host_name: str) -> list[str]:
-    """Ids of Echo actors that belong to this host."""
+    """Return ids of Echo actors that the given host owns."""
     return [each for each in map(str, range(1000)) if (owner := client.owner("Echo", each)) and owner.name == host_name]
 
 
 class Export(Actor):
-    """An actor whose turns take long."""
+    """An actor with long turns."""
 
     @method
     async def write(self, duration_s: float) -> str:
-        """Return the name of the host after so many seconds."""
+        """Sleep, save state, and return the host's name."""
         await asyncio.sleep(duration_s)
         await self.context.save(b"written")
         return Counter.host.name
 
 
 class Counter(Actor):
-    """Counts what it is told to count. Its state goes through the host's gate; its ledger does not, as a system outside
-    that the actor calls by itself: there only the fence protects."""
+    """Records tokens in its state and in an external ledger.
+
+    State writes pass the host's lease check. Ledger writes bypass it, so only the fencing token protects them.
+    """
 
     host: Host
     ledger: SqliteStore
@@ -70,24 +71,24 @@ class Counter(Actor):
     bookings: ClassVar[set[asyncio.Future[None]]] = set()
 
     async def on_activate(self) -> None:
-        """Read the count."""
+        """Load the stored tokens."""
         stored = await self.context.load()
         self.tokens: list[str] = json.loads(stored) if stored else []
 
     @method
     async def add(self, token: str) -> int:
-        """Append a token; returns how many there are."""
+        """Append a token and return the new count."""
         begun_ns = time.monotonic_ns()
         tokens = [*self.tokens, token]
         await self.context.save(json.dumps(tokens).encode())
         self.tokens = tokens
-        # As if the ledger were called by a thread that nobody can cancel.
+        # Mimic a ledger call from a thread that cannot be cancelled.
         booking = asyncio.ensure_future(self.book(token, self.context.fence))
         Counter.bookings.add(booking)
         booking.add_done_callback(Counter.bookings.discard)
         await asyncio.shield(booking)
         ended_ns = time.monotonic_ns()
-        # Asked after the time was taken: a turn that was frozen before this line ends outside its right, and shows it.
+        # Check the lease after reading the clock, so that only turns that ended within their lease are traced.
         if (self.context.lease_remaining_ms() or 0) > 0:
             write(
                 kind="turn",
@@ -101,7 +102,7 @@ class Counter(Actor):
         return len(self.tokens)
 
     async def book(self, token: str, fence: int) -> None:
-        """Write to the ledger under this fence, however long it took to get here."""
+        """Write to the ledger with the given fencing token, even if the lease has since expired."""
         write(kind="writes", at_ns=time.monotonic_ns())
         await asyncio.sleep(LEDGER_DELAY_S)
         key = ActorKey("ledger", self.context.actor_type, self.context.actor_id)
@@ -113,17 +114,17 @@ class Counter(Actor):
 
     @method
     async def read(self) -> list[str]:
-        """All tokens."""
+        """Return all tokens."""
         return self.tokens
 
 
 def write(**fields: Any) -> None:
-    """One line of the trace, in one write."""
+    """Append one line to the trace atomically."""
     os.write(Counter.trace, json.dumps(fields).encode() + b"\n")
 
 
 async def run(name: str, listen: str, trace: Path, cluster: str, directory: Path, *, metrics: str | None) -> int:
-    """Serve until SIGTERM, then leave in order."""
+    """Serve until SIGTERM, leave gracefully, and return the exit code."""
     Counter.trace = os.open(trace, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
     Counter.ledger = SqliteStore(directory / "ledger.db")
     await Counter.ledger.open()
@@ -143,9 +144,9 @@ async def run(name: str, listen: str, trace: Path, cluster: str, directory: Path
         print(f"host {name}: {error}", file=sys.stderr)
         return 1
     await Counter.host.serve_until_signal()
-    in_order = await Counter.host.leave()
+    graceful = await Counter.host.leave()
     await Counter.ledger.close()
-    return 0 if in_order else 3
+    return 0 if graceful else 3
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""`make demo`: a tour of callboard with native hosts, on real processes, in about a minute.
+"""`make demo`: kills hosts and the Raft leader under load, then reports downtime and lost writes.
 
-Three replicas with durable storage, host processes with actors that keep state in SQLite, and a steady stream of
-calls. A deploy replaces all hosts while some turns take long. A host joins, one leaves in order, one is killed with -9,
-one is frozen with SIGSTOP past its lease and continued, the leader is killed, and a host that `callboard run` started.
-At the end one table says what callers saw, and whether what callboard promises held. Exit code 0 only if it did.
+Runs three durable replicas and several hosts with SQLite state as real processes, for about a minute. A deploy first
+replaces all hosts during long turns. Then one host joins, one leaves, one is killed, and one is frozen past its lease
+and resumed. Finally the leader is killed, followed by a host that `callboard run` supervises.
+
+Exits with 0 only if every guarantee held.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from harness.demo.host import NAMESPACE, Counter, Export
 from harness.tools.documents import make_terminal_table
 
 ACTORS = tuple(f"actor-{number}" for number in range(60))
-"""Each has a caller of its own, which calls it again and again."""
+"""Each actor has one caller, which calls it in a loop."""
 PACE_S = 0.05
 STEADY_S = 1.0
 FLAGS = ("--lease=4s", "--drain=1500ms", "--margin=200ms", "--tick=200ms", "--failure-timeout=5s")
@@ -48,7 +49,7 @@ OLD, NEW = ("old-1", "old-2", "old-3"), ("h1", "h2", "h3")
 """Hosts before and after the deploy."""
 EXPORTS = 6
 EXPORT_S = 9.0
-"""How long the turn of each export takes: longer than the deploy needs to start the last new host."""
+"""Duration of an export turn. It must outlast the start of the deploy's last new host."""
 
 
 @frozen
@@ -65,7 +66,7 @@ class Call:
 
 @frozen
 class Event:
-    """One thing that happened, with the tables before and after it."""
+    """One step of the tour. `moved` counts the slots that changed owner, `minimum` those that had to."""
 
     what: str
     begun_ns: int
@@ -77,27 +78,27 @@ class Event:
 
 @define(eq=False)
 class Tour:
-    """The run: events in order, calls all the time. `environment` traces which processes were killed."""
+    """Runs a sequence of events under constant load. The `environment` trace records killed processes."""
 
     first: ClassVar[tuple[str, ...]] = NEW
-    """The hosts that start before everything else."""
+    """The initial hosts."""
     cluster: Cluster
     router: Router
     hosts: dict[str, HostProcess]
     directory: Path
-    """Of the hosts' state."""
+    """Holds the hosts' state store and ledger."""
     environment: TraceFile
     console: Console
     calls: list[Call] = Factory(list)
     events: list[Event] = Factory(list)
     failures: list[str] = Factory(list)
     long_turns: list[str] = Factory(list)
-    """Of the deploy: why each failed, or nothing."""
+    """The error of each long turn during the deploy; empty on success."""
     _token: int = 0
     _done: bool = False
 
     async def call_steadily(self, actor: str) -> None:
-        """One caller: one call at a time."""
+        """Call one actor sequentially until the tour ends."""
         while not self._done:
             self._token += 1
             token = f"t{self._token}"
@@ -112,7 +113,7 @@ class Tour:
 
     @asynccontextmanager
     async def record_event(self, what: str, *members: str) -> AsyncIterator[None]:
-        """Let the body happen, wait until these hosts are the members and calls flow again, and note what moved."""
+        """Run the body, wait until the cluster has recovered with `members`, and record what moved."""
         self.console.print(f"after {len(self.calls)} calls: {what}")
         before, begun_ns = self.view(), time.monotonic_ns()
         yield
@@ -127,16 +128,16 @@ class Tour:
         await asyncio.sleep(STEADY_S)
 
     def render_table(self) -> Table:
-        """What each event cost."""
+        """Return the table of events and their cost."""
         return render_event_table(self)
 
     def view(self) -> TableView:
-        """The router's table."""
+        """Return the router's placement table."""
         assert self.router.view is not None
         return self.router.view
 
     async def wait_for_members(self, *names: str, others: Collection[str] = ()) -> None:
-        """Wait until the router's table has just these hosts, and maybe some of `others`."""
+        """Wait until the placement table lists exactly `names`, ignoring `others`."""
 
         async def joined() -> bool:
             view = self.router.view
@@ -145,7 +146,7 @@ class Tour:
         await wait_until(joined, what=f"members {', '.join(names)}")
 
     async def wait_for_all_actors(self) -> None:
-        """Wait until each actor has answered a call that began from now on."""
+        """Wait until a new call to every actor has succeeded."""
         since_ns = time.monotonic_ns()
 
         def silent() -> set[str]:
@@ -155,25 +156,27 @@ class Tour:
             return not silent()
 
         try:
-            await wait_until(answered, what="every actor answers again")
+            await wait_until(answered, what="every actor responds again")
         except TimeoutError as error:
             raise ProcessError(f"{error}\n{self.explain(silent())}") from None
 
     def explain(self, silent: set[str]) -> str:
-        """Why some actors may not answer: their owners, what callers last heard, and the end of the hosts' logs."""
+        """Describe unresponsive actors: their owners, their last errors, and the hosts' log tails."""
         names = {entry.incarnation: entry.name for entry in self.view().hosts.values()}
-        told = {call.actor: call.failure for call in self.calls if call.failure}
+        errors = {call.actor: call.failure for call in self.calls if call.failure}
         lines = [
-            f"{actor} of {names.get(owner(self.view(), actor))}: {told.get(actor, 'no error')}"
+            f"{actor} on {names.get(owner(self.view(), actor))}: {errors.get(actor, 'no error')}"
             for actor in sorted(silent)[:5]
         ]
         logs = [host.log_tail() for host in self.hosts.values()]
-        return "\n".join([f"{len(silent)} actors do not answer, table version {self.view().version}", *lines, *logs])
+        return "\n".join(
+            [f"{len(silent)} actors are not responding, table version {self.view().version}", *lines, *logs]
+        )
 
     async def run(self) -> None:
-        """All events, while callers call."""
-        processes = f"{len(self.cluster.servers)} servers and {len(self.first)} hosts"
-        self.console.print(f"{processes} run as processes; {len(ACTORS)} callers call one actor each")
+        """Start the hosts and run all events under load."""
+        processes = f"{len(self.cluster.servers)} replicas and {len(self.first)} hosts"
+        self.console.print(f"Running {processes} as processes; {len(ACTORS)} callers call one actor each")
         for name in self.first:
             self.hosts[name].start()
         await self.wait_for_members(*self.first)
@@ -186,9 +189,13 @@ class Tour:
             await asyncio.gather(*callers)
 
     async def deploy(self, turn_s: float, *, replicas: bool = False) -> None:
-        """Replace the hosts OLD by NEW, one by one, while some turns of `turn_s` run; each old host goes when its last
-        turn is over. `replicas`: then restart each replica."""
-        async with self.record_event("deploy of all hosts", *NEW):
+        """Replace the OLD hosts with the NEW ones in a rolling deploy, while long turns run.
+
+        Args:
+            turn_s: Duration of the long turns. An old host exits when its last turn has finished.
+            replicas: Also restart each replica.
+        """
+        async with self.record_event("rolling deploy", *NEW):
             exports = [asyncio.ensure_future(self._export(f"export-{number}", turn_s)) for number in range(EXPORTS)]
             for number, (old, new) in enumerate(zip(OLD, NEW, strict=True), start=1):
                 self.hosts[new].start()
@@ -202,11 +209,11 @@ class Tour:
             self.long_turns = await asyncio.gather(*exports)
         for old in OLD:
             if await self.hosts[old].wait_exit() != 0:
-                self.failures.append(f"{old} did not leave in order: {self.hosts[old].log_tail()}")
+                self.failures.append(f"{old} did not leave gracefully: {self.hosts[old].log_tail()}")
         self.failures += [f"a long turn failed: {each}" for each in self.long_turns if each]
 
     async def _export(self, actor_id: str, turn_s: float) -> str:
-        """Why a long turn failed, or nothing."""
+        """Run one long turn and return its error, or an empty string on success."""
         try:
             await self.router.client.actor(Export, actor_id, timeout_ms=round(turn_s * 2000) + 60_000).write(turn_s)
         except CallError as error:
@@ -219,56 +226,52 @@ class Tour:
         def h1_writes(since_ns: int) -> bool:
             return any(line["kind"] == "writes" and line["at_ns"] >= since_ns for line in hosts["h1"].trace())
 
-        async with self.record_event("no change, to compare", "h1", "h2", "h3"):
+        async with self.record_event("baseline (no fault)", "h1", "h2", "h3"):
             await asyncio.sleep(STEADY_S)
         async with self.record_event("h4 joins", "h1", "h2", "h3", "h4"):
             hosts["h4"].start()
-        async with self.record_event("h2 leaves in order", "h1", "h3", "h4"):
+        async with self.record_event("h2 leaves gracefully", "h1", "h3", "h4"):
             hosts["h2"].terminate()
         if await hosts["h2"].wait_exit() != 0:
-            self.failures.append(f"h2 did not leave in order: {hosts['h2'].log_tail()}")
-        async with self.record_event("h3 is killed (-9)", "h1", "h4"):
+            self.failures.append(f"h2 did not leave gracefully: {hosts['h2'].log_tail()}")
+        async with self.record_event("h3 killed (SIGKILL)", "h1", "h4"):
             hosts["h3"].kill()
             self.environment("Crash", {"process": "host h3"})
-        async with self.record_event("h1 is frozen (SIGSTOP)", "h4"):
+        async with self.record_event("h1 frozen (SIGSTOP)", "h4"):
             with store_locked(self.directory / "ledger.db"):
-                # A turn that begins to write now waits for the ledger, and is frozen there.
+                # A turn that writes now blocks on the ledger, so the host freezes in mid-write.
                 since_ns = time.monotonic_ns()
-                await wait_until(lambda: h1_writes(since_ns), what="a turn of h1 that writes to the ledger")
+                await wait_until(lambda: h1_writes(since_ns), what="h1 writes to the ledger")
                 with store_locked(self.directory / "state.db"):
                     await hosts["h1"].suspend()
-        async with self.record_event("h1 goes on, joins again", "h1", "h4"):
+        async with self.record_event("h1 resumes and rejoins", "h1", "h4"):
             hosts["h1"].resume()
-        async with self.record_event("the leader is killed (-9)", "h1", "h4"):
+        async with self.record_event("Raft leader killed", "h1", "h4"):
             (await self.cluster.leader()).kill()
             await self.cluster.leader()
 
 
 @define(eq=False)
-class WholeTour(Tour):
-    """With a deploy, and a host that has a parent. What these say in traces is not in the module ExclusiveHandoff, with
-    which the traces of `Tour` are compared."""
+class FullTour(Tour):
+    """Adds a deploy and a supervised host, whose traces the ExclusiveHandoff specification does not cover."""
 
     first = OLD
 
     async def _run_events(self) -> None:
         await self.deploy(EXPORT_S)
         await super()._run_events()
-        async with self.record_event("h4 killed, had a parent", "h1"):
+        async with self.record_event("h4 killed (supervised)", "h1"):
             self.hosts["h4"].crash()
 
 
-# -- tables ----------------------------------------------------------------------------------------------
-
-
 def owners(view: TableView) -> tuple[int, ...]:
-    """Owner of each slot."""
+    """Return the owner of each slot."""
     table = view.tables.get("Counter")
     return table.owners if table is not None else ()
 
 
 def owner(view: TableView, actor: str) -> int:
-    """Owner of an actor."""
+    """Return the incarnation that owns an actor."""
     return owners(view)[slot_of("Counter", actor, view.slot_bits)]
 
 
@@ -279,12 +282,15 @@ def count_required_moves(before: TableView, after: TableView) -> int:
     return max(sum(owner in gone for owner in owners(before)), share)
 
 
-# -- the end ---------------------------------------------------------------------------------------------
-
-
 def pauses_ms(calls: Iterable[Call], event: Event, events: Iterable[Event], *, moved: bool) -> int:
-    """Longest time without an answer of one actor, of those that the event moved or of the others. A pause belongs to
-    the one of the events during which most of it lies."""
+    """Return the longest gap between an actor's successful calls during an event.
+
+    Args:
+        calls: All calls of the tour.
+        event: The event to measure.
+        events: All events. A gap counts toward the event that it overlaps most.
+        moved: Whether to measure the actors that the event moved, or all others.
+    """
     answered: dict[str, list[int]] = {}
     for call in calls:
         if not call.failure and (call.actor in event.moved_actors) is moved:
@@ -294,12 +300,12 @@ def pauses_ms(calls: Iterable[Call], event: Event, events: Iterable[Event], *, m
 
 
 def overlap_ns(pause: tuple[int, int], event: Event) -> int:
-    """How much of a pause lies in an event; not above 0 if nothing."""
+    """Return the overlap of a pause and an event; zero or negative if they are disjoint."""
     return min(pause[1], event.ended_ns) - max(pause[0], event.begun_ns)
 
 
 async def verify(tour: Tour, *, zombie: bool = True) -> dict[str, int]:
-    """What callers were told, against what is there, and what the hosts wrote down. `zombie`: see `check_tour`."""
+    """Run `check_tour` on the final state, add its failures to the tour, and return the stats."""
     tokens = {actor: await tour.router.client.actor(Counter, actor).read() for actor in ACTORS}
     traces = [line for host in tour.hosts.values() for line in host.trace()]
     stats, failures = check_tour(tour.calls, tokens, traces, zombie=zombie)
@@ -307,7 +313,7 @@ async def verify(tour: Tour, *, zombie: bool = True) -> dict[str, int]:
     if tour.long_turns:
         stats["long turns during the deploy"] = len(tour.long_turns)
         stats["long turns cancelled or failed"] = sum(map(bool, tour.long_turns))
-    return {**stats, "retried by the client": tour.router.client.stats.retried}
+    return {**stats, "calls retried by the client": tour.router.client.stats.retried}
 
 
 def check_tour(
@@ -317,8 +323,17 @@ def check_tour(
     *,
     zombie: bool = True,
 ) -> tuple[dict[str, int], list[str]]:
-    """Figures, and what did not hold. `tokens`: what each actor remembers. `traces`: what hosts wrote down. `zombie`:
-    whether a host was frozen until others had its actors, so that a fence must have refused its writes."""
+    """Check call results against the stored state and the hosts' traces.
+
+    Args:
+        calls: All calls, as their callers saw them.
+        tokens: The final state of each actor.
+        traces: The hosts' trace lines.
+        zombie: Whether a host was frozen past its lease. If so, fencing must have rejected one of its writes.
+
+    Returns:
+        The stats, and a description of each violation.
+    """
     failures: list[str] = []
     lost = sum(call.token not in tokens[call.actor] for call in calls if not call.failure)
     definitely_failed = sum(call.token in tokens[call.actor] for call in calls if call.failure and call.definite)
@@ -333,63 +348,57 @@ def check_tour(
     if single.verdict is not Verdict.VALID:
         failures.append("; ".join(single.explanation))
     for what, count in (
-        ("acknowledged calls are lost", lost),
-        ("calls had an effect although they surely failed", definitely_failed),
-        ("calls had their effect twice", twice),
+        ("acknowledged calls were lost", lost),
+        ("rejected calls were executed", definitely_failed),
+        ("calls were executed twice", twice),
     ):
         if count:
             failures.append(f"{count} {what}")
     if zombie and not rejected:
-        failures.append("no write was refused by a fence: the frozen host was no zombie")
+        failures.append("fencing rejected no write, so freezing the host tested nothing")
     return {
-        "made": len(calls),
-        "failed, surely not run": sum(bool(call.failure) and call.definite for call in calls),
-        "failed, outcome unknown": sum(bool(call.failure) and not call.definite for call in calls),
-        "acknowledged and lost": lost,
-        "run twice": twice,
-        "two activations at once": int(single.verdict is Verdict.INVALID),
-        "turns traced": single.stats["turns"],
-        **({"late writes of the frozen host, refused": rejected} if zombie else {}),
+        "calls made": len(calls),
+        "calls rejected (not executed)": sum(bool(call.failure) and call.definite for call in calls),
+        "calls failed (outcome unknown)": sum(bool(call.failure) and not call.definite for call in calls),
+        "acknowledged writes lost": lost,
+        "calls executed twice": twice,
+        "overlapping activations": int(single.verdict is Verdict.INVALID),
+        "turns checked for overlap": single.stats["turns"],
+        **({"stale writes rejected by fencing": rejected} if zombie else {}),
     }, failures
 
 
 def render_event_table(tour: Tour) -> Table:
-    """What each event cost."""
+    """Return a table of each event's duration, downtime and failed calls."""
     headings = (
-        *("event", "took\ns", "slots\nmoved", "at\nleast", "actors\nmoved"),
-        *("pause:\nmoved", "pause:\nothers", "calls\nfailed"),
+        *("Event", "Duration", "Actors\nmoved"),
+        *("Max pause,\nmoved\nactors", "Max pause,\nother\nactors", "Failed\ncalls"),
     )
     rows = (
         (
-            *(event.what, f"{(event.ended_ns - event.begun_ns) / 1e9:.1f}", event.moved, event.minimum),
+            *(event.what, f"{(event.ended_ns - event.begun_ns) / 1e9:.1f} s"),
             len(event.moved_actors),
-            pauses_ms(tour.calls, event, tour.events, moved=True) if event.moved_actors else "-",
-            pauses_ms(tour.calls, event, tour.events, moved=False),
+            f"{pauses_ms(tour.calls, event, tour.events, moved=True)} ms" if event.moved_actors else "-",
+            f"{pauses_ms(tour.calls, event, tour.events, moved=False)} ms"
+            if len(event.moved_actors) < len(ACTORS)
+            else "-",
             sum(bool(call.failure) and event.begun_ns < call.ended_ns <= event.ended_ns for call in tour.calls),
         )
         for event in tour.events
     )
-    table = make_terminal_table("what happened", headings, rows)
-    table.caption = (
-        "at least: slots that had to move. pause: longest time in ms in which an actor gave no answer, of the actors "
-        "that moved and of all others. calls failed: their host was gone, or out of time, before it answered, so that "
-        "callers do not know whether they ran. had a parent: `callboard run` started the host, and told the cluster of "
-        "its death."
-    )
-    table.caption_justify = "left"
-    return table
+    return make_terminal_table(f"Impact on the callers of {len(ACTORS)} actors", headings, rows)
 
 
 @asynccontextmanager
 async def open_tour(directory: Path, console: Console, kind: type[Tour]) -> AsyncIterator[Tour]:
-    """A tour that can run. Every process leaves a trace in `directory`, `trace-*.jsonl`."""
+    """Start a cluster and yield a tour for it. Each process writes a `trace-*.jsonl` in `directory`."""
     names = (*OLD, *NEW, "h4")
     lease = PortLease(len(names))
     traced = {VARIABLE: str(directory / "trace-{pid}.jsonl")}
     async with Cluster(directory=directory / "replicas", flags=FLAGS, environment=traced) as cluster:
         addresses = ",".join(cluster.addresses)
         hosts = {
-            name: demo_host(name, port, addresses, directory, traced, has_parent=kind is WholeTour and name == "h4")
+            name: demo_host(name, port, addresses, directory, traced, has_parent=kind is FullTour and name == "h4")
             for name, port in zip(names, lease.ports, strict=True)
         }
         namespace = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy="exclusive", slot_bits=SLOT_BITS)
@@ -404,11 +413,15 @@ async def open_tour(directory: Path, console: Console, kind: type[Tour]) -> Asyn
                 lease.release()
 
 
-async def run_tour(directory: Path, console: Console, kind: type[Tour] = WholeTour) -> tuple[Tour, dict[str, int]]:
-    """The whole run.
+async def run_tour(directory: Path, console: Console, kind: type[Tour] = FullTour) -> tuple[Tour, dict[str, int]]:
+    """Run and verify a tour.
+
+    Returns:
+        The finished tour and its stats.
 
     Raises:
-        TimeoutError, ProcessError: it cannot be finished.
+        TimeoutError: The cluster did not recover from an event.
+        ProcessError: A process failed, or actors stopped responding.
     """
     async with open_tour(directory, console, kind) as tour:
         await tour.run()
@@ -416,28 +429,28 @@ async def run_tour(directory: Path, console: Console, kind: type[Tour] = WholeTo
 
 
 Outcome = tuple[Tour, dict[str, int]]
-"""What happened in a tour, and the figures of its calls and turns."""
+"""A finished tour, and the stats of its calls and turns."""
 
 
 def show(tour: Tour, stats: Mapping[str, int]) -> None:
-    """Print what happened, and whether everything held."""
+    """Print the result tables and the verdict."""
     console = tour.console
-    console.print(tour.render_table())
-    console.print(make_terminal_table("calls and turns", ("", "count"), stats.items()))
+    console.print("", tour.render_table())
+    console.print(make_terminal_table("", ("Totals", "Count"), stats.items()))
     for failure in tour.failures:
-        console.print(f"DID NOT HOLD: {failure}", style="bold red")
+        console.print(f"FAILED: {failure}", style="bold red")
     if not tour.failures:
-        console.print("held: no acknowledged call was lost or run twice, and no actor ran in two places at once")
+        console.print("PASSED: no lost writes, no duplicate calls, no overlapping activations")
 
 
 def main(what: str = "demo", run: Callable[[Path, Console], Coroutine[Any, Any, Outcome]] = run_tour) -> int:
-    """Run a tour, and print what happened. Returns the exit code: 0 only if everything held."""
+    """Run a tour, print the results, and return 0 if every guarantee held."""
     console = Console()
     with tempfile.TemporaryDirectory(prefix=f"callboard-{what}-") as directory:
         try:
             tour, stats = asyncio.run(run(Path(directory), console))
         except (TimeoutError, ProcessError) as error:
-            console.print(f"the {what} could not be finished: {error}")
+            console.print(f"the {what} did not finish: {error}")
             return 1
     show(tour, stats)
     return 1 if tour.failures else 0

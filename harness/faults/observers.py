@@ -118,7 +118,7 @@ def read_vote(details: dict[str, str]) -> dict[str, Any]:
 def note_ends(cluster: FaultCluster, recorder: Recorder) -> None:
     """Write down ends that nobody asked for, each once."""
     for process in cluster.processes():
-        for ended in process.take_unasked():
+        for ended in process.pop_unexpected_exits():
             recorder.note("process", name=process.name, what="exited", code=ended.code, expected=ended.expected)
 
 

@@ -72,11 +72,11 @@ class WebServer(HostProcess):
         names = {f"{self.name}-{pid}" for pid in self.workers() - self.doomed}
         return names if len(names) >= WORKERS else {*names, f"another worker of {self.name}"}
 
-    def take_unasked(self) -> list[UnexpectedExit]:
+    def pop_unexpected_exits(self) -> list[UnexpectedExit]:
         """Also of workers: the web server hides their ends, and their exit codes, by starting others."""
         ended = self._list_started() - self.workers() - self.doomed if self.wanted else set()
         self.doomed |= ended
-        return [*super().take_unasked(), *(UnexpectedExit(-1, expected=False) for _ in ended)]
+        return [*super().pop_unexpected_exits(), *(UnexpectedExit(-1, expected=False) for _ in ended)]
 
 
 async def post(address: str, path: str, body: object, timeout_s: float) -> Any:

@@ -1,4 +1,4 @@
-"""Runs the model checker TLC over tla/ and compares every result with the expected one.
+"""Runs the TLC model checker on tla/ and compares each result with the expected one.
 
-Start it as ``python -m harness.modelcheck``; see tla/README.md for how to read its table.
+Run `python -m harness.modelcheck`. tla/README.md explains the output.
 """

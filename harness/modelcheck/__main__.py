@@ -1,4 +1,4 @@
-"""Start of the command line."""
+"""The command-line entry point."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import signal
 from harness.modelcheck.cli import main
 
 if __name__ == "__main__":
-    # TLC runs in process groups of its own: a runner that is told to end must end them, as after Ctrl-C.
+    # TLC runs in separate process groups, so treat SIGTERM like Ctrl-C to make sure that they are killed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
         signal.signal(signal.SIGHUP, signal.default_int_handler)
     main()

@@ -1,6 +1,6 @@
-"""This command archives TLC's classes, so that each short run of TLC takes about half a second less.
+"""Builds a JVM class archive that makes TLC start about half a second faster.
 
-python -m harness.modelcheck.archive
+Run `python -m harness.modelcheck.archive`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Spec == Init /\ [][Next]_x /\ WF_x(Next)
 Moves == []<><<Next>>_x
 ====
 """
-"""For this module TLC loads the classes of the usual values, and those that check liveness."""
+"""A model that makes TLC load its classes for common value types and for liveness checking."""
 CFG = "SPECIFICATION Spec\nPROPERTY Moves\n"
 JOB = Job("archive", Path(__file__).parent, "Toggle", CFG, overlay={"Toggle.tla": MODULE}, short=True)
 

@@ -1,4 +1,4 @@
-"""Reading and narrowing TLC configuration files (.cfg)."""
+"""Parses and modifies TLC configuration files (.cfg)."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _CHECKS = {"INVARIANT", "PROPERTY"}
 
 @attrs.frozen
 class Cfg:
-    """A configuration as its sections in order: (keyword in the singular, text)."""
+    """A TLC configuration, as an ordered list of (singular keyword, text) sections."""
 
     sections: tuple[tuple[str, str], ...]
 
     def names(self, keyword: str) -> tuple[str, ...]:
-        """The names listed under all sections of this keyword (singular)."""
+        """Return the names in all sections with the given singular keyword."""
         return tuple(name for kind, text in self.sections if kind == keyword for name in text.split())
 
     @property
@@ -39,31 +39,33 @@ class Cfg:
 
     @property
     def constants(self) -> dict[str, tuple[str, str]]:
-        """For each constant, and each definition that is replaced: ("=", value) or ("<-", definition).
+        """The assignments by name, each ("=", value) or ("<-", definition).
 
         Raises:
-            TlaError: a constant has no value.
+            TlaError: A constant has no value.
         """
         text = "\n".join(text for kind, text in self.sections if kind == "CONSTANT")
         if rest := _CONSTANT.sub("", text).strip():
-            raise TlaError(f"among the constants of a configuration, {rest!r} has no value")
+            raise TlaError(f"configuration constant {rest!r} has no value")
         return {name: (sign, value) for name, sign, value in _CONSTANT.findall(text)}
 
     @property
     def deadlock(self) -> bool:
-        """True if TLC is to look for states without a next step: it does unless CHECK_DEADLOCK says FALSE."""
+        """Whether TLC checks for deadlock, which it does unless CHECK_DEADLOCK is FALSE."""
         return "FALSE" not in self.names("CHECK_DEADLOCK")
 
     def has(self, keyword: str) -> bool:
-        """True if there is a section of this keyword (singular)."""
+        """Return whether a section has the given singular keyword."""
         return any(kind == keyword for kind, _ in self.sections)
 
     def override(self, changes: str) -> Cfg:
-        """This configuration with what `changes` says instead: of constants one by one, and of what is checked
-        altogether. A section without text is taken away.
+        """Return a copy with the sections in `changes` applied.
+
+        Constants are replaced individually. Any INVARIANT or PROPERTY section replaces all existing checks. An empty
+        section deletes the existing one.
 
         Raises:
-            TlaError: a constant has no value.
+            TlaError: A constant has no value.
         """
         new = parse_cfg(changes)
         replaced = {"CONSTANT"} | {kind for kind, _ in new.sections}
@@ -76,10 +78,10 @@ class Cfg:
         return Cfg((("CONSTANT", text), *kept, *added))
 
     def restrict_to(self, name: str) -> Cfg:
-        """The same model with one single invariant or property, so that the verdict can only be about it.
+        """Return a copy that checks only `name`, so that a violation is unambiguous.
 
         Raises:
-            KeyError: if the configuration does not check `name`.
+            KeyError: The configuration does not check `name`.
         """
         kind = next((k for k in ("INVARIANT", "PROPERTY") if name in self.names(k)), None)
         if kind is None:
@@ -88,20 +90,20 @@ class Cfg:
         return Cfg((*kept, (kind, name)))
 
     def without_fairness(self, init: str, next_action: str) -> Cfg:
-        """The same model with the bare initial predicate and next-state action as its behaviour."""
+        """Return a copy that uses plain INIT and NEXT, and so has no fairness conditions."""
         kept = tuple(s for s in self.sections if s[0] not in ("SPECIFICATION", "INIT", "NEXT"))
         return Cfg((("INIT", init), ("NEXT", next_action), *kept))
 
     def render(self) -> str:
-        """Text that every TLC reads: those before August 2020 know CHECK_DEADLOCK only as the option -deadlock."""
+        """Return the .cfg text, omitting CHECK_DEADLOCK, which TLC releases before August 2020 cannot parse."""
         return "".join(f"{kind} {text.strip()}\n" for kind, text in self.sections if kind != "CHECK_DEADLOCK")
 
 
 def parse_cfg(text: str) -> Cfg:
-    """Split the text of a .cfg into its sections; comments are dropped.
+    """Return the sections of a .cfg file, without comments.
 
     Raises:
-        TlaError: some of the text belongs to no section.
+        TlaError: Text precedes the first keyword.
     """
     before, *found = _SECTION.split(blank(text, strings=False))
     if before.strip():

@@ -20,7 +20,7 @@ from harness.modelcheck.plan import make_file_task, plan
 from harness.modelcheck.report import as_json, format_result, print_table
 from harness.modelcheck.tools import TlaError, Tools, find_tools, read_text
 
-_LAST_WORDS = {
+_VIOLATION_HINTS = {
     "Deadlock": "No action is enabled in the last state. If the model may end there, set CHECK_DEADLOCK FALSE.",
     "(temporal)": "violated: a temporal property. TLC does not say which: check one PROPERTY at a time.",
 }
@@ -30,17 +30,20 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--tier", type=click.Choice([*TIERS, "all"]), default="quick", show_default=True)
-@click.option(
-    "--only", metavar="GLOB", multiple=True, help="Only runs of this name, module or Module/name; repeatable."
-)
+@click.option("--only", metavar="GLOB", multiple=True, help="Select runs by name, module or Module/name; repeatable.")
 @click.option("--module", "modules", multiple=True, help="Read only this protocol module's manifest; repeatable.")
-@click.option("--jobs", type=click.IntRange(min=1), help="Cores to use.  [default: all that this process may use]")
+@click.option("--jobs", type=click.IntRange(min=1), help="Cores to use.  [default: all available]")
 @click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
-@click.option("--update-counts", "update", is_flag=True, help="Write the found state counts into the manifest.")
-@click.option("--spec", type=click.Path(path_type=Path, file_okay=False), default=REPOSITORY / "tla", help="Folder.")
+@click.option("--update-counts", "update", is_flag=True, help="Write the measured state counts to the manifest.")
+@click.option(
+    "--spec",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=REPOSITORY / "tla",
+    help="Directory of the specification.",
+)
 @click.option("--explain", metavar="NAME", help="Run one config, mutant or FILE.tla and print its counterexample.")
 @click.option("--cfg", "printed", metavar="NAME", help="Print the configuration that TLC gets for one config.")
-@click.option("--build", type=click.Path(path_type=Path), help="Folder for TLC's outputs.  [.build/modelcheck]")
+@click.option("--build", type=click.Path(path_type=Path), help="Directory for TLC's output.  [.build/modelcheck]")
 def main(
     *,
     tier: str,
@@ -54,9 +57,9 @@ def main(
     printed: str | None,
     build: Path | None,
 ) -> None:
-    """Run TLC over tla/ and compare each result with the manifest.
+    """Run TLC on tla/ and compare each result with the manifest.
 
-    Exit code 1 means a surprise, a mutant that does not fit, or a run that did not finish in time; 2 a bad setup.
+    Exits with 1 on an unexpected result, a mutant that no longer applies, or a timeout, and with 2 on a setup error.
     """
     console = make_console(stderr=output != "table")
     try:
@@ -110,7 +113,7 @@ def main(
 
 
 def make_console(*, stderr: bool) -> Console:
-    """A console that does not squeeze the table when the output is a file, unless COLUMNS says how wide that is."""
+    """Return a console, widened for redirected output unless COLUMNS is set."""
     console = Console(stderr=stderr)
     has_width = console.is_terminal or "COLUMNS" in os.environ
     return console if has_width else Console(stderr=stderr, width=_FILE_WIDTH)
@@ -119,10 +122,10 @@ def make_console(*, stderr: bool) -> Console:
 def explain_one(
     name: str, spec: Path, modules: tuple[str, ...], *, tools: Tools, build: Path, console: Console
 ) -> None:
-    """Run what is named and print its counterexample.
+    """Run one config, mutant or file, and print its counterexample.
 
     Raises:
-        TlaError: when the name fits nothing or several, or when there is no counterexample.
+        TlaError: The name is unknown or ambiguous, or there is no counterexample.
     """
     if name.endswith((".tla", ".cfg")):
         module, config = (Path(name).resolve().with_suffix(suffix) for suffix in (".tla", ".cfg"))
@@ -136,7 +139,7 @@ def explain_one(
         tasks, faults = plan(suite, tiers=frozenset(TIERS), only=[name], stale=[]), lint_suite(suite)
         tasks = [task for task in tasks if task.name == name] or tasks  # a config may have the name of its module
     if len(tasks) > 1:
-        raise TlaError(f"--explain {name} fits several: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
+        raise TlaError(f"--explain {name} is ambiguous: {', '.join(f'{t.module}/{t.name}' for t in tasks)}")
     (outcome,) = execute(tasks, tools, build, available_cores())
     output, violated, see = outcome.run.output, outcome.verdict.violated, f"(see {outcome.run.output_file})"
     if "!! WARNING: Either the PlusCal" in read_text(outcome.run.output_file):
@@ -145,15 +148,15 @@ def explain_one(
         result = "has a deadlock" if violated == "Deadlock" else f"violates {violated}" if violated else "stops TLC"
         print_steps(f"{outcome.task.module}: {outcome.task.name} {result}", output, console)
     if output.trace and violated:
-        console.print(_LAST_WORDS.get(violated, f"violated: {violated}"), markup=False)
+        console.print(_VIOLATION_HINTS.get(violated, f"violated: {violated}"), markup=False)
         return
     surprises = "; ".join(outcome.verdict.surprises)
     if outcome.verdict.result == "pass":
-        reject(faults)  # a fault can hide a counterexample, but makes none wrong
+        reject(faults)  # a lint error can hide a counterexample, but cannot invalidate one
         why = "the model has no initial state" if output.distinct == 0 else surprises or "no property is violated"
         raise TlaError(f"TLC found no counterexample in {name}: {why} {see}")
     if not output.trace and any("argument of Assert" in error for error in output.errors):
         see += "\nThis TLC prints no states for a failed Assert: make its condition an INVARIANT."
     if "configuration file at line" in surprises:
-        see += "\nTLC has read a rewritten configuration: tla/check names the line in your file."
+        see += "\nThis line number refers to a rewritten configuration; run tla/check for the original."
     raise TlaError(f"{name} could not be explained: {surprises or outcome.verdict.result} {see}")

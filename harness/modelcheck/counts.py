@@ -1,4 +1,4 @@
-"""Writing new state counts into a manifest, on request only."""
+"""Writes measured state counts to the manifests, for `--update-counts`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from harness.modelcheck.tools import TlaError
 
 
 def update_counts(suite: Suite, outcomes: Sequence[Outcome]) -> list[str]:
-    """Write the counts of all exhaustive configs that TLC finished; returns one line for each changed config."""
+    """Store the counts of exhaustive configs that passed, and return one line per changed config."""
     changed = []
     for outcome in outcomes:
         if outcome.task.category != "config" or outcome.verdict.result != "pass":

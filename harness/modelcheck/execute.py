@@ -1,4 +1,4 @@
-"""Runs tasks side by side, one TLC for each core."""
+"""Runs tasks concurrently, with one TLC process per core, and caches the results."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ class Outcome:
 
 
 def run_uncached(job: Job, tools: Tools, output_file: Path, stop: threading.Event) -> Run:
-    """Run TLC, and keep the result, if TLC came to one, beside its output for `load_cached`."""
-    _record_of(output_file).unlink(missing_ok=True)
-    job = attrs.evolve(job, overlay=job.read_files())  # TLC and the digest get the same texts, even if a file changes
+    """Run TLC, and cache a conclusive result next to its output file."""
+    _cache_path(output_file).unlink(missing_ok=True)
+    job = attrs.evolve(job, overlay=job.read_files())  # snapshot the files, so that TLC and the hash see the same text
     run = run_tlc(job, tools, output_file, stop)
     if run.exit_code in RESULTS:
         kept = {"inputs": _hash_inputs(job, tools), "exit_code": run.exit_code, "seconds": round(run.seconds, 2)}
-        _record_of(output_file).write_text(json.dumps(kept), encoding="utf-8")
+        _cache_path(output_file).write_text(json.dumps(kept), encoding="utf-8")
     return run
 
 
 def load_cached(job: Job, tools: Tools, output_file: Path) -> Run | None:
-    """The finished run that left `output_file`, if TLC was given the same then as it would be now."""
+    """Return the cached run for `output_file`, or None if there is none or its inputs have changed."""
     try:
-        kept = json.loads(_record_of(output_file).read_text(encoding="utf-8"))
+        kept = json.loads(_cache_path(output_file).read_text(encoding="utf-8"))
         if kept["inputs"] != _hash_inputs(job, tools):
             return None
         output = parse_output(read_text(output_file))
@@ -52,19 +52,19 @@ def load_cached(job: Job, tools: Tools, output_file: Path) -> Run | None:
     return Run(kept["exit_code"], kept["seconds"], output, output_file, repeated=True)
 
 
-def _record_of(output_file: Path) -> Path:
+def _cache_path(output_file: Path) -> Path:
     return output_file.with_suffix(".run.json")
 
 
 def _hash_inputs(job: Job, tools: Tools) -> str:
-    """A digest of everything that the result of a job depends on. Writing the graph of states changes no result."""
+    """Hash every input that affects a job's result, which excludes the state graph dump."""
     texts = {name.removesuffix(".tla"): text for name, text in job.read_files().items()}
     used, found = dict[str, str](), [job.module]
     while found:
         name = found.pop()
         if name in texts and name not in used:
             used[name] = texts[name]
-            found += re.findall(r"\w+", texts[name])  # a module that uses another one names it
+            found += re.findall(r"\w+", texts[name])  # overapproximates the imported modules
     options = (
         job.module,
         job.cfg_text,
@@ -76,17 +76,24 @@ def _hash_inputs(job: Job, tools: Tools) -> str:
 
 
 def available_cores() -> int:
-    """Cores that this process may use."""
+    """Return the number of cores available to this process."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
 
 
 def execute(
     tasks: Sequence[Task], tools: Tools, build: Path, cores: int, ended: Callable[[Outcome], None] = lambda _: None
 ) -> list[Outcome]:
-    """Run all tasks and return their outcomes in the order of `tasks`. Ctrl-C ends the running ones and is raised.
-    `ended` is called from several threads.
+    """Run tasks, reusing cached results. Ctrl-C kills the running tasks and propagates.
 
-    A task that ran before on the same specification, config and TLC is not run again: `build` has its output.
+    Args:
+        tasks: The tasks to run.
+        tools: Java and TLC.
+        build: The directory for output and cached results.
+        cores: The maximum number of concurrent runs.
+        ended: Called with each outcome, from worker threads.
+
+    Returns:
+        The outcomes, in task order.
     """
     stop = threading.Event()
 

@@ -1,4 +1,4 @@
-"""A counterexample as a table: for each step its action and what it changed, and nothing else."""
+"""Renders a counterexample as a table of actions and the state changes that they cause."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from harness.modelcheck.values import Record, Value, parse_value, to_tla
 
 
 def format_key(key: Value) -> str:
-    """A record's field or a function's argument, without quotes."""
+    """Format a record field or function argument without quotes."""
     return str(key) if isinstance(key, str) else to_tla(key)
 
 
 @attrs.frozen
 class Change:
-    """One difference: where, and the value before and after (None: was or is not there)."""
+    """A changed value at `path`. None means that the value is absent before or after the step."""
 
     path: str
     before: Value
@@ -35,7 +35,7 @@ class Change:
 
 
 def find_differences(path: str, before: Value, after: Value) -> Iterator[Change]:
-    """The smallest differences: elements of sets, fields of records, arguments of functions, ends of sequences."""
+    """Yield the differences between two values, down to individual elements and fields."""
     if before == after:
         return
     if isinstance(before, frozenset) and isinstance(after, frozenset):
@@ -55,7 +55,7 @@ def find_differences(path: str, before: Value, after: Value) -> Iterator[Change]
 
 @attrs.frozen
 class Step:
-    """One step of a behaviour. `number` is TLC's for the state after it. State 1 has all variables as changes."""
+    """One step of a behavior. `number` identifies the resulting state; state 1 lists every variable as changed."""
 
     number: int
     action: str
@@ -78,7 +78,7 @@ def parse_steps(trace: Sequence[TraceState]) -> list[Step]:
 
 
 def print_steps(title: str, output: Output, console: Console) -> None:
-    """Print the trace of a run as a table. The first state leaves out empty variables."""
+    """Print a run's trace as a table, omitting empty variables from the initial state."""
     table = Table("state", "action", "what changed", title=title, title_justify="left", show_lines=True)
     for step in parse_steps(output.trace):
         if step.number == 1:

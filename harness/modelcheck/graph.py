@@ -1,4 +1,4 @@
-"""The graph of all states of a small model, as TLC dumps it (``-dump dot,actionlabels``)."""
+"""Reads the state graph of a small model from TLC's `-dump dot,actionlabels` output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _EDGE = re.compile(r'^(-?\d+) -> (-?\d+) \[label="(\w*)"')
 
 @attrs.frozen(slots=False)
 class Edge:
-    """One step. States are positions in `Graph.states`."""
+    """A transition. `source` and `target` are indexes into `Graph.states`."""
 
     source: int
     action: str
@@ -32,7 +32,7 @@ class Edge:
 
 @attrs.frozen(slots=False)
 class Graph:
-    """All states in the order of the dump, all steps between them, and the states in which behaviours begin."""
+    """A state graph. States are in dump order, and `initial` indexes the initial ones."""
 
     states: Sequence[State]
     edges: Sequence[Edge]
@@ -40,7 +40,7 @@ class Graph:
 
     @cached_property
     def leaving(self) -> Sequence[Sequence[Edge]]:
-        """The steps out of each state."""
+        """The outgoing edges of each state."""
         found: list[list[Edge]] = [[] for _ in self.states]
         for edge in self.edges:
             found[edge.source].append(edge)
@@ -48,10 +48,10 @@ class Graph:
 
 
 def build_state_graph(job: Job, specified_name: Callable[[str], str] = str) -> Graph:
-    """Let TLC write down all states of a model and all steps between them. See `read_graph`.
+    """Return a model's full state graph, computed by TLC. See `read_graph` for `specified_name`.
 
     Raises:
-        TlaError: TLC did not finish, or the graph cannot be used.
+        TlaError: TLC did not finish, or the graph would be incomplete.
     """
     cfg = parse_cfg(job.cfg_text)
     for keyword in ("SYMMETRY", "VIEW"):
@@ -61,15 +61,15 @@ def build_state_graph(job: Job, specified_name: Callable[[str], str] = str) -> G
         dump = Path(directory) / "graph.dot"
         done = run_once(attrs.evolve(job, dump=dump, deadlock=False))
         if name := find_violated(done, cfg):
-            raise TlaError(f"{job.label}: {name} is violated, so that TLC did not write down all states")
+            raise TlaError(f"{job.label}: {name} is violated, so the state graph is incomplete")
         return read_graph(dump, specified_name)
 
 
 def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
-    """Read a dump. `specified_name`: the specification's name of an action that the model may call otherwise.
+    """Return the graph in a dump file, with action names translated by `specified_name`.
 
     Raises:
-        TlaError: the file is no such dump, or an edge has no action's name, or there is no initial state.
+        TlaError: An edge has no action name, or there is no initial state.
     """
     positions: dict[str, int] = {}
     states: list[State] = []
@@ -81,7 +81,7 @@ def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
             if edge := _EDGE.match(line):
                 action = specified_name(edge[3])
                 if not action or action == "Next":
-                    raise TlaError(f"{path.name}: a step has no action's name: {line[:120].strip()}")
+                    raise TlaError(f"{path.name}: a step has no action name: {line[:120].strip()}")
                 edges[edge[1], action, edge[2]] = None
             elif (node := _NODE.match(line)) and node[1] not in positions:
                 positions[node[1]] = len(states)
@@ -95,7 +95,7 @@ def read_graph(path: Path, specified_name: Callable[[str], str]) -> Graph:
 
 
 def _parse_state(label: str, known: dict[str, Any]) -> State:
-    """The variables of a node's label. Equal texts become one value."""
+    """Parse a node label into variables, sharing equal values through `known`."""
     text = label.replace("\\n", "\n").replace('\\"', '"').replace("\\\\", "\\")
     state = {}
     for name, value in parse_variables(text).items():

@@ -1,26 +1,28 @@
-"""Checks that in the protocol modules knowledge travels by messages only.
+r"""Lints TLA+ modules, chiefly to ensure that processes share information only through messages.
 
-Comments in a module say who owns each variable and who performs each action::
+Annotations declare who owns each variable and who performs each action::
 
     VARIABLES
-      \\* @owner: server
+      \* @owner: server
       table,
-      \\* @owner: host
+      \* @owner: host
       installed,
-      \\* @owner: network
+      \* @owner: network
       msgs,
-      \\* @owner: ghost
+      \* @owner: ghost
       history
 
-    \\* @actor: host h
+    \* @actor: host h
     Install(h) == ...
 
 The walk begins at each definition whose name ends in Next. Modules that a module extends are read too, and checked by
-themselves. An action may mention only variables of its actors and of the network. Ghost variables may be written by
-all and read only where a ghost variable is assigned. An environment's action may mention everything but
-read no ghost; the environment's variables are nobody else's business. What every step does besides has the actor
-`everybody`, with the same freedom. If the actor names its parameter,
-the variables of that owner may be used at this index only.
+The check starts at each definition whose name ends in Next. Extended modules are read too, but checked separately.
+
+* An action may mention only its actors' variables and the network's.
+* If the actor has a parameter, its variables may be accessed only at that index.
+* Any action may write a ghost variable, but may read one only in an assignment to a ghost.
+* The actors `environment` and `everybody` (for conjuncts common to all steps) may mention any owner's variables.
+  No other actor may mention the environment's.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ _TOGETHER_REJECTED = {"server", "host"}
 
 @attrs.frozen
 class Use:
-    """A variable mentioned in an action: where, at which index, and whether inside an assignment to a ghost."""
+    """One occurrence of a variable in an action."""
 
     variable: str
     line: int
@@ -66,18 +68,18 @@ class Use:
 
 
 def require_clean(suite: Suite) -> None:
-    """Raise TlaError if the lint finds a fault. A model with such a fault may lack an action, and pass wrongly."""
+    """Raise TlaError on lint errors, since they can make a model skip an action and pass incorrectly."""
     reject(lint_suite(suite))
 
 
 def reject(found: Iterable[str]) -> None:
-    """Raise TlaError if there are faults."""
+    """Raise TlaError with the given lint errors, if there are any."""
     if faults := list(dict.fromkeys(found)):
         raise TlaError("lint: " + "\n       ".join(faults))
 
 
 def lint_suite(suite: Suite) -> Iterator[str]:
-    """Name the faults of all modules that have a manifest or mutants, and no `lint_exempt`."""
+    """Yield the lint errors in a suite. Modules marked `lint_exempt` skip the ownership rules."""
     names = {c.source.stem: c.source for c in suite.configs} | {m.module: m.source for m in suite.mutants}
     for name, source in sorted(names.items()):
         path = source.with_name(f"{name}.tla")
@@ -93,10 +95,13 @@ def lint_suite(suite: Suite) -> Iterator[str]:
 
 
 def lint_model(module: Path, cfg: Cfg, library: Path) -> Iterator[str]:
-    """Name the faults of one model, and of the modules that it uses. The model needs no manifest.
+    """Lint one model and the modules that it uses, without a manifest.
 
-    A module outside `library` that neither has nor inherits an `@actor` need not follow the conventions. Only modules
-    of `library`, and copies of them, have to take every action: a user's own model may leave out steps on purpose.
+    The conventions apply outside `library` only to modules that have or inherit an `@actor`. Only library modules and
+    their copies must include every action, since a user's model may omit steps deliberately.
+
+    Yields:
+        Error messages.
     """
     directories = search_path(module, library)
     texts = read_used_modules(module, *directories)
@@ -121,7 +126,7 @@ def _list_settable(module: Path, *directories: Path) -> set[str]:
 
 
 def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
-    """TLC silently ignores the value of a misspelt name. `a = a` is harmless: it only declares a model value."""
+    """Report assignments to unknown names, which TLC ignores. `a = a` declares a model value and is allowed."""
     text = re.sub(r'"[^"]*"', '""', " ".join(cfg.names("CONSTANT")))
     for name, value in re.findall(r"(\w+) ?= ?(\w*)", text):
         if name not in settable and name != value:
@@ -129,34 +134,43 @@ def _lint_constants(cfg: Cfg, settable: set[str]) -> Iterator[str]:
 
 
 def _lint_checks(cfg: Cfg, module: Path, directories: list[Path]) -> Iterator[str]:
-    """Refuse a configuration that checks nothing, or that has an invariant among its properties.
+    """Report a configuration that checks nothing, or lists an invariant as a property.
 
-    A configuration of a manifest needs no such rule: a mutant or a run without fairness has to break its properties.
+    Manifest configs do not need this rule: a mutant or an unfair run must violate their properties.
+
+    Yields:
+        Error messages.
     """
     if not (cfg.invariants or cfg.properties or cfg.deadlock):
         yield "the configuration checks nothing: it has no INVARIANT, no PROPERTY, and CHECK_DEADLOCK FALSE"
     temporal = temporal_by_name(module, directories) if cfg.properties else {}
     replaced = dict(re.findall(r"(\w+) ?<- ?(\w+)", " ".join(cfg.names("CONSTANT"))))
     if any(temporal.get(new) and not temporal.get(old) for old, new in replaced.items()):
-        return  # the replacement may make any property temporal, and the parser does not know of it
+        return  # the parser cannot see substitutions, which may make any property temporal
     for name in cfg.properties:
         if temporal.get(replaced.get(name, name)) is False:
             yield f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT"
 
 
 def _lint_layout(text: str) -> Iterator[str]:
-    """Refuse definitions and variables that all other rules would miss."""
+    """Report definitions and variables whose layout would hide them from the other rules."""
     for line in find_misread_lines(text):
         yield f"cannot read `{line}`: begin a line with `Name ==`, `Name(a, b) ==` or VARIABLES; indent within a LET"
 
 
 def lint_next(own: str, whole: str) -> Iterator[str]:
-    """Check that a module's last `...Next`, and each one that a `...Spec` of it runs, takes every action and ignores no
-    condition of a specification's `Next`.
+    """Check that a model's next-state relation includes every action and condition of the specification's `Next`.
 
-    A model that lists the actions again, as in `MCNext`, never evaluates the list that it copies. Nor does a model
-    evaluate `Spec`, so the step of a `...Spec` has to be a `...Next` and nothing else.
-    `own`: the text of the module. `whole`: with the modules that it extends.
+    This applies to the module's last `...Next` and to any that a `...Spec` uses. A model that relists the actions, as
+    `MCNext` does, evaluates neither the original `Next` nor `Spec`. The step of a `...Spec` must therefore be exactly a
+    `...Next`.
+
+    Args:
+        own: The module's text.
+        whole: The same text, followed by the modules that it extends.
+
+    Yields:
+        Error messages.
     """
     yield from _lint_layout(own)
     module, defined = parse_module(whole), parse_module(own).definitions
@@ -172,7 +186,7 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
         lists = (name for name in sorted(reached) if name == root or _lists_actions(module, name))
         copy = "\n".join(module.definitions[name].body for name in lists)
         for name, definition in module.definitions.items():
-            if name in reached or name.startswith(("MC", "SIM")):  # the conditions of other models are their bounds
+            if name in reached or name.startswith(("MC", "SIM")):  # conditions in other models are only their bounds
                 continue
             if definition.actors:
                 yield f"action {name} is not in {root}, so TLC never takes it"
@@ -181,12 +195,12 @@ def lint_next(own: str, whole: str) -> Iterator[str]:
 
 
 def _lists_actions(module: TlaModule, name: str) -> bool:
-    """Whether a definition calls actions."""
+    """Return whether a definition calls actions."""
     return any(module.definitions[callee].actors for callee, _, _ in module.find_calls(module.definitions[name].body))
 
 
 def _find_reachable(module: TlaModule, root: str) -> set[str]:
-    """Return `root` and the definitions that it calls, directly or through others."""
+    """Return `root` and the definitions that it calls, transitively."""
     reached, waiting = set[str](), [root]
     while waiting:
         if (name := waiting.pop()) not in reached:
@@ -196,8 +210,10 @@ def _find_reachable(module: TlaModule, root: str) -> set[str]:
 
 
 def _extract_conditions(module: TlaModule, listed: str, copy: str) -> str:
-    r"""Return what the text `listed` says beyond a choice among actions. What the text `copy` has too does not count:
-    whole lines, quantifiers such as `\E h \in Hosts :`, and conjuncts such as `/\ TurnsKept`."""
+    r"""Return what remains of `listed` after removing its disjunction of actions.
+
+    Lines, quantifiers (`\E h \in Hosts :`) and conjuncts (`/\ TurnsKept`) that also occur in `copy` are removed too.
+    """
     steps = "|".join(name for name, each in module.definitions.items() if each.actors or name.endswith("Next"))
     lines = copy.replace(" ", "").splitlines()
     rest = "\n".join(line for line in listed.splitlines() if line.replace(" ", "") not in lines)
@@ -222,10 +238,13 @@ def _lint_views(suite: Suite) -> Iterator[str]:
 
 
 def lint_view(text: str, view: str) -> Iterator[str]:
-    """Check that a view forgets nothing for good: TLC takes states for the same that differ only in what it forgets.
+    """Check that a view hides nothing unconditionally, since TLC merges states with equal views.
 
-    A view has to mention every variable, and in a CASE has to say when something is forgotten: never `-> FALSE`, which
-    would also forget the messages of a kind that somebody adds later.
+    A view must mention every variable. A CASE arm must not be `-> FALSE`, which would also hide message kinds that are
+    added later.
+
+    Yields:
+        Error messages.
     """
     module = parse_module(text)
     if view not in module.definitions:
@@ -242,13 +261,13 @@ def lint_view(text: str, view: str) -> Iterator[str]:
             missing.pop(word, None)
         waiting += [callee for callee, _, _ in module.find_calls(body)]
         if re.search(r"(?<!\|)->\s*FALSE\b", body):
-            yield f"view {view}: {name} forgets something whatever the state is: -> FALSE"
+            yield f"view {view}: {name} hides state unconditionally: -> FALSE"
     if missing:
         yield f"view {view} does not mention {', '.join(missing)}"
 
 
 def lint_text(text: str, name: str, extended: str = "") -> list[str]:
-    """Name the faults of a module. `name` is for the messages, `extended` the text of the modules that it extends."""
+    """Return a module's ownership errors, prefixed with `name`. `extended` is the text of the modules it extends."""
     if misread := [f"{name}: {fault}" for fault in _lint_layout(f"{text}\n{extended}")]:
         return misread
     module = parse_module(f"{text}\n{extended}")
@@ -258,13 +277,13 @@ def lint_text(text: str, name: str, extended: str = "") -> list[str]:
     if not module.variables or not roots:
         return [f"{name}: no VARIABLES or no Next to check"]
     for action in _find_actions(module, roots, own, faults, name):
-        for line, fault in _check_action(module, action):  # a line beyond `own` is one of an extended module
+        for line, fault in _check_action(module, action):  # lines past `own` belong to an extended module
             faults.append(f"{name}:{line if line <= own else action.line}: {fault}")
     return list(dict.fromkeys(faults))
 
 
 def _find_actions(module: TlaModule, roots: list[str], own: int, faults: list[str], name: str) -> list[Definition]:
-    """Walk from the roots down to the definitions in the first `own` lines that carry an actor."""
+    """Return the `@actor` definitions within the first `own` lines that are reachable from the roots."""
     found: list[Definition] = []
     seen: set[str] = set()
     waiting = roots
@@ -316,8 +335,8 @@ def _find_fault(owner: str, actors: Mapping[str, str | None], use: Use) -> str |
 def _find_uses(
     module: TlaModule, definition: Definition, binding: Mapping[str, str], *, in_ghost: bool, visited: tuple[str, ...]
 ) -> Iterator[Use]:
-    """All mentions of variables in a definition and in what it calls, with its parameters bound to arguments."""
-    suffix = f" of {definition.name}" if visited else ""  # names that a helper binds are not the action's
+    """Yield every variable use in a definition and its callees, substituting arguments for parameters."""
+    suffix = f" of {definition.name}" if visited else ""  # distinguishes a helper's bound names from the action's
     for start, text, ghost in _split_ghost_assignments(module, definition.body):
         hidden = in_ghost or ghost
         for mention in module.find_mentions(text):
@@ -339,7 +358,7 @@ def _find_uses(
 
 
 def _split_ghost_assignments(module: TlaModule, body: str) -> Iterator[tuple[int, str, bool]]:
-    """Cut a body into pieces: (offset, text, whether the piece is the right side of an assignment to a ghost)."""
+    """Split a body into (offset, text, is the right-hand side of a ghost assignment) pieces."""
     position = 0
     for match in re.finditer(r"\b(\w+)'\s*(?:=|\\in\b)", body):
         if match.start() < position or module.owners.get(match[1]) != GHOST:
@@ -352,8 +371,10 @@ def _split_ghost_assignments(module: TlaModule, body: str) -> Iterator[tuple[int
 
 
 def _end_of_conjunct(body: str, start: int) -> int:
-    """Where the conjunct that begins at `start` ends: at the next bullet that is not to the right of its own,
-    or at a further conjunct or a closing bracket on its own level."""
+    """Return the end offset of the conjunct at `start`.
+
+    It ends at the next line that is not indented past its bullet, or at a conjunction or closing bracket at its level.
+    """
     line_start = body.rfind("\n", 0, start) + 1
     bullet = max(body.rfind("/\\", line_start, start), body.rfind("\\/", line_start, start))
     column = (bullet if bullet >= 0 else start) - line_start

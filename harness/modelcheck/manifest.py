@@ -1,6 +1,6 @@
-"""The manifests: tla/*/MODULE.toml lists the configs and mutants of MODULE.tla beside it, and what must come out.
+"""Loads the manifests, tla/*/MODULE.toml, which list each module's configs, mutants and expected results.
 
-A config MODULE is the file MODULE.cfg. Its variants MODULE_Variant have no file: `cfg` of an entry says what changes.
+The config named MODULE is the file MODULE.cfg. A variant, MODULE_Variant, overrides parts of it in its `cfg` field.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ class Config:
     kind: str
     source: Path
     cfg: str = ""
-    """Of a variant: what it has instead of the same in the module's .cfg file, in the language of such files."""
+    """A variant's overrides of the module's .cfg file, in .cfg syntax."""
     bounds: str = ""
     why: str = ""
     violates: str = ""
-    """The property that has to fail; empty where all have to hold."""
+    """The property that must be violated; empty if all must hold."""
     properties: tuple[str, ...] = ()
     distinct: int | None = None
     generated: int | None = None
@@ -48,7 +48,7 @@ class Config:
 
     @property
     def module(self) -> str:
-        """The module that TLC starts with."""
+        """The root module for TLC."""
         return self.name.partition("_")[0]
 
     @property
@@ -57,8 +57,10 @@ class Config:
         return self.source.with_name(f"{self.module}.cfg")
 
     def read(self) -> Cfg:
-        """The configuration for TLC. A variant that names no properties checks what has to fail, or else all that the
-        file does."""
+        """Return the effective configuration.
+
+        Unless a variant lists its own checks, it checks `violates` if set, and otherwise inherits the file's checks.
+        """
         cfg = parse_cfg(self.file.read_text(encoding="utf-8"))
         if self.name == self.module:
             return cfg
@@ -68,9 +70,9 @@ class Config:
 
 @attrs.frozen
 class Mutant:
-    """A change of a protocol module, and the property that must notice it.
+    """A deliberate bug in a protocol module, and the property that must catch it.
 
-    `find` and `replace` are one text each, or one for each place to change.
+    `find` and `replace` are two strings, or parallel tuples for several edits.
     """
 
     name: str
@@ -87,13 +89,13 @@ class Mutant:
 
     @property
     def file(self) -> Path:
-        """The module to be changed."""
+        """The file to mutate."""
         return self.source.with_name(f"{self.module}.tla")
 
 
 @attrs.frozen
 class Suite:
-    """Everything that can be run under one tla/ folder."""
+    """All configs and mutants under one tla/ directory."""
 
     directory: Path
     configs: tuple[Config, ...]
@@ -101,10 +103,10 @@ class Suite:
     lint_exempt: Mapping[str, str] = attrs.field(factory=dict)
 
     def config(self, name: str) -> Config:
-        """Look up a config.
+        """Return the config with the given name.
 
         Raises:
-            TlaError: if there is none of that name.
+            TlaError: There is no such config.
         """
         for config in self.configs:
             if config.name == name:
@@ -113,10 +115,13 @@ class Suite:
 
 
 def load_suite(directory: Path, modules: Collection[str] = ()) -> Suite:
-    """Read and check the manifests and mutants below `directory`: all, or those of the named protocol modules.
+    """Load and validate the manifests under `directory`.
+
+    Returns:
+        The suite, restricted to `modules` if any are given.
 
     Raises:
-        TlaError: names the file, entry and field at fault.
+        TlaError: A manifest is invalid. The message names the file, entry and field.
     """
     paths = sorted(directory.rglob("*.toml"))
     if missing := sorted(set(modules) - {path.stem for path in paths}) or ([] if paths else ["*"]):
@@ -134,7 +139,7 @@ def load_suite(directory: Path, modules: Collection[str] = ()) -> Suite:
     suite = Suite(directory, tuple(configs), tuple(mutants), lint_exempt)
     _check_suite(suite)
     mutants = [each for each in mutants if not modules or each.source.stem in modules]
-    needed = {each.config for each in mutants}  # a mutant may be judged by the config of another module
+    needed = {each.config for each in mutants}  # a mutant may use another module's config
     configs = [each for each in configs if not modules or each.source.stem in modules or each.name in needed]
     return Suite(directory, tuple(configs), tuple(mutants), lint_exempt)
 
@@ -209,7 +214,7 @@ def _check_suite(suite: Suite) -> None:
     for mutant in suite.mutants:
         where = f"{mutant.source}: mutant {mutant.name!r}"
         if (mutant.module, mutant.name) in seen:
-            raise TlaError(f"{where} is there twice")
+            raise TlaError(f"{where} is defined twice")
         seen.add((mutant.module, mutant.name))
         if mutant.config not in names:
             raise TlaError(f"{where}: config {mutant.config!r} is in no manifest")
@@ -223,24 +228,24 @@ def _check_files(config: Config) -> None:
         if not path.is_file():
             raise TlaError(f"{where}: there is no {path}")
     if config.cfg and config.name == config.module:
-        raise TlaError(f"{where}: cfg is for variants; this config is {config.file.name} as it stands")
+        raise TlaError(f"{where}: cfg is only for variants; edit {config.file.name} instead")
     try:
         cfg = config.read()
     except TlaError as error:
         raise TlaError(f"{where}: {error}") from None
     if not cfg.has("CHECK_DEADLOCK"):
-        raise TlaError(f"{where}: {config.file.name} does not say CHECK_DEADLOCK FALSE, or TRUE")
+        raise TlaError(f"{where}: {config.file.name} must set CHECK_DEADLOCK to FALSE or TRUE")
     checked = (*cfg.invariants, *cfg.properties)
     for name in (*config.properties, config.violates):
         if name and name != "Deadlock" and name not in checked:
-            raise TlaError(f"{where}: {name!r} is none of the invariants and properties that it checks")
+            raise TlaError(f"{where}: {name!r} is not among the invariants and properties that it checks")
     if config.violates in cfg.properties and len(cfg.properties) > 1:
-        raise TlaError(f"{where}: who has to violate property {config.violates!r} must check no other property")
+        raise TlaError(f"{where}: a config that violates property {config.violates!r} must check no other property")
     if config.kind == "liveness":
         if not cfg.properties:
             raise TlaError(f"{where}: a liveness config needs a PROPERTY")
         for keyword in ("SYMMETRY", "VIEW", "CONSTRAINT", "ACTION_CONSTRAINT"):
             if cfg.has(keyword):
-                raise TlaError(f"{where}: {keyword} makes liveness checking wrong; bound by guards instead")
+                raise TlaError(f"{where}: {keyword} makes liveness checking unsound; bound by guards instead")
     if not config.violates and not checked:
         raise TlaError(f"{where}: it checks nothing")

@@ -1,4 +1,4 @@
-"""Reading what TLC prints with ``-tool``: numbered messages, never its prose around them."""
+"""Parses the numbered messages that TLC prints with `-tool`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _PRINTED = re.compile(r"(?m)^<<.*>>$")
 _REJECTED = re.compile(
     r"^(?:\*\*\*Parse Error\*\*\*|Semantic errors:)$(.*?)^(?:Residual|@!@!@)", re.DOTALL | re.MULTILINE
 )
-"""Errors of the parser, which stand outside of messages."""
+"""Matches parser errors, which are printed outside the numbered messages."""
 
 
 @attrs.frozen
@@ -63,7 +63,7 @@ class TraceState:
 
 @attrs.define
 class Output:
-    """All that matters of one run's output."""
+    """The parsed output of one TLC run."""
 
     finished: bool = False
     simulated: bool = False
@@ -73,14 +73,14 @@ class Output:
     depth: int | None = None
     coverage: dict[str, int] = attrs.field(factory=dict)
     trace: list[TraceState] = attrs.field(factory=list)
-    loop: str | None = None  # how a temporal counterexample goes on: "stuttering" or "back to state N"
+    loop: str | None = None  # how a temporal counterexample continues: "stuttering" or "back to state N"
     errors: list[str] = attrs.field(factory=list)
     version: str = ""
-    printed: list[str] = attrs.field(factory=list)  # tuples that the module printed by PrintT
+    printed: list[str] = attrs.field(factory=list)  # tuples that the module printed with PrintT
 
 
 def parse_messages(text: str) -> Iterator[Message]:
-    """The messages of an output in order. Lines outside of messages are skipped."""
+    """Yield the numbered messages in order, skipping any text between them."""
     found = list(START.finditer(text))
     for match in found:
         end = text.find(f"@!@!@ENDMSG {match[1]} @!@!@", match.end())
@@ -89,7 +89,7 @@ def parse_messages(text: str) -> Iterator[Message]:
 
 
 def parse_output(text: str) -> Output:
-    """Read a whole output."""
+    """Parse the complete output of a run."""
     out = Output()
     coverage: Counter[tuple[str, str]] = Counter()
     for message in parse_messages(text):
@@ -98,7 +98,7 @@ def parse_output(text: str) -> Output:
         elif message.code == COVERAGE_ACTION and (found := _COVERED.match(message.text)):
             coverage[found[1], found[2]] += int(found[4])
         else:
-            _take(out, message)
+            _apply_message(out, message)
     out.printed = _PRINTED.findall(text)
     if rejected := _REJECTED.search(text):
         out.errors.insert(0, " ".join(rejected[1].split())[:600])
@@ -107,7 +107,7 @@ def parse_output(text: str) -> Output:
     return out
 
 
-def _take(out: Output, message: Message) -> None:
+def _apply_message(out: Output, message: Message) -> None:
     code = message.code
     if code == SUCCESS:
         out.finished = True
@@ -121,7 +121,7 @@ def _take(out: Output, message: Message) -> None:
     elif code == VERSION:
         out.version = message.text
     elif code in (TRACE_STATE, STUTTERING, BACK_TO_STATE):
-        _take_state(out, message)
+        _apply_state(out, message)
     elif code in _VIOLATIONS:
         out.violated = out.violated or _parse_violated(message)
         if code in (INVARIANT_VIOLATED_AT_START, PROPERTY_VIOLATED_AT_START):
@@ -150,7 +150,7 @@ def _parse_violated(message: Message) -> str:
     return match[1] if match else " ".join(message.text.split())[:200]
 
 
-def _take_state(out: Output, message: Message) -> None:
+def _apply_state(out: Output, message: Message) -> None:
     if message.code == STUTTERING:
         out.loop = "stuttering"
         return
@@ -166,7 +166,7 @@ def _take_state(out: Output, message: Message) -> None:
 
 
 def parse_variables(body: str) -> dict[str, str]:
-    """Split the text of a state into variable and value. A state of one variable has no leading ``/\\``."""
+    r"""Split a printed state into values by variable. A single-variable state has no leading `/\`."""
     variables: dict[str, str] = {}
     name = None
     for line in body.splitlines():

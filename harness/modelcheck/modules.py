@@ -1,4 +1,4 @@
-"""Reads and changes the text of modules."""
+"""Reads and edits the source of TLA+ modules."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from harness.modelcheck.tools import TlaError, read_text
 
 
 def read_whole_text(path: Path) -> str:
-    """The text of a module, with the modules of its folder that it extends."""
+    """Return a module's text, followed by the modules that it extends from the same directory."""
     text = read_module(path)
     return text + read_extended_text(text, path.parent)
 
 
 def read_extended_text(text: str, *directories: Path) -> str:
-    """The texts of the modules in these folders that a module extends, and of those that they extend."""
+    """Return the text of all modules in `directories` that a module extends, transitively."""
     texts = [read_module(path) for path in _find_modules_after("EXTENDS", text, directories)]
     return "".join([*texts, *(read_extended_text(each, *directories) for each in texts)])
 
 
 def search_path(module: Path, library: Path) -> list[Path]:
-    """Return the folders in which TLC looks for modules under tla/check: beside `module`, then all of `library`."""
+    """Return the module search path that tla/check uses: the module's directory, then all of `library`."""
     return [module.parent, *sorted({path.parent for path in library.rglob("*.tla")})]
 
 
 def read_used_modules(module: Path, *directories: Path) -> dict[Path, str]:
-    """Read a module, and the modules in these folders that it extends or instantiates, directly or through others."""
+    """Read a module and everything in `directories` that it transitively extends or instantiates."""
     texts, waiting = dict[Path, str](), [module]
     while waiting:
         if (path := waiting.pop()) not in texts:
@@ -49,17 +49,17 @@ def _find_modules_after(keyword: str, text: str, directories: Sequence[Path]) ->
 
 
 def read_module(path: Path) -> str:
-    """The text of a module up to its end: TLC reads no further."""
+    """Return a module's text up to the closing `====`, where TLC stops reading."""
     text = read_text(path)
     end = re.search(r"(?m)^====(?==*$)", blank(text))
     return text[: end.end() if end else None] + "\n"
 
 
 def replace_once(text: str, find: str, replace: str) -> str:
-    """Replace the one occurrence of a text.
+    """Return `text` with the single occurrence of `find` replaced.
 
     Raises:
-        TlaError: it occurs not at all or more than once, or the replacement changes nothing.
+        TlaError: `find` does not occur exactly once, or equals `replace`.
     """
     count = text.count(find)
     if count != 1:

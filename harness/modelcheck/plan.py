@@ -1,4 +1,4 @@
-"""Turning the manifest into runs: configs, liveness models without their fairness, and mutants."""
+"""Turns manifests into TLC tasks: configs, liveness models without fairness, and mutants."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TIMEOUT_S = {"quick": 1200.0, "full": 2400.0, "simulation": 1200.0}
 
 @attrs.frozen
 class Task:
-    """One row of the table to come: a job for TLC and how to judge its run."""
+    """A TLC job and the check for its result. Each task is one row of the report."""
 
     category: str  # "config", "unfair" or "mutant"
     module: str
@@ -36,14 +36,16 @@ class Task:
 def plan(
     suite: Suite, *, tiers: frozenset[str], only: Sequence[str] = (), stale: list[str] | None = None
 ) -> list[Task]:
-    """All tasks of these tiers whose name, `Module/name` or module matches one of the globs `only`, if there are any.
+    """Return the selected tasks, most expensive first.
 
-    The dearest come first. If `stale` is given, it gets the error of each mutant that does not fit the specification
-    any more, and the other tasks are planned: whoever changes a rule often changes the text that a mutant quotes.
+    Args:
+        suite: The configs and mutants.
+        tiers: The tiers to include.
+        only: Globs matched against the name, the module and `Module/name`. Empty selects all.
+        stale: If given, collects errors for mutants that no longer apply, so that the other tasks can still run.
 
     Raises:
-        TlaError: when a mutant does not apply exactly once, names a property that its config does not
-            check, or a glob matches nothing.
+        TlaError: A glob matches nothing, or a mutant does not apply or names a property that its config does not check.
     """
     patterns = only or ["*"]
     matched: set[str] = set()
@@ -53,7 +55,7 @@ def plan(
         matched.update(found)
         return bool(found)
 
-    covered = tiers != {"quick"}  # counting how often actions take place doubles the time of a run
+    covered = tiers != {"quick"}  # action coverage doubles the run time
     tasks: list[Task] = []
     for config in suite.configs:
         if config.tier not in tiers:
@@ -79,7 +81,7 @@ def plan(
 
 
 def make_config_task(config: Config) -> Task:
-    """The task of one config."""
+    """Return the task that checks a config."""
     cfg = config.read()
     checks = config.properties or (*cfg.invariants, *cfg.properties)
     return Task(
@@ -94,9 +96,9 @@ def make_config_task(config: Config) -> Task:
 
 
 def make_file_task(module: Path, cfg: Cfg, library: Path) -> Task:
-    """The task of a model that is in no manifest. Modules that are not beside it come from `library`."""
+    """Return the task for a model without a manifest. `library` supplies modules missing from its directory."""
     job = Job(
-        label=f"{module.name}-{zlib.crc32(bytes(module)):08x}",  # modules of one name may be checked at the same time
+        label=f"{module.name}-{zlib.crc32(bytes(module)):08x}",  # same-named modules may be checked concurrently
         directory=module.parent,
         module=module.stem,
         cfg_text=cfg.render(),
@@ -124,7 +126,7 @@ def _make_job(config: Config, cfg: Cfg) -> Job:
 
 
 def _make_unfair_tasks(config: Config) -> list[Task]:
-    """A liveness property that holds without fairness says nothing about progress: each must fail without it."""
+    """Return tasks that require each liveness property to fail without fairness, which shows it is not vacuous."""
     cfg = config.read()
     bare = cfg.without_fairness(config.unfair_init, config.unfair_next)
     tasks, names = [], config.properties or cfg.properties
@@ -150,7 +152,7 @@ def _make_violation_checker(name: str, cfg: Cfg) -> Callable[[Run], Verdict]:
 
 
 def make_mutant_task(suite: Suite, mutant: Mutant) -> Task:
-    """The task of one mutant: its config on the changed module, checking only the property that is to kill it."""
+    """Return the task that checks a mutated module against only the property that should kill it."""
     where = f"{mutant.source}: mutant {mutant.name!r}"
     config = suite.config(mutant.config)
     try:
@@ -181,10 +183,10 @@ def make_mutant_task(suite: Suite, mutant: Mutant) -> Task:
 
 
 def mutate(text: str, mutant: Mutant, where: str) -> str:
-    """Replace the one occurrence of each of the mutant's texts.
+    """Return `text` with the mutant's edits applied.
 
     Raises:
-        TlaError: when a text occurs not at all or more than once, or its replacement changes nothing.
+        TlaError: An edit does not match exactly once, or changes nothing.
     """
     found, given = ((each,) if isinstance(each, str) else each for each in (mutant.find, mutant.replace))
     try:

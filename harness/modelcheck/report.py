@@ -1,4 +1,4 @@
-"""The table of results, for people (rich) and for programs (JSON)."""
+"""Formats model checking results as a table or as JSON."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HEADINGS = ("module", "config", "property", "result", "generated", "distinct", "
 
 
 def format_result(outcome: Outcome) -> str:
-    """One word for the table; the reasons of a surprise are printed below it."""
+    """Return the short result label for the table."""
     if not outcome.verdict.finished:
         return "NOT FINISHED"
     if not outcome.verdict.ok:
@@ -40,13 +40,13 @@ def _format_cells(outcome: Outcome) -> tuple[str, ...]:
 
 
 def sort_outcomes(outcomes: Iterable[Outcome]) -> list[Outcome]:
-    """Module by module: configs, unfair models; then mutants."""
+    """Sort by module, with configs before unfair models, and all mutants last."""
     rank = {"config": 1, "unfair": 2, "mutant": 3}
     return sorted(outcomes, key=lambda o: (rank[o.task.category] == 3, o.task.module, rank[o.task.category]))
 
 
 def print_table(outcomes: Sequence[Outcome], console: Console) -> None:
-    """One table with a row for each run, then the mutants' score and every surprise."""
+    """Print one row per run, followed by the summary."""
     table = Table(*HEADINGS, title="Model checking", title_justify="left")
     for column in table.columns[4:]:
         column.justify = "right"
@@ -61,8 +61,7 @@ def print_table(outcomes: Sequence[Outcome], console: Console) -> None:
 
 
 def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
-    """The mutants' score, what was run, each surprise with the file that holds TLC's output, and what to do about runs
-    that were cut off."""
+    """Return summary lines with the mutation score, run counts, unexpected results and timeouts."""
     mutants = [o for o in outcomes if o.task.category == "mutant"]
     bad = [o for o in outcomes if o.verdict.surprises]
     late = [o for o in outcomes if not o.verdict.finished]
@@ -73,20 +72,22 @@ def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
     lines.append(f"runs: {len(outcomes)}, surprises: {len(bad)}{unfinished}")
     repeated = sum(o.run.repeated for o in outcomes)
     if repeated:
-        lines.append(f"{repeated} of them from earlier runs of the same specification (make clean deletes these)")
+        lines.append(
+            f"{repeated} of them cached from earlier runs of the same specification (make clean deletes these)"
+        )
     for outcome in bad:
         lines += [
             f"SURPRISE {outcome.task.module} {outcome.task.name}: {text} ({outcome.run.output_file})"
             for text in outcome.verdict.surprises
         ]
     if late:
-        names = ", ".join(f"{o.task.module} {o.task.name} (not within {o.task.job.timeout_s:.0f} s)" for o in late)
-        lines.append(f"NOT FINISHED: {names}. Run again when the computer is less busy.")
+        names = ", ".join(f"{o.task.module} {o.task.name} (timed out after {o.task.job.timeout_s:.0f} s)" for o in late)
+        lines.append(f"NOT FINISHED: {names}. Run again when the machine is less busy.")
     return lines
 
 
 def as_json(outcomes: Sequence[Outcome], notes: Sequence[str], stale: Sequence[str]) -> str:
-    """One object: `ok`, `notes`, `mutants` and a list of `runs`. `stale`: why some mutants could not run."""
+    """Return the results as a JSON object. `stale` lists the errors of mutants that could not run."""
     mutants = [o for o in outcomes if o.task.category == "mutant"]
     document = {
         "ok": not stale and all(o.verdict.ok for o in outcomes),

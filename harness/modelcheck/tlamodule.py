@@ -1,4 +1,4 @@
-"""A shallow reading of TLA+ modules: variables, definitions, who calls what. Enough for the lint, no parser."""
+"""Extracts variables, definitions and calls from TLA+ modules. It is enough for linting, but not a full parser."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _COMMENT_BRACKET = re.compile(r"\(\*|\*\)")
 
 @attrs.frozen
 class Actor:
-    """Who performs an action, and the parameter that names the individual."""
+    """The role that performs an action, and the parameter that identifies the process."""
 
     owner: str
     parameter: str | None
@@ -30,7 +30,7 @@ class Actor:
 
 @attrs.frozen
 class Definition:
-    """An operator. In `body` comments and strings are blanked, so that offsets still fit the file."""
+    """An operator definition. Comments and strings in `body` are replaced by spaces, which preserves offsets."""
 
     name: str
     parameters: tuple[str, ...]
@@ -40,13 +40,13 @@ class Definition:
     actors: tuple[Actor, ...] = ()
 
     def line_of(self, offset: int) -> int:
-        """Line number in the file of a place in the body."""
+        """Return the file's line number for an offset in the body."""
         return self.body_line + self.body.count("\n", 0, offset)
 
 
 @attrs.frozen
 class Mention:
-    """A variable in a piece of text."""
+    """An occurrence of a variable in source text."""
 
     variable: str
     offset: int
@@ -56,7 +56,7 @@ class Mention:
 
 @attrs.frozen(slots=False)
 class TlaModule:
-    """The pieces of one module."""
+    """A module's variables, their owners, and its definitions."""
 
     lines: tuple[str, ...]
     variables: tuple[str, ...]
@@ -72,7 +72,7 @@ class TlaModule:
         return _compile_any_word(self.definitions)
 
     def find_mentions(self, text: str) -> Iterator[Mention]:
-        """All mentions of variables, except below UNCHANGED and as a record's field."""
+        """Yield variable occurrences, excluding record fields and operands of UNCHANGED."""
         text = _blank_unchanged(text)
         for match in self._variable_pattern.finditer(text):
             after = text[match.end() :]
@@ -87,7 +87,7 @@ class TlaModule:
             yield Mention(match[0], match.start(), _parse_index(match[0], after.removeprefix("'")), written)
 
     def find_calls(self, text: str) -> Iterator[tuple[str, tuple[str, ...], int]]:
-        """All operators of this module used in a text: name, arguments, offset."""
+        """Yield (name, arguments, offset) for each use of this module's operators."""
         text = _blank_unchanged(text)
         for match in self._call_pattern.finditer(text):
             if text[: match.start()].endswith((".", "!")) and not text[: match.start()].endswith(".."):
@@ -98,7 +98,7 @@ class TlaModule:
 
 
 def parse_module(text: str) -> TlaModule:
-    """Read a module's text."""
+    """Parse a module's text."""
     clean = blank(text)
     variables, owners = _read_variables(text, clean)
     names = [*_DEFINITION.finditer(clean), *_FUNCTION.finditer(clean)]
@@ -118,7 +118,7 @@ def parse_module(text: str) -> TlaModule:
 
 
 def find_misread_lines(text: str) -> Iterator[str]:
-    """Yield each line with a definition or variables that `parse_module` would miss, or would take out of a LET."""
+    """Yield lines whose declarations `parse_module` would miss, or mistake for top-level ones inside a LET."""
     clean, depth = blank(text), 0
     read = {match.end() for pattern in (_DEFINITION, _FUNCTION, _VARIABLES) for match in pattern.finditer(clean)}
     for match in re.finditer(r"\b(?:LET|IN|VARIABLES?)\b|(?<!=)==(?!=)", clean):
@@ -129,7 +129,7 @@ def find_misread_lines(text: str) -> Iterator[str]:
 
 
 def blank(text: str, *, strings: bool = True) -> str:
-    """Replace comments, which may be nested, and strings by spaces of the same shape."""
+    """Replace comments (including nested ones) and optionally strings with spaces, preserving line breaks."""
     parts, end = [], 0
     while found := _COMMENT_OR_STRING.search(text, end):
         parts.append(text[end : found.start()])
@@ -162,7 +162,7 @@ def _read_variables(text: str, clean: str) -> tuple[tuple[str, ...], dict[str, s
 
 
 def _actors_above(text: str, start: int) -> tuple[Actor, ...]:
-    """The @actor line in the comments that touch a definition from above."""
+    """Parse the @actor annotation in the comments directly above a definition."""
     for line in reversed(text[:start].split("\n")[:-1]):
         if not line.strip().startswith(("\\*", "(*")):
             return ()
@@ -179,7 +179,7 @@ def _compile_any_word(names: Iterable[str]) -> re.Pattern[str]:
 
 
 def _blank_unchanged(text: str) -> str:
-    """Blank what stands under UNCHANGED, and the subscript of [A]_v and <<A>>_v."""
+    """Replace UNCHANGED expressions with spaces."""
 
     def spaces(match: re.Match[str]) -> str:
         return re.sub(r"[^\n]", " ", match[0])
@@ -188,7 +188,7 @@ def _blank_unchanged(text: str) -> str:
 
 
 def _parse_index(variable: str, rest: str) -> str | None:
-    """`h` of ``v[h]``, ``v[h].x`` and ``v' = [v EXCEPT ![h] = ...]``; None when the variable is used as a whole."""
+    """Return `h` for `v[h]`, `v[h].x` or `v' = [v EXCEPT ![h] = ...]`, or None if `v` is not indexed."""
     direct = re.match(r"\s*\[\s*(\w+)\s*[\],]", rest)
     if direct:
         return direct[1]
@@ -202,7 +202,7 @@ def _parse_index(variable: str, rest: str) -> str | None:
 
 
 def _common_index(text: str) -> str | None:
-    """The one index of all ``![i]`` at the outer level of an EXCEPT, or None when they differ."""
+    """Return the index shared by all top-level `![i]` clauses of an EXCEPT, or None if they differ."""
     depth = 0
     indices: set[str] = set()
     for match in re.finditer(r"!\s*\[\s*([^\],]*?)\s*[\],]|[\[({]|[\])}]", text):

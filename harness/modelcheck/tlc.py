@@ -1,4 +1,4 @@
-"""Runs TLC in a private folder: on all states of a model, on random behaviours, on a changed module."""
+"""Runs TLC and its parser in temporary directories."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ EXIT_DEADLOCK = 11
 EXIT_INVARIANT = 12
 EXIT_PROPERTY = 13
 RESULTS = EXIT_OK, EXIT_DEADLOCK, EXIT_INVARIANT, EXIT_PROPERTY
-"""All other exit codes mean that TLC, or what killed it, kept it from a result."""
+"""The conclusive exit codes. Any other means that TLC failed or was killed."""
 
 
 @attrs.frozen
 class Simulation:
-    """Random behaviours instead of all behaviours."""
+    """Settings for checking random behaviors instead of the full state space."""
 
     num: int
     depth: int
@@ -40,7 +40,7 @@ class Simulation:
 
 @attrs.frozen
 class Job:
-    """A task for TLC. `overlay` replaces files of the specification's folder (file name to text)."""
+    """One TLC invocation. `overlay` maps file names to text that overrides the files in `directory`."""
 
     label: str
     directory: Path
@@ -50,13 +50,13 @@ class Job:
     coverage: bool = False
     simulate: Simulation | None = None
     overlay: Mapping[str, str] = attrs.field(factory=dict)
-    short: bool = False  # takes seconds: the JVM's optimising compiler would cost more than it gains
+    short: bool = False  # runs for seconds, too briefly for the optimizing JIT to pay off
     heap_mb: int = 3072
     timeout_s: float = 600.0
-    dump: Path | None = None  # where to write the graph of all states, in Graphviz's form with names of actions
+    dump: Path | None = None  # where to write the state graph, in Graphviz format with action labels
 
     def read_files(self) -> dict[str, str]:
-        """Read the modules that TLC gets, by file name. A copied folder may have links to nothing: skip them."""
+        """Return the module sources by file name, skipping dangling symlinks."""
         paths = (path for path in self.directory.glob("*.tla") if path.is_file())
         return {path.name: read_text(path) for path in paths} | dict(self.overlay)
 
@@ -70,20 +70,20 @@ class Run:
     output: Output
     output_file: Path
     repeated: bool = False
-    """True if an earlier run of the same job on the same specification gave this output."""
+    """Whether the result came from the cache."""
 
 
 def find_violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
-    """Return the name of the property that a run found violated, or None.
+    """Return the name of the violated property, or None.
 
     Raises:
-        TlaError: it came to no result, or TLC's messages and its exit code contradict each other.
+        TlaError: The run was inconclusive, or TLC's output contradicts its exit code.
     """
     output = run.output
     if run.exit_code is None:
-        raise TlaError(f"TLC was ended after {run.seconds:.0f} s, without a result")
+        raise TlaError(f"TLC was stopped after {run.seconds:.0f} s, without a result")
     if output.violated is not None and run.exit_code in (EXIT_DEADLOCK, EXIT_INVARIANT, EXIT_PROPERTY):
-        # TLC names no temporal property and gives a refinement's action by its place: the name is the cfg's.
+        # TLC does not name a violated temporal property or refinement, so take the name from the cfg.
         named = output.violated in ("Deadlock", *cfg.invariants, *cfg.properties) or len(cfg.properties) != 1
         return output.violated if named else cfg.properties[0]
     if output.errors:
@@ -97,22 +97,27 @@ def find_violated(run: Run, cfg: Cfg, *, simulated: bool = False) -> str | None:
 
 
 def check_syntax(module: Path) -> None:
-    """Have TLC's parser read a module, and those that it extends.
+    """Run TLC's parser on a module and those that it extends.
 
     Raises:
-        TlaError: the parser refuses one of them.
+        TlaError: The parser reported an error.
     """
     done = _parse(module, "tla2sany.SANY")
     if done.returncode != EXIT_OK or "*** Errors" in done.stdout:  # SANY exits with 0 after semantic errors
-        said = [line.strip() for line in done.stdout.splitlines() if line.strip()]
-        start = next((at for at, line in enumerate(said) if line.startswith("***") and "SANY" not in line), 0)
-        raise TlaError(f"TLC refuses {module.name}: {' '.join(said[start : start + 4])}")
+        lines = [line.strip() for line in done.stdout.splitlines() if line.strip()]
+        start = next((at for at, line in enumerate(lines) if line.startswith("***") and "SANY" not in line), 0)
+        raise TlaError(f"TLC cannot parse {module.name}: {' '.join(lines[start : start + 4])}")
 
 
 def temporal_by_name(module: Path, directories: list[Path]) -> dict[str, bool]:
-    """Ask TLC's parser for each definition of a module, inherited ones too, whether it is a temporal formula.
+    """Return whether each definition, including inherited ones, is a temporal formula.
 
-    `directories`: the search path for other modules. Raises TlaError if the parser fails.
+    Args:
+        module: The module to parse.
+        directories: The search path for other modules.
+
+    Raises:
+        TlaError: The parser failed.
     """
     paths = (word for directory in directories for word in ("-I", str(directory.absolute())))
     done = _parse(module, "tla2sany.xml.XMLExporter", "-o", *paths)  # -o: fetch no schema
@@ -128,7 +133,7 @@ def temporal_by_name(module: Path, directories: list[Path]) -> dict[str, bool]:
 
 
 def _parse(module: Path, *program: str) -> subprocess.CompletedProcess[str]:
-    """Run a program of TLC's parser on a module."""
+    """Run one of the SANY parser tools on a module."""
     tools = find_tools()
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
         java = [str(tools.java), "-XX:+UseSerialGC", *_short_options(tools), f"-Djava.io.tmpdir={name}"]
@@ -143,10 +148,13 @@ def run_once(job: Job) -> Run:
 
 
 def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) -> Run:
-    """Run TLC to its end, its timeout or `stop`, keeping its output in `output_file`.
+    """Run TLC until it finishes, times out or `stop` is set, and write its output to `output_file`.
 
-    The modules are copied into a fresh folder, which also holds TLC's metadata and the standard modules that it
-    unpacks: two runs that start in the same second would otherwise collide. The folder is deleted afterwards.
+    Each run gets a temporary directory for its modules and TLC's metadata. Otherwise, runs that start in the same
+    second would collide.
+
+    Returns:
+        The exit code and parsed output.
     """
     output_file.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="callboard-") as name:
@@ -160,7 +168,7 @@ def run_tlc(job: Job, tools: Tools, output_file: Path, stop: threading.Event) ->
             try:
                 exit_code = _wait(process, started + job.timeout_s, stop)
             finally:
-                _end(process)
+                _kill(process)
         seconds = time.monotonic() - started
     return Run(exit_code, seconds, parse_output(read_text(output_file)), output_file)
 
@@ -194,23 +202,22 @@ def _prepare(job: Job, tools: Tools, directory: Path) -> list[str]:
 
 
 def _short_options(tools: Tools) -> list[str]:
-    """Return the JVM's options for a run of seconds. Most of such a run loads classes and touches new memory."""
+    """Return JVM options for short runs, which are dominated by class loading and page faults."""
     options = ["-XX:TieredStopAtLevel=1", "-Xmn32m", "-XX:+UseTransparentHugePages"]
     if (archive := archive_path(tools)).exists():
         options.append(f"-XX:SharedArchiveFile={archive}")
-    # A JVM that cannot use huge pages or the archive runs without them. Its warning would be among TLC's output.
+    # Huge pages and the archive are optional. Keep the JVM's warnings about them out of TLC's output.
     return [*options, "-XX:+IgnoreUnrecognizedVMOptions", "-XX:-PrintWarnings", "-Xlog:disable"]
 
 
 def archive_path(tools: Tools) -> Path:
-    """Return the place of the archive of TLC's classes. An archive fits only one Java and one jar."""
+    """Return the path of the class archive, which is specific to the Java binary and the jar."""
     files = [(str(path), path.stat().st_mtime_ns) for path in (tools.java, tools.jar)]
     return _ARCHIVES / f"{hashlib.sha256(repr(files).encode()).hexdigest()[:16]}.jsa"
 
 
 def archive_classes(job: Job, tools: Tools) -> None:
-    """Archive the classes that TLC loads for `job`, so that later short runs start sooner. Does nothing if the archive
-    exists, or if this Java cannot make one."""
+    """Archive the classes that `job` loads, unless the archive exists or this Java cannot create one."""
     archive = archive_path(tools)
     if archive.exists():
         return
@@ -226,12 +233,12 @@ def archive_classes(job: Job, tools: Tools) -> None:
         ):
             if subprocess.run(command, cwd=directory / "spec", capture_output=True, check=False).returncode != EXIT_OK:
                 return
-        made.replace(archive)  # other runs must not see a part of the archive
+        made.replace(archive)  # atomic, so that other runs never see a partial archive
 
 
 def build_options(job: Job) -> list[str]:
-    """TLC's options, without the paths of this run."""
-    # The fingerprint function is fixed so that two runs of the same model are the same run.
+    """Return TLC's options, excluding the temporary paths."""
+    # A fixed fingerprint function makes runs reproducible.
     options = ["-tool", "-nowarning", "-checkpoint", "0", "-fp", "0", "-workers", "1"]
     if job.simulate is None:
         options += ["-lncheck", "final"]
@@ -254,7 +261,7 @@ def _wait(process: subprocess.Popen[bytes], deadline: float, stop: threading.Eve
     return process.returncode
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _kill(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()

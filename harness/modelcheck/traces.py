@@ -1,4 +1,4 @@
-"""Has TLC decide which recorded traces are behaviours of a specification: all of them in one start of TLC."""
+"""Uses TLC to check that recorded traces are behaviors of a specification, many traces per TLC run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from harness.modelcheck.tools import TlaError
 from harness.modelcheck.values import parse_value, to_tla
 
 TIMEOUT_S = 1200.0
-_OF_TRACES = {"traceNumber", "lineNumber"}
+_TRACE_VARIABLES = {"traceNumber", "lineNumber"}
 
 Line = dict[str, Any]
 """One line of a trace: `name`, the action, and whatever fields the trace specification reads."""
@@ -25,7 +25,7 @@ def _as_tuple(lines: Iterable[Line]) -> tuple[Line, ...]:
 
 @frozen
 class Trace:
-    """A recorded trace: what it is about, its lines, and what `TraceSpec` has to know of it besides."""
+    """A recorded trace, with a label and the constants that its `TraceSpec` needs."""
 
     label: str
     lines: tuple[Line, ...] = field(converter=_as_tuple)
@@ -34,12 +34,16 @@ class Trace:
 
 @frozen
 class TraceSpec:
-    """A trace specification: the file of a module that extends the specification, which is in `directory`, and the
-    generated module TraceData.
+    """A TLA+ module that maps trace lines to the actions of a specification.
 
-    From all traces of a run: `constants` of the cfg, as TLA+ text, and `data`, further definitions of TraceData.
-    `encode`: a line as the module reads it, given all traces. `sources_max`: so many traces, and changes of them, are
-    judged in one start of TLC.
+    Attributes:
+        path: The module. It extends the specification and the generated module TraceData.
+        directory: The specification's directory.
+        constants: Returns the .cfg constant assignments for a batch of traces.
+        invariants: The invariants that every step must preserve.
+        data: Returns additional TraceData definitions for a batch.
+        sources_max: The maximum number of original traces per batch, not counting their mutations.
+        encode: Converts a line for the module, given its trace and the batch.
     """
 
     path: Path
@@ -53,8 +57,7 @@ class TraceSpec:
 
 @frozen
 class Mismatch:
-    """The reason why a trace was rejected: the first line that no step takes, and the state before it. `breaks`: the
-    invariant that the step would break, if it is that."""
+    """The first trace line that matches no step, the state `before` it, and the invariant that it `breaks`, if any."""
 
     number: int
     line: Mapping[str, Any]
@@ -68,13 +71,13 @@ class Mismatch:
 
     @property
     def why(self) -> str:
-        """The reason in words."""
+        """A human-readable reason."""
         return f"the step would break {self.breaks}" if self.breaks else "no step of the specification does this"
 
 
 @define
 class ValidationResult:
-    """The positions of the accepted traces, and the cost."""
+    """The indexes of the accepted traces, and TLC's run time and state count."""
 
     accepted: set[int]
     seconds: float
@@ -82,10 +85,10 @@ class ValidationResult:
 
 
 def validate_traces(spec: TraceSpec, traces: Sequence[Trace]) -> ValidationResult:
-    """Find out which of the traces are behaviours of the specification.
+    """Return which traces are behaviors of the specification.
 
     Raises:
-        TlaError: TLC came to no result, for instance since a line does not fit the module.
+        TlaError: TLC failed, for example on a malformed line.
     """
     validation = ValidationResult(set(), 0.0, 0)
     for chosen in _split_batches(traces, spec.sources_max):
@@ -98,7 +101,7 @@ def validate_traces(spec: TraceSpec, traces: Sequence[Trace]) -> ValidationResul
 
 
 def _split_batches(traces: Sequence[Trace], sources_max: int) -> list[list[int]]:
-    """Positions of traces, so many sources together: changed traces have the constants of the one they came from."""
+    """Group trace indexes into batches. Mutations stay with their original, whose constants they share."""
     sources: dict[int, int] = {}
     batches: dict[int, list[int]] = {}
     for at, trace in enumerate(traces):
@@ -108,31 +111,30 @@ def _split_batches(traces: Sequence[Trace], sources_max: int) -> list[list[int]]
 
 
 def diagnose(spec: TraceSpec, trace: Trace) -> Mismatch:
-    """Find out why a trace is rejected.
+    """Return the reason why a trace is rejected.
 
     Raises:
-        TlaError: it is accepted, or TLC came to no result.
+        TlaError: The trace is accepted, or TLC failed.
     """
     number = max(_parse_printed(_run(spec, [trace], "PrintT(<<lineNumber>>)")))
     if number > len(trace.lines):
         raise TlaError(f"trace {trace.label} is accepted")
     state = _run(spec, [trace], f"lineNumber # {number}").output.trace[-1].variables
-    before = {name: to_tla(parse_value(value)) for name, value in state.items() if name not in _OF_TRACES}
+    before = {name: to_tla(parse_value(value)) for name, value in state.items() if name not in _TRACE_VARIABLES}
     unsafe = _run(spec, [trace], "TRUE", checking=False).output.violated
     return Mismatch(number, trace.lines[number - 1], before, unsafe)
 
 
 def _parse_printed(run: Run) -> list[int]:
-    """The numbers that a finished run printed."""
+    """Return the numbers that a finished run printed."""
     if not run.output.finished or run.output.errors:
         what = run.output.errors[0] if run.output.errors else f"it ended with exit code {run.exit_code}"
-        raise TlaError(f"TLC could not judge the traces: {what}")
+        raise TlaError(f"TLC could not validate the traces: {what}")
     return [parse_value(each)[0] for each in run.output.printed]
 
 
 def _run(spec: TraceSpec, traces: Sequence[Trace], report: str, *, checking: bool = True) -> Run:
-    """Follow traces through the specification. `report`: a formula that TLC evaluates in each state. `checking`: steps
-    that would violate an invariant are not taken."""
+    """Replay traces, evaluating `report` in each state. `checking` disables steps that violate an invariant."""
     cfg = [
         "INIT TraceRunInit",
         "NEXT TraceRunNext",
@@ -174,7 +176,7 @@ def _run(spec: TraceSpec, traces: Sequence[Trace], report: str, *, checking: boo
 
 
 def _trace_data(spec: TraceSpec, traces: Sequence[Trace]) -> str:
-    """The module that trace specifications extend: the traces, and the line to be taken next."""
+    """Generate the TraceData module, which defines the traces and the current line."""
     rows = ["---- MODULE TraceData ----", "EXTENDS Integers, Sequences, TLC", "VARIABLES traceNumber, lineNumber"]
     rows += [f"{name} == {to_tla(value)}" for name, value in spec.data(traces).items()]
     for at, trace in enumerate(traces, start=1):

@@ -1,6 +1,6 @@
-"""TLA+ values as Python values: read as TLC prints them, and written as TLA+.
+"""Converts between TLA+ values, as TLC prints them, and Python values.
 
-A set is a frozenset; a tuple or sequence is a tuple, and so is a function over 1..n, which TLC prints like one.
+Sets become frozensets. Tuples, sequences and functions over 1..n become tuples.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ class Word(str):
 
 
 class Record(dict[Any, Any]):
-    """A record or function that compares by content and can be an element of a set. It must not be changed."""
+    """A hashable record or function. It must not be mutated."""
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(frozenset(self.items()))
@@ -71,7 +71,7 @@ class _Reader:
         raise ValueError(f"no value starts with {head!r}")
 
     def _read_number(self, number: int) -> Value:
-        """A number, or the interval that TLC prints for some sets of numbers."""
+        """Read a number, or an interval `a..b`."""
         if self.peek() != "..":
             return number
         self.take()
@@ -106,10 +106,10 @@ class _Reader:
 
 
 def parse_value(text: str) -> Value:
-    """Read one value.
+    """Return the Python form of a value that TLC printed.
 
     Raises:
-        ValueError: when the text is not a value as TLC prints it.
+        ValueError: The text is malformed.
     """
     reader = _Reader(text)
     value = reader.read_value()
@@ -119,7 +119,7 @@ def parse_value(text: str) -> Value:
 
 
 def to_tla(value: Value) -> str:
-    """A value in TLA+."""
+    """Format a value as TLA+."""
     if isinstance(value, bool):
         return str(value).upper()
     if isinstance(value, str) and not isinstance(value, Word):

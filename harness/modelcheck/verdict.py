@@ -1,4 +1,4 @@
-"""Deciding whether a run came out as expected."""
+"""Compares TLC results with the manifest's expectations."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from harness.modelcheck.tools import TlaError
 
 @attrs.frozen
 class Verdict:
-    """`result` is what TLC found ("pass", "violated", "error"), or "timeout" if its time limit cut the run off.
+    """The assessment of one run.
 
-    `surprises`: what differs from the manifest.
+    Attributes:
+        result: "pass", "violated", "error" or "timeout".
+        violated: The violated property, if any.
+        surprises: The differences from the manifest.
     """
 
     result: str
@@ -23,17 +26,17 @@ class Verdict:
 
     @property
     def finished(self) -> bool:
-        """Whether TLC came to a result. A run without one shows nothing, neither good nor bad."""
+        """Whether TLC finished in time. A timeout is inconclusive."""
         return self.result != "timeout"
 
     @property
     def ok(self) -> bool:
-        """Whether everything came out as expected."""
+        """Whether the run finished with the expected result."""
         return self.finished and not self.surprises
 
 
 def classify_run(run: Run, cfg: Cfg, *, simulated: bool) -> Verdict:
-    """What TLC found, before any comparison."""
+    """Return TLC's result, without comparing it with the manifest."""
     if run.exit_code is None:
         return Verdict("timeout")
     try:
@@ -44,14 +47,14 @@ def classify_run(run: Run, cfg: Cfg, *, simulated: bool) -> Verdict:
 
 
 def check_run(config: Config, cfg: Cfg, run: Run) -> Verdict:
-    """Compare a run of a config with what its manifest says."""
+    """Compare a config's run with its manifest entry."""
     found = classify_run(run, cfg, simulated=config.simulate is not None)
     if found.surprises or not found.finished:
         return found
     if config.violates:
         return _check_violation(found, config.violates)
     if found.result == "violated":
-        return attrs.evolve(found, surprises=(f"{found.violated} is violated, but the config was to pass",))
+        return attrs.evolve(found, surprises=(f"{found.violated} is violated, but was expected to hold",))
     if run.output.distinct == 0:
         return Verdict("error", surprises=("nothing was checked: the model has no initial state",))
     surprises = [*_find_uncovered(config, run)]
@@ -62,14 +65,14 @@ def check_run(config: Config, cfg: Cfg, run: Run) -> Verdict:
 
 def _check_violation(found: Verdict, expected: str) -> Verdict:
     if found.result == "pass":
-        return attrs.evolve(found, surprises=(f"{expected} holds, but was to be violated",))
+        return attrs.evolve(found, surprises=(f"{expected} holds, but was expected to be violated",))
     if found.violated != expected:
         return attrs.evolve(found, surprises=(f"{found.violated} is violated instead of {expected}",))
     return found
 
 
 def check_violation(expected: str, cfg: Cfg, run: Run) -> Verdict:
-    """For mutants and models without fairness: exactly this property must be violated."""
+    """Check that a mutant or unfair model violates exactly the `expected` property."""
     found = classify_run(run, cfg, simulated=False)
     return found if found.surprises or not found.finished else _check_violation(found, expected)
 
@@ -81,7 +84,7 @@ def _find_uncovered(config: Config, run: Run) -> list[str]:
         return ["TLC reported no action coverage"]
     silent = sorted(name for name, count in run.output.coverage.items() if count == 0)
     surprises = [f"action {name} never fired" for name in silent if name not in config.coverage_exempt]
-    # An action over an empty set of constants is not in TLC's list at all; such an exemption is good.
+    # TLC omits actions quantified over an empty set, so an exemption for an unlisted action is valid.
     surprises += [
         f"action {name} is exempt from coverage, but fired"
         for name in sorted(config.coverage_exempt)

@@ -1,5 +1,5 @@
-"""Proofs for any number of hosts: z3 shows that lemmas of a TLA+ module are kept by each of its actions.
+"""Inductive safety proofs for any number of hosts: z3 checks that every action preserves a module's lemmas.
 
-The modules themselves are read (`reading`), so there is no second version of them. tla/Proofs.md shows
-how, and `harness.proof.theorems` has callboard's proofs.
+`evaluator` translates the TLA+ source directly, so there is no second copy to maintain. `theorems` defines callboard's
+proofs, and tla/Proofs.md explains them.
 """

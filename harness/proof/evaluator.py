@@ -1,8 +1,8 @@
-"""Reads TLA+: what an expression says of a state about which only some facts are known, and the steps of actions.
+"""Evaluates TLA+ expressions and actions over symbolic states.
 
-The reader refuses, with file, line and column, what it does not read as TLC does. Some expressions have a value only
-where something else holds: a function has one inside of its domain only. The reader notes this as a demand, and the
-proof has to show each demand.
+Anything that cannot be evaluated with TLC's semantics is rejected with its file, line and column. Some expressions are
+only partially defined, such as a function application outside its domain. For these the evaluator records a side
+condition (a "demand") that the proof must discharge.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ from harness.proof.symbols import (
 )
 
 Node = Any
-"""A node of the package tla's syntax tree."""
+"""A syntax tree node from the `tla` package."""
 
 
 def _make_operator(check: Callable[[Value], Value], operate: Callable[..., Value]) -> Callable[..., Value]:
-    """An operator whose operands all have to pass a check."""
+    """Return an operator that applies `check` to each operand first."""
     return lambda *operands: operate(*map(check, operands))
 
 
@@ -88,7 +88,7 @@ _OPERATORS: dict[tuple[str, int], Callable[..., Value]] = {
     (">=", 2): _make_operator(as_number, operator.ge),
 }
 DEPTH_MAX = 50
-"""Definitions that use each other, one within the other."""
+"""The maximum nesting depth of definitions."""
 
 _MODULE = re.compile(r".*?^={4,}[^\n]*\n", re.MULTILINE | re.DOTALL)
 _HEADER = re.compile(r"^-{4,}\s*MODULE\s+(\w+)", re.MULTILINE)
@@ -96,8 +96,10 @@ _HEADER = re.compile(r"^-{4,}\s*MODULE\s+(\w+)", re.MULTILINE)
 
 @attrs.frozen(eq=False)
 class Closure:
-    """An expression that a name stands for, with the names that it may use, and parameters if it is an operator. What
-    the variables are depends on where the name is used: a definition may prime its parameter."""
+    """An unevaluated expression, with its lexical scope and any parameters.
+
+    State variables are resolved at the point of use, because a definition may prime its parameter.
+    """
 
     node: Node
     scope: Scope
@@ -106,26 +108,26 @@ class Closure:
 
 @attrs.frozen(eq=False)
 class Scope:
-    """What names stand for: variables now and after the step, and parameters and bound names."""
+    """The bindings of unprimed variables (`now`), primed variables (`later`) and local `names`."""
 
     now: Mapping[str, Value]
     later: Mapping[str, Value] = attrs.field(factory=dict)
     names: Mapping[str, Value | Closure] = attrs.field(factory=dict)
     depth: int = 0
-    """How many definitions are being read around this one."""
+    """The number of enclosing definitions being evaluated."""
 
     def with_names(self, names: Mapping[str, Value | Closure]) -> Scope:
-        """The same with further names."""
+        """Return a copy with additional bindings."""
         return attrs.evolve(self, names={**self.names, **names})
 
     def after(self) -> Scope:
-        """As the state after the step sees it."""
+        """Return the scope for evaluating a primed expression."""
         return attrs.evolve(self, now=self.later, later={})
 
 
 @attrs.frozen(eq=False)
 class Step:
-    """One way in which an action can take place: under these conditions, with these values of variables after it."""
+    """One branch of an action: its enabling conditions and the resulting variable values."""
 
     action: str = ""
     conditions: tuple[Formula, ...] = ()
@@ -133,10 +135,12 @@ class Step:
 
 
 class Module:
-    """The definitions of a module and of those that it extends.
+    """An evaluator for a module and the modules that it extends.
 
-    `text`: of all these modules, each up to its end. `known`: what constants stand for, and definitions that mean
-    something else here. `shapes`: for each variable an example: `steps` refuses to give it a value of another shape.
+    Args:
+        text: The concatenated source of these modules.
+        known: Values for constants and overridden definitions.
+        shapes: An example value for each variable. `steps` rejects assignments of a different shape.
     """
 
     def __init__(self, text: str, known: Mapping[str, Value], shapes: Mapping[str, Value] | None = None) -> None:
@@ -146,9 +150,9 @@ class Module:
         self.variables: list[str] = []
         self.assumptions: list[Node] = []
         self.demands: dict[str, list[Formula]] = {}
-        """For each place in the text what has to hold there, or an expression has no value."""
+        """By source location, the side conditions under which an expression is defined."""
         self.possible: dict[str, bool] = {}
-        """For each condition of an action whether it may hold in some way of taking the step."""
+        """By source location, whether an action's condition may hold in at least one branch."""
         self._demanding = True
         self._files: list[tuple[int, str]] = []
         first = 0
@@ -178,7 +182,7 @@ class Module:
                 self.variables += [name.operator for name in unit.names]
 
     def locate(self, node: Node) -> str:
-        """File, line and column of an expression."""
+        """Return an expression's location as file:line:column."""
         file_number = bisect_right(self._files, node.start.line, key=lambda each: each[0]) - 1
         first, file = self._files[file_number]
         return f"{file}:{node.start.line - first + 1}:{node.start.column + 1}"
@@ -186,11 +190,7 @@ class Module:
     # ---- expressions
 
     def evaluate(self, node: Node, scope: Scope) -> Value:
-        """What an expression stands for.
-
-        Raises:
-            TlaError: the proof cannot read it as TLC does. The text says where it stands.
-        """
+        """Return the value of an expression, or raise TlaError with its location if it is unsupported."""
         if node == "@":
             return scope.names["@"]
         reader = getattr(self, f"_{_kind(node)}", None)
@@ -202,7 +202,7 @@ class Module:
             raise self._make_error(node, error) from None
 
     def evaluate_formula(self, node: Node, scope: Scope) -> Formula:
-        """What an expression stands for that has to be a truth value."""
+        """Evaluate an expression that must be Boolean."""
         found = self.evaluate(node, scope)
         try:
             return as_formula(found)
@@ -210,18 +210,16 @@ class Module:
             raise self._make_error(node, error) from None
 
     def _make_error(self, node: Node, error: Exception) -> TlaError:
-        """Who refuses an expression need not know where it stands."""
-        reason = (
-            error if isinstance(error, UnsupportedExpression) else "the proof cannot read what is defined by itself"
-        )
+        """Attach a source location to an error."""
+        reason = error if isinstance(error, UnsupportedExpression) else "the proof cannot read recursive definitions"
         return TlaError(f"{self.locate(node)}: {reason}")
 
     def evaluate_named(self, name: str, scope: Scope) -> Formula:
-        """What a definition without parameters says."""
+        """Evaluate a Boolean definition that has no parameters."""
         return self.evaluate_formula(self._definition(name), scope)
 
     def evaluate_action_property(self, name: str, scope: Scope) -> Formula:
-        """What a property `[][A]_v` says of one step: A. That is more than TLC asks of steps that leave v alone."""
+        """Evaluate A for a property `[][A]_v`. This is stricter than TLC, which exempts steps that keep v."""
         node = self._definition(name)
         while _kind(node) == "parentheses":
             node = node.expression
@@ -231,7 +229,7 @@ class Module:
         return self.evaluate_formula(inner.action, scope)
 
     def _definition(self, name: str) -> Node:
-        """The expression of a definition without parameters."""
+        """Return the body of a definition that has no parameters."""
         definition = self.definitions.get(name)
         if definition is None or definition.arity:
             raise TlaError(f"{self._files[0][1]}: there is no definition {name} without parameters")
@@ -239,7 +237,7 @@ class Module:
 
     @contextmanager
     def without_demands(self) -> Iterator[None]:
-        """What is read within has a value: that was shown for every state."""
+        """Suppress side conditions, for expressions already proved to be defined in every state."""
         self._demanding = False
         try:
             yield
@@ -266,7 +264,7 @@ class Module:
         if name in self.definitions:
             return self._evaluate_name(_closure(self.definitions[name], Scope({})), arguments, scope)
         if name in self.variables:
-            raise UnsupportedExpression(f"{name} is used before the step says what it is")
+            raise UnsupportedExpression(f"{name} is used before the step assigns it")
         if name in {"/\\", "\\/", "=>"}:
             return self._evaluate_connective(name, arguments, scope)
         if (name, len(arguments)) not in _OPERATORS:
@@ -277,33 +275,33 @@ class Module:
         return _OPERATORS[name, len(arguments)](*operands)
 
     def _evaluate_name(self, closure: Closure, arguments: Sequence[Node], scope: Scope) -> Value:
-        """The value of a name that stands for an expression, in the states of the place where it is used."""
+        """Evaluate a closure in the caller's current and next states."""
         return self.evaluate(
             closure.node,
             attrs.evolve(self._bind_arguments(closure, arguments, scope), now=scope.now, later=scope.later),
         )
 
     def _bind_arguments(self, closure: Closure, arguments: Sequence[Node], scope: Scope) -> Scope:
-        """What the expression of an operator sees when it is applied to these arguments."""
+        """Return the scope for an operator's body, with its parameters bound."""
         if len(closure.parameters) != len(arguments):
             raise UnsupportedExpression(f"{len(closure.parameters)} arguments are needed here, not {len(arguments)}")
         if scope.depth >= DEPTH_MAX:
-            raise UnsupportedExpression(f"{DEPTH_MAX} definitions lead here: is one of them defined by itself?")
+            raise UnsupportedExpression(f"definitions are nested {DEPTH_MAX} deep: is one of them recursive?")
         given = {name: Closure(each, scope) for name, each in zip(closure.parameters, arguments, strict=True)}
         return attrs.evolve(closure.scope.with_names(given), depth=scope.depth + 1)
 
     def _evaluate_connective(self, name: str, arguments: Sequence[Node], scope: Scope) -> Formula:
-        """What stands right of a premise that is false, or of a conjunct that is, may have no value."""
+        """Evaluate with short-circuiting: a later operand need only be defined where it affects the result."""
         if name == "=>":
             premise = self.evaluate_formula(arguments[0], scope)
             return imply_lazily(premise, lambda: self.evaluate_formula(arguments[1], scope))
         found: list[Formula] = []
-        with ExitStack() as suppositions:
+        with ExitStack() as assumptions:
             for each in arguments:
                 found.append(self.evaluate_formula(each, scope))
                 if found[-1] is (name == "\\/"):
                     return found[-1]
-                suppositions.enter_context(assume(found[-1] if name == "/\\" else negate(found[-1])))
+                assumptions.enter_context(assume(found[-1] if name == "/\\" else negate(found[-1])))
         return conjoin(*found) if name == "/\\" else disjoin(*found)
 
     def _vertical_list(self, node: Node, scope: Scope) -> Formula:
@@ -346,7 +344,7 @@ class Module:
         return EnumeratedSet(tuple(self.evaluate(each, scope) for each in node.items or []))
 
     def _tuple(self, node: Node, scope: Scope) -> Value:
-        """A tuple is a record with the fields 1, 2 and so on; the empty one is a sequence."""
+        """Represent a tuple as a record keyed from 1, and the empty tuple as a sequence."""
         items = {at: self.evaluate(each, scope) for at, each in enumerate(node.items or [], start=1)}
         return items or sequence(0, lambda _: None)
 
@@ -414,7 +412,7 @@ class Module:
         return quantify(lambda value: self._quantify(quantifier, rest, body, scope.with_names({name: value})))
 
     def _read_declarations(self, declarations: Sequence[Node], scope: Scope) -> list[tuple[str, Set]]:
-        """Names and their sets: in `i, j \\in S` the first names have no set of their own."""
+        r"""Return each bound name with its set. In `i, j \in S`, both names range over S."""
         found: list[tuple[str, Set]] = []
         waiting: list[str] = []
         for each in declarations:
@@ -440,10 +438,15 @@ class Module:
     # ---- actions
 
     def steps(self, node: Node, scope: Scope, so_far: Step) -> Iterator[Step]:
-        """The ways in which an action can take place, as TLC would find them: from left to right.
+        """Expand an action from left to right, as TLC does.
 
-        Where `scope` has no variables, these are the ways in which behaviours can begin: there `x = 0` gives x its
-        value, as `x' = 0` does in an action.
+        If `scope` has no variables, the node is an initial predicate, in which `x = 0` assigns to x.
+
+        Yields:
+            Each branch of the action.
+
+        Raises:
+            TlaError: The action uses an unsupported expression.
         """
         try:
             match _kind(node):
@@ -473,7 +476,7 @@ class Module:
             raise self._make_error(node, error) from None
 
     def _may_assign(self, node: Node, scope: Scope) -> bool:
-        """Whether an expression may give variables their values, and not only be a condition."""
+        """Return whether an expression can assign to variables."""
         return not scope.now or self.is_action(node)
 
     def _expand_condition(self, node: Node, scope: Scope, so_far: Step) -> Iterator[Step]:
@@ -508,7 +511,7 @@ class Module:
             yield from self._expand_exists(rest, node, scope.with_names({name: value}), step)
 
     def _pick_element(self, node: Node, whole: Set, so_far: Step) -> Iterator[tuple[Step, Value]]:
-        """Any element of a set, with the condition that it is one."""
+        """Yield arbitrary elements of a set, each with a step that assumes its membership."""
         with assume(conjoin(*so_far.conditions)):
             found = list(whole.any())
         for inside, value in found or [(False, None)]:
@@ -538,7 +541,7 @@ class Module:
             yield from self._expand_condition(node, scope, so_far)
 
     def _expand_unchanged(self, node: Node, same: Node, scope: Scope, so_far: Step) -> Iterator[Step]:
-        """`node` says that `same` keeps its value: each variable of a tuple, or what an expression comes to."""
+        """Expand `UNCHANGED same`, for a variable, a tuple or any other expression."""
         same, inner = self._resolve(same, scope)
         if _kind(same) == "tuple" and same.items:
             steps = [so_far]
@@ -554,7 +557,7 @@ class Module:
             yield from self._on_condition(node, condition, so_far)
 
     def _find_target(self, node: Node, scope: Scope, so_far: Step) -> str | None:
-        """The variable that `node = value` gives its value: `x'` in an action, `x` in what holds at the start."""
+        """Return the variable that `node = value` assigns: `x'` in an action, or `x` in an initial predicate."""
         if scope.now:
             if _kind(node) != "operator_application" or node.operator != "'":
                 return None
@@ -563,12 +566,12 @@ class Module:
         return variable if variable not in so_far.later else None
 
     def _variable(self, node: Node, scope: Scope) -> str | None:
-        """The variable that an expression is."""
+        """Return the variable's name if the expression is a state variable."""
         is_one = _kind(node) == "operator_application" and node.operator in self.variables
         return node.operator if is_one and node.operator not in scope.names else None
 
     def _resolve(self, node: Node, scope: Scope) -> tuple[Node, Scope]:
-        """The expression for which a name stands, and the scope in which to read it."""
+        """Follow names and parentheses to the underlying expression, and return it with its scope."""
         while True:
             if _kind(node) == "parentheses":
                 node = node.expression
@@ -583,14 +586,14 @@ class Module:
             node, scope = found.node, attrs.evolve(found.scope, now=scope.now, later=scope.later)
 
     def _assign(self, node: Node, variable: str, value: Value, so_far: Step) -> Step:
-        """The same way of taking the step, in which a variable gets a value of the shape that it always has."""
+        """Return the step with a variable assigned, and require the value to have the variable's shape."""
         if variable in self.shapes:
             with assume(conjoin(*so_far.conditions)):
                 self._demand(node, fits(value, self.shapes[variable]), f"{variable} may get another domain")
         return attrs.evolve(so_far, later={**so_far.later, variable: value})
 
     def is_action(self, node: Node) -> bool:
-        """Whether an expression says how variables change."""
+        """Return whether an expression contains primes or UNCHANGED."""
         if _kind(node) == "operator_application":
             if node.operator in {"UNCHANGED", "'"}:
                 return True
@@ -605,20 +608,19 @@ class Module:
 
 
 def _make_step_scope(scope: Scope, so_far: Step) -> Scope:
-    """What an expression sees in the middle of a step: the variables that have a value already."""
+    """Return a scope that includes the step's assignments so far."""
     return attrs.evolve(scope, later=so_far.later) if scope.now else attrs.evolve(scope, now=so_far.later)
 
 
 def _closure(definition: Node, scope: Scope) -> Closure:
-    """What the name of a definition stands for."""
+    """Create the closure for a definition."""
     if any(each.arguments for each in definition.arity or []):
         raise UnsupportedExpression(f"{definition.name}: the proof cannot read operators as parameters")
     return Closure(definition.definiens, scope, tuple(each.operator for each in definition.arity or []))
 
 
 def _divide(left: Value, right: Value) -> tuple[Value, Value]:
-    """Quotient and remainder. Python and TLC round down; z3 does so where the divisor is positive, and TLC's % takes no
-    other one."""
+    """Return quotient and remainder. Python, TLC and z3 agree on rounding only for positive divisors."""
     if isinstance(left, int) and isinstance(right, int):
         if right <= 0:
             raise UnsupportedExpression("the divisor is 0 or less")
@@ -627,21 +629,21 @@ def _divide(left: Value, right: Value) -> tuple[Value, Value]:
 
 
 def _get_item(whole: Value, place: Value) -> Value:
-    """A field of a record, or an element of a tuple."""
+    """Return a record field or tuple element."""
     if not isinstance(whole, dict) or isinstance(place, z3.ExprRef) or place not in whole:
         raise UnsupportedExpression(f"{describe(whole)} has no field {describe(place)}")
     return whole[place]
 
 
 def _as_sequence(value: Value) -> TlaSequence:
-    """The value, which has to be a sequence."""
+    """Return the value, checking that it is a sequence."""
     if not isinstance(value, TlaSequence):
-        raise UnsupportedExpression(f"the proof does not know {describe(value)} as a sequence")
+        raise UnsupportedExpression(f"expected a sequence, got {describe(value)}")
     return value
 
 
 def _append(before: TlaSequence, last: Value) -> TlaSequence:
-    """A sequence with one more element."""
+    """Return the sequence with an element appended."""
     length = before.length + 1
 
     def at(place: Value) -> Value:

@@ -1,4 +1,4 @@
-"""What has to be shown for a proof, and whether z3 can show it."""
+"""Generates proof obligations and discharges them with z3."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from harness.proof.shapes import Shape
 from harness.proof.symbols import Formula, Value, assume, conjoin, negate, to_term
 
 EFFORT = 50_000_000
-"""The most work that z3 spends on one attempt, in z3's units: the same on each computer, however busy."""
+"""z3's resource limit per attempt. Unlike a timeout, it does not depend on the machine or its load."""
 SEEDS = 5
-"""The most seeds that the prover tries for one formula: z3 gives up on quantifiers only with some seeds."""
+"""Attempts per formula. Whether z3 gives up on quantifiers depends on the random seed."""
 PROVED, REFUTED, UNKNOWN = "proved", "refuted", "unknown"
 START = "the start"
 _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
@@ -30,8 +30,18 @@ _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
 
 @attrs.frozen
 class Theory:
-    """A proof. Each `step` keeps the `lemmas`, which are definitions of the module; they imply the `theorems`; and the
-    properties in `of_steps` hold for every step from a state in which the lemmas hold."""
+    """The inputs of an inductive proof.
+
+    Attributes:
+        path: The TLA+ module.
+        lemmas: The definitions that together form the inductive invariant.
+        theorems: The state predicates that the lemmas must imply.
+        of_steps: The action properties that must hold for every step from a state that satisfies the lemmas.
+        constants: The value of each constant.
+        variables: The shape of each variable.
+        init: The initial predicate.
+        step: The next-state action.
+    """
 
     path: Path
     lemmas: tuple[str, ...]
@@ -45,7 +55,7 @@ class Theory:
 
 @attrs.frozen
 class Proof:
-    """How many formulas it needed, for which actions, and what could not be shown."""
+    """A proof result: the number of obligations, the actions covered, and the obligations that failed."""
 
     needed: int
     steps: set[str]
@@ -54,10 +64,13 @@ class Proof:
 
 @attrs.frozen(eq=False)
 class Obligation:
-    """Where the premises hold, the goal does. `step` is an action of the module, or the start of all behaviours, or
-    nothing for what follows from the lemmas in every state.
+    """A claim that the premises imply a goal.
 
-    Without a `formula` the premises themselves have to be possible: from what never happens all would follow.
+    Attributes:
+        step: An action name, START, or empty for a consequence of the lemmas alone.
+        goal: The goal's name, for reports.
+        premises: The assumptions.
+        formula: The goal. If None, the premises must instead be satisfiable, which rules out a vacuous proof.
     """
 
     step: str
@@ -69,7 +82,7 @@ class Obligation:
         return f"{self.goal} after {self.step}" if self.step else f"{self.goal} from the lemmas"
 
     def solve(self, effort: int = EFFORT) -> str:
-        """PROVED if no state has the premises without the goal, REFUTED if some state does."""
+        """Return PROVED if the premises imply the goal, REFUTED if z3 finds a counterexample, or else UNKNOWN."""
         for seed in range(SEEDS):
             solver = z3.Solver()
             solver.set(rlimit=effort, random_seed=seed)
@@ -81,13 +94,16 @@ class Obligation:
 
 
 def generate_obligations(theory: Theory, text: str = "") -> Iterator[Obligation]:
-    """Everything that a proof needs: the lemmas hold at the start, each step keeps them, and they imply the theorems.
+    """Yield the obligations: the lemmas hold initially, every step preserves them, and they imply the theorems.
 
-    A lemma that speaks of nothing that a step changes is kept by it, and is left out. `text`: of the modules, if it is
-    not that of their files.
+    A lemma is skipped for steps that change none of its variables.
+
+    Args:
+        theory: The proof to check.
+        text: Module source to use instead of the theory's files.
 
     Raises:
-        TlaError: the modules use something that cannot be read here, or an action leaves a variable open.
+        TlaError: An expression is unsupported, or an action leaves a variable unassigned.
     """
     now = Scope({name: shape(name, ()) for name, shape in theory.variables.items()})
     module = Module(text or _read_text(theory), theory.constants, now.now)
@@ -130,15 +146,15 @@ def generate_obligations(theory: Theory, text: str = "") -> Iterator[Obligation]
 
 
 def _iter_branches(module: Module, name: str, scope: Scope, start: Step) -> Iterator[Step]:
-    """The ways in which a step can take place, or behaviours can begin."""
+    """Yield the branches of an action or initial predicate."""
     for step in module.steps(tla.parse_expr(name), scope, start):
         if missing := sorted(module.shapes.keys() - step.later.keys()):
-            raise TlaError(f"{step.action or name} does not say what becomes of {', '.join(missing)}")
+            raise TlaError(f"{step.action or name} does not assign {', '.join(missing)}")
         yield attrs.evolve(step, action=step.action or name)
 
 
 def _iter_postconditions(module: Module, theory: Theory, step: Step) -> Iterator[tuple[str, Formula]]:
-    """What the lemmas say of the state after a step."""
+    """Yield each lemma, evaluated in the state after a step."""
     for name in theory.lemmas:
         with module.without_demands():
             lemma = module.evaluate_named(name, Scope(step.later))
@@ -146,7 +162,7 @@ def _iter_postconditions(module: Module, theory: Theory, step: Step) -> Iterator
 
 
 def _iter_side_conditions(module: Module, premises: Formula) -> Iterator[Obligation]:
-    """What has to hold for the expressions that were read since the last call to have values."""
+    """Yield and clear the side conditions recorded since the last call."""
     demands = dict(module.demands)
     module.demands.clear()
     for place, formulas in demands.items():
@@ -156,21 +172,23 @@ def _iter_side_conditions(module: Module, premises: Formula) -> Iterator[Obligat
 
 
 def find_gaps(needed: Iterable[Obligation]) -> Iterator[str]:
-    """What cannot be shown."""
+    """Yield a description of each obligation that fails."""
     for each in needed:
         result = each.solve()
         if each.formula is None and result != REFUTED:
-            yield f"{each.step}: {'impossible' if result == PROVED else 'nobody knows whether it is possible'}"
+            yield f"{each.step}: {'impossible' if result == PROVED else 'satisfiability unknown'}"
         elif each.formula is not None and result != PROVED:
             yield f"{each}: {result}"
 
 
 def prove(theory: Theory) -> Proof:
-    """Check everything that a proof needs, and that each step can take place: of an impossible one all would follow.
+    """Check all obligations, and that every action can be enabled, so that the proof is not vacuous.
+
+    Returns:
+        The result, which has no gaps if the proof succeeded.
 
     Raises:
-        TlaError: as `generate_obligations` does.
-        TlaError: TLC's parser refuses the module.
+        TlaError: TLC's parser rejects the module, or `generate_obligations` fails.
     """
     check_syntax(theory.path)
     needed = list(generate_obligations(theory))
@@ -181,10 +199,10 @@ def prove(theory: Theory) -> Proof:
 
 
 def find_gap_after(theory: Theory, mutant: Mutant) -> str | None:
-    """What can no longer be shown when the mutant has changed the module, or why it cannot be read then, or None.
+    """Return the first failed obligation or evaluation error in a mutated module, or None if the proof holds.
 
     Raises:
-        TlaError: the mutant does not apply.
+        TlaError: The mutant does not apply.
     """
     changed = mutate(_read_text(theory), mutant, f"{mutant.source}: mutant {mutant.name!r}")
     try:

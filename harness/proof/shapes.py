@@ -1,6 +1,6 @@
-"""What is known of a variable before anything else: that it is a number, a set, a function, a record.
+"""Shapes: the types of TLA+ variables, such as number, set, function or record.
 
-Each function here makes a shape. A shape makes an unknown value of a name, which may depend on arguments.
+A shape is a factory that creates an unconstrained symbolic value from a name and the arguments that it depends on.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ Shape = Callable[[str, Arguments], Value]
 
 
 def one(sort: z3.SortRef) -> Shape:
-    """One element of a sort."""
+    """Return the shape of a scalar of the given sort."""
     return lambda name, arguments: _function(name, arguments, sort)
 
 
 def subset(kind: z3.SortRef | Kind) -> Shape:
-    """A set of elements of a sort, or of records of a kind."""
+    """Return the shape of a set of scalars or records."""
 
     def make(name: str, arguments: Arguments) -> Set:
         return SymbolicSet(lambda *elements: _function(name, (*arguments, *elements), z3.BoolSort()), kind)
@@ -30,19 +30,19 @@ def subset(kind: z3.SortRef | Kind) -> Shape:
 
 
 def messages(**kinds: Kind) -> Shape:
-    """A set of records of several kinds."""
+    """Return the shape of a set that mixes several kinds of records."""
     return lambda name, arguments: UnionSet(
         tuple(subset(kind)(f"{name}.{label}", arguments) for label, kind in kinds.items())
     )
 
 
 def function(domain: Set, values: Shape) -> Shape:
-    """A function from a set."""
+    """Return the shape of a function on `domain`."""
     return lambda name, arguments: Function(domain, lambda x: values(name, (*arguments, to_term(x))))
 
 
 def growing(values: Shape) -> Shape:
-    """A sequence."""
+    """Return the shape of a sequence."""
 
     def make(name: str, arguments: Arguments) -> Function:
         return sequence(NUMBER(f"{name}.Len", arguments), lambda x: values(name, (*arguments, to_term(x))))
@@ -51,7 +51,7 @@ def growing(values: Shape) -> Shape:
 
 
 def record(**fields: Shape) -> Shape:
-    """A record."""
+    """Return the shape of a record."""
     return lambda name, arguments: {field: shape(f"{name}.{field}", arguments) for field, shape in fields.items()}
 
 

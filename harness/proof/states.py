@@ -1,4 +1,4 @@
-"""States of TLC as values that the proofs' reader understands, and back: to compare the two readings of a module."""
+"""Converts between TLC's values and the evaluator's, so that tests can compare the two on the same module."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from harness.proof.symbols import EnumeratedSet, Function, Set, Value, list_elem
 
 
 def from_tlc(value: TlcValue) -> Value:
-    """A value of TLC."""
+    """Convert a TLC value to an evaluator value."""
     if isinstance(value, frozenset):
         return EnumeratedSet(tuple(map(from_tlc, value)))
     if isinstance(value, Record) and all(isinstance(key, str) for key in value):
@@ -26,7 +26,7 @@ def from_tlc(value: TlcValue) -> Value:
 
 
 def to_tlc(value: Value) -> TlcValue:
-    """The value as TLC would give it; nothing may be unknown in it."""
+    """Convert a fully concrete evaluator value to a TLC value."""
     if isinstance(value, Set):
         return frozenset(map(to_tlc, list_elements(value)))
     if isinstance(value, dict):
@@ -39,10 +39,10 @@ def to_tlc(value: Value) -> TlcValue:
 
 
 def load_model(text: str, cfg: Cfg) -> Module:
-    """The modules of a bounded model, with the constants of its configuration."""
+    """Load a bounded model with the constants from its configuration."""
     constants: dict[str, Value] = {}
     module = Module(text, constants)
-    # Definitions of the module may use the other constants.
+    # Evaluate substitutions last, because they may use the other constants.
     for name, (sign, value) in sorted(cfg.constants.items(), key=lambda item: item[1][0] == "<-"):
         defined = sign == "<-"
         constants[name] = module.evaluate(tla.parse_expr(value), Scope({})) if defined else from_tlc(parse_value(value))
@@ -50,7 +50,7 @@ def load_model(text: str, cfg: Cfg) -> Module:
 
 
 def successors(module: Module, next_action: str, state: State) -> Iterator[tuple[str, State]]:
-    """Every step from a state: the action's name, and the state after it."""
+    """Yield (action name, next state) for every step from a state."""
     now = Scope({name: from_tlc(value) for name, value in state.items()})
     for step in module.steps(tla.parse_expr(next_action), now, Step()):
         if all(condition is True for condition in step.conditions):

@@ -1,10 +1,10 @@
-"""Values of TLA+ as formulas of z3: sets, functions and records about which only some facts are known.
+"""Symbolic TLA+ values, encoded as z3 formulas.
 
-A number, a truth value, a text and an element of a constant set is a term of z3, or a plain value of Python if it is
-known. A record is a dict. Functions and sets are the classes below; both may be infinite.
+Scalars (numbers, Booleans, strings and model values) are z3 terms, or plain Python values when concrete. Records are
+dicts. Functions and sets use the classes below, and may be infinite.
 
-Where TLC would refuse to compare or to use two values, because they are of different types, functions here raise
-`UnsupportedExpression`: z3 and Python would go on with numbers in place of truth values.
+Operations raise `UnsupportedExpression` where TLC would report a type error. z3 and Python would silently coerce
+between Booleans and numbers.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 
 import attrs
 import z3
+from typing_extensions import override
 
 Value = Any
 """bool, int, str, z3.ExprRef, dict, Function or Set."""
@@ -27,22 +28,22 @@ Formula = Any
 _text = z3.Datatype("Text")
 _text.declare("text", ("number", z3.IntSort()))
 TEXT_SORT = _text.create()
-"""Texts are no numbers: a sort of their own, whose elements are numbered."""
+"""Strings are interned as integers, wrapped in a separate sort so that they cannot be mistaken for numbers."""
 _texts: dict[str, int] = {}
 _fresh = count()
 _depth = 0
-_suppositions: list[tuple[Sequence[z3.ExprRef], Formula]] = []
+_assumptions: list[tuple[Sequence[z3.ExprRef], Formula]] = []
 
 
 class UnsupportedExpression(Exception):
-    """An expression means nothing in TLA+, or something that has no formula here. The text says why."""
+    """An expression is ill-typed, or cannot be encoded for z3."""
 
 
 def to_term(value: Value) -> z3.ExprRef:
-    """A value that is no set, function or record as a term.
+    """Return a scalar as a z3 term.
 
     Raises:
-        Misread: it is a set, function or record.
+        UnsupportedExpression: The value is a set, function or record.
     """
     if isinstance(value, z3.ExprRef):
         return value
@@ -52,13 +53,11 @@ def to_term(value: Value) -> z3.ExprRef:
         return z3.IntVal(value)
     if isinstance(value, str):
         return TEXT_SORT.text(_texts.setdefault(value, len(_texts)))
-    raise UnsupportedExpression(
-        f"{describe(value)} stands where a number, a text, a truth value or an element of a constant set has to"
-    )
+    raise UnsupportedExpression(f"expected a number, string, Boolean or model value, got {describe(value)}")
 
 
 def describe(value: Value) -> str:
-    """A value as a message names it."""
+    """Format a value for an error message."""
     if isinstance(value, dict):
         return f"[{', '.join(f'{name} |-> {describe(part)}' for name, part in value.items())}]"
     if isinstance(value, (Set, Function)):
@@ -67,10 +66,10 @@ def describe(value: Value) -> str:
 
 
 def to_sort(value: Value, sort: z3.SortRef) -> z3.ExprRef:
-    """A value as a term of this sort.
+    """Return a value as a term of the given sort.
 
     Raises:
-        Misread: it is of another one.
+        UnsupportedExpression: The value has a different sort.
     """
     found = to_term(value)
     if found.sort() != sort:
@@ -79,37 +78,37 @@ def to_sort(value: Value, sort: z3.SortRef) -> z3.ExprRef:
 
 
 def as_number(value: Value) -> Value:
-    """The value, which has to be a number."""
+    """Return the value, checking that it is a number."""
     return value if type(value) is int or isinstance(value, z3.ArithRef) else to_sort(value, z3.IntSort())
 
 
 def as_formula(value: Value) -> Formula:
-    """The value, which has to be a truth value."""
+    """Return the value, checking that it is Boolean."""
     return value if isinstance(value, (bool, z3.BoolRef)) else to_sort(value, z3.BoolSort())
 
 
 def as_set(value: Value) -> Set:
-    """The value, which has to be a set."""
+    """Return the value, checking that it is a set."""
     if not isinstance(value, Set):
-        raise UnsupportedExpression(f"{describe(value)} stands where a set has to")
+        raise UnsupportedExpression(f"expected a set, got {describe(value)}")
     return value
 
 
 @contextmanager
 def assume(premise: Formula, names: Sequence[z3.ExprRef] = ()) -> Iterator[None]:
-    """What is made within is only of interest where the premise holds, for any values of the names."""
-    _suppositions.append((names, premise))
+    """Assume `premise`, universally quantified over `names`, for side conditions recorded in this context."""
+    _assumptions.append((names, premise))
     try:
         yield
     finally:
-        _suppositions.pop()
+        _assumptions.pop()
 
 
 def under_assumptions(formula: Formula) -> Formula:
-    """The formula holds wherever all that is supposed at this moment does."""
-    if isinstance(formula, z3.ExprRef) and any(formula.eq(to_term(premise)) for _, premise in _suppositions):
+    """Return a formula stating that the active assumptions imply `formula`."""
+    if isinstance(formula, z3.ExprRef) and any(formula.eq(to_term(premise)) for _, premise in _assumptions):
         return True
-    for names, premise in reversed(_suppositions):
+    for names, premise in reversed(_assumptions):
         formula = implies(premise, formula)
         if names and not isinstance(formula, bool):
             formula = z3.ForAll(list(names), formula)
@@ -117,28 +116,28 @@ def under_assumptions(formula: Formula) -> Formula:
 
 
 def conjoin(*formulas: Formula) -> Formula:
-    """All of them hold."""
+    """Return the conjunction, folding constants."""
     if any(each is False for each in formulas):
         return False
-    open_ones = [each for each in formulas if each is not True]
-    return z3.And(open_ones) if len(open_ones) > 1 else (open_ones[0] if open_ones else True)
+    symbolic = [each for each in formulas if each is not True]
+    return z3.And(symbolic) if len(symbolic) > 1 else (symbolic[0] if symbolic else True)
 
 
 def negate(formula: Formula) -> Formula:
-    """It does not hold."""
+    """Return the negation, folding constants."""
     return not formula if isinstance(formula, bool) else z3.Not(formula)
 
 
 def disjoin(*formulas: Formula) -> Formula:
-    """One of them holds."""
+    """Return the disjunction, folding constants."""
     if any(each is True for each in formulas):
         return True
-    open_ones = [each for each in formulas if each is not False]
-    return z3.Or(open_ones) if len(open_ones) > 1 else (open_ones[0] if open_ones else False)
+    symbolic = [each for each in formulas if each is not False]
+    return z3.Or(symbolic) if len(symbolic) > 1 else (symbolic[0] if symbolic else False)
 
 
 def implies(premise: Formula, conclusion: Formula) -> Formula:
-    """Where the premise holds, the conclusion does."""
+    """Return the implication, folding constants."""
     if premise is False or conclusion is True:
         return True
     if premise is True:
@@ -149,7 +148,7 @@ def implies(premise: Formula, conclusion: Formula) -> Formula:
 
 
 def conjoin_lazily(first: Formula, second: Callable[[], Formula]) -> Formula:
-    """Both hold; the second one need not have a value where the first one is false."""
+    """Return the conjunction, evaluating `second` under the assumption `first`."""
     if first is False:
         return False
     with assume(first):
@@ -157,7 +156,7 @@ def conjoin_lazily(first: Formula, second: Callable[[], Formula]) -> Formula:
 
 
 def imply_lazily(premise: Formula, conclusion: Callable[[], Formula]) -> Formula:
-    """Where the premise holds, the conclusion does; it need not have a value elsewhere."""
+    """Return the implication, evaluating `conclusion` under the assumption `premise`."""
     if premise is False:
         return True
     with assume(premise):
@@ -165,10 +164,10 @@ def imply_lazily(premise: Formula, conclusion: Callable[[], Formula]) -> Formula
 
 
 def equal(left: Value, right: Value) -> Formula:
-    """Both are the same value. Records of other fields never are.
+    """Return the formula `left = right`. Records with different fields are never equal.
 
     Raises:
-        Misread: TLC does not compare such values.
+        UnsupportedExpression: TLC cannot compare these values.
     """
     if left is right:
         return True
@@ -192,10 +191,10 @@ def equal(left: Value, right: Value) -> Formula:
 
 
 def if_then_else(condition: Formula, then: Value, otherwise: Value) -> Value:
-    """IF condition THEN then ELSE otherwise.
+    """Return the value of `IF condition THEN then ELSE otherwise`.
 
     Raises:
-        Misread: they are of different types, or records of different fields.
+        UnsupportedExpression: The branches differ in type or in their record fields.
     """
     if isinstance(condition, bool):
         return then if condition else otherwise
@@ -215,15 +214,15 @@ def if_then_else(condition: Formula, then: Value, otherwise: Value) -> Value:
     if isinstance(then, Set) and isinstance(otherwise, Set):
         return UnionSet((FilteredSet(then, lambda _: condition), FilteredSet(otherwise, lambda _: negate(condition))))
     if any(isinstance(each, (dict, Set, Function)) for each in (then, otherwise)):
-        raise UnsupportedExpression(f"this is either {describe(then)} or {describe(otherwise)}")
+        raise UnsupportedExpression(f"IF branches differ in type: {describe(then)} and {describe(otherwise)}")
     return z3.If(condition, to_sort(then, to_term(otherwise).sort()), to_term(otherwise))
 
 
 def fits(value: Value, example: Value) -> Formula:
-    """The value has the shape of the example: fields, domains, and what kinds of elements sets have.
+    """Return the condition under which `value` has the same fields, domains and element kinds as `example`.
 
     Raises:
-        Misread: it has not, whatever is unknown in it.
+        UnsupportedExpression: The shapes can never match.
     """
     if isinstance(example, dict) and isinstance(value, dict) and value.keys() == example.keys():
         return conjoin(*(fits(value[name], part) for name, part in example.items()))
@@ -235,30 +234,28 @@ def fits(value: Value, example: Value) -> Formula:
         same_domain = equal(value.domain, example.domain)
         return conjoin_lazily(same_domain, lambda: value.domain.every(lambda x: fits(value.apply(x), example.apply(x))))
     if any(isinstance(each, (dict, Set, Function)) for each in (value, example)):
-        raise UnsupportedExpression(f"{describe(value)} has another shape than {describe(example)}")
+        raise UnsupportedExpression(f"{describe(value)} has a different shape from {describe(example)}")
     if isinstance(example, str) and not (isinstance(value, str) and value == example):
-        raise UnsupportedExpression(f"{describe(value)} stands where {describe(example)} has to")
+        raise UnsupportedExpression(f"expected {describe(example)}, got {describe(value)}")
     to_sort(value, to_term(example).sort())
     return True
 
 
 def _fits_one(value: Value, whole: Set) -> Formula:
-    """The value has the shape of one kind of elements of a set."""
+    """Return the condition under which a value has the shape of one of a set's element kinds."""
     for _, example in whole.any():
         try:
             return fits(value, example)
         except UnsupportedExpression:
             continue
-    raise UnsupportedExpression(
-        f"no kind of elements that the proof knows of this set has the shape of {describe(value)}"
-    )
+    raise UnsupportedExpression(f"no declared element kind of this set has the shape of {describe(value)}")
 
 
 def is_member(value: Value, whole: Set) -> Formula:
-    """The value is in the set.
+    """Return the condition under which a value is in a set.
 
     Raises:
-        Misread: it has a shape that the proof knows of no element of the set.
+        UnsupportedExpression: The value's shape matches none of the set's element kinds.
     """
     found = as_set(whole).has(value)
     if found is False and isinstance(value, dict) and not whole.is_listed:
@@ -268,18 +265,18 @@ def is_member(value: Value, whole: Set) -> Formula:
 
 @attrs.frozen(eq=False)
 class Function:
-    """A function of TLA+. What `apply` gives outside of the domain means nothing."""
+    """A TLA+ function. The result of `apply` is unspecified outside the domain."""
 
     domain: Set
     apply: Callable[[Value], Value]
 
 
 def table(values: Mapping[Value, Value]) -> Function:
-    """A function whose arguments and values are listed."""
+    """Return a function defined by an explicit mapping."""
 
     def at(place: Value) -> Value:
         if isinstance(place, z3.ExprRef) or place not in values:
-            raise UnsupportedExpression(f"the value at {describe(place)} is not known of this function")
+            raise UnsupportedExpression(f"the function's value at {describe(place)} is not known")
         return values[place]
 
     return Function(EnumeratedSet(tuple(values)), at)
@@ -293,34 +290,36 @@ class TlaSequence(Function):
 
 
 class Set(ABC):
-    """A set of TLA+, known by what is in it."""
+    """A TLA+ set, defined by membership and quantification."""
 
     @abstractmethod
     def has(self, value: Value) -> Formula:
-        """The value is in the set."""
+        """Return the condition under which `value` is a member."""
 
     @abstractmethod
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
-        """It holds for each element."""
+        """Return the condition under which all elements satisfy `holds`."""
 
     def some(self, holds: Callable[[Value], Formula]) -> Formula:
-        """It holds for one element at least."""
+        """Return the condition under which at least one element satisfies `holds`."""
         return negate(self.every(lambda value: negate(holds(value))))
 
     @abstractmethod
     def any(self) -> Iterator[tuple[Formula, Value]]:
-        """An element about which nothing else is known, and the condition that it is one: one for each kind."""
+        """Yield (membership condition, arbitrary element) for each kind of element."""
 
     @property
     @abstractmethod
     def is_listed(self) -> bool:
-        """Whether `any` gives every single element, and not one that stands for many."""
+        """Whether `any` enumerates every element instead of yielding symbolic representatives."""
 
 
 def for_all(sorts: Sequence[z3.SortRef], premise: Callable[..., Formula], body: Callable[..., Formula]) -> Formula:
-    """For all values of these sorts, where the premise holds, the body does. Names follow from the nesting, so that
-    equal formulas are equal terms."""
-    global _depth  # noqa: PLW0603 - z3 wants names, and a formula is built by one thread
+    """Return a formula stating that `premise` implies `body` for all values of the given sorts.
+
+    Bound variables are named by nesting depth, so that equal formulas produce identical terms.
+    """
+    global _depth  # noqa: PLW0603 - formulas are built on one thread
     _depth += 1
     try:
         names = [z3.Const(f"x{_depth}.{at}", sort) for at, sort in enumerate(sorts)]
@@ -332,15 +331,18 @@ def for_all(sorts: Sequence[z3.SortRef], premise: Callable[..., Formula], body: 
 
 
 def make_constant(sort: z3.SortRef) -> z3.ExprRef:
-    """A constant that nothing is known about."""
+    """Return a fresh, unconstrained constant."""
     return z3.Const(f"any{next(_fresh)}!", sort)
 
 
 @attrs.frozen(eq=False)
 class Kind:
-    """Records of one kind: the sorts of their fields in order, and the text of a field that is the same in all.
+    """A record type.
 
-    `contents`: fields that are sets or functions. A record that has some is an element of the sort `token`.
+    Attributes:
+        fields: The sort of each scalar field, or its value if it is a constant string.
+        token: An opaque sort that identifies each record. Required if there are `contents`.
+        contents: The shapes of fields that are sets or functions.
     """
 
     fields: Mapping[Any, z3.SortRef | str]
@@ -349,12 +351,12 @@ class Kind:
 
     @property
     def sorts(self) -> list[z3.SortRef]:
-        """The sorts of what tells the records of this kind apart."""
+        """The sorts of the terms that identify a record."""
         plain = [sort for sort in self.fields.values() if not isinstance(sort, str)]
         return plain if self.token is None else [self.token]
 
     def record(self, *names: z3.ExprRef) -> dict[str, Value]:
-        """The record that these terms stand for."""
+        """Return the record that these terms identify."""
         if self.token is None:
             rest = iter(names)
             return {name: sort if isinstance(sort, str) else next(rest) for name, sort in self.fields.items()}
@@ -367,7 +369,7 @@ class Kind:
 
 @attrs.frozen(eq=False)
 class SymbolicSet(Set):
-    """Some elements: those for which a relation holds. The elements are records of a kind, or of a sort."""
+    """The scalars or records that satisfy a relation."""
 
     relation: Callable[..., Formula]
     kind: Kind | z3.SortRef
@@ -379,11 +381,12 @@ class SymbolicSet(Set):
     def _value(self, *names: z3.ExprRef) -> Value:
         return self.kind.record(*names) if isinstance(self.kind, Kind) else names[0]
 
+    @override
     def has(self, value: Value) -> Formula:
         if not isinstance(self.kind, Kind):
             return self.relation(to_sort(value, self.kind))
         if not isinstance(value, dict):
-            raise UnsupportedExpression(f"{describe(value)} is looked for among records")
+            raise UnsupportedExpression(f"expected a record, got {describe(value)}")
         if value.keys() != self.kind.fields.keys() | self.kind.contents.keys():
             return False
         texts = {name: text for name, text in self.kind.fields.items() if isinstance(text, str)}
@@ -395,9 +398,11 @@ class SymbolicSet(Set):
         sorts = {name: sort for name, sort in self.kind.fields.items() if not isinstance(sort, str)}
         return conjoin(same_texts, self.relation(*(to_sort(value[name], sort) for name, sort in sorts.items())))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         return for_all(self._sorts(), self.relation, lambda *names: holds(self._value(*names)))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         names = [make_constant(sort) for sort in self._sorts()]
         yield self.relation(*names), self._value(*names)
@@ -405,21 +410,25 @@ class SymbolicSet(Set):
 
 @attrs.frozen(eq=False)
 class UnionSet(Set):
-    """A union."""
+    """A union of sets."""
 
     parts: tuple[Set, ...]
 
+    @override
     def has(self, value: Value) -> Formula:
         return disjoin(*(part.has(value) for part in self.parts))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         return conjoin(*(part.every(holds) for part in self.parts))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for part in self.parts:
             yield from part.any()
 
     @property
+    @override
     def is_listed(self) -> bool:
         return all(part.is_listed for part in self.parts)
 
@@ -431,34 +440,41 @@ class FilteredSet(Set):
     whole: Set
     condition: Callable[[Value], Formula]
 
+    @override
     def has(self, value: Value) -> Formula:
         return conjoin_lazily(self.whole.has(value), lambda: self.condition(value))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         return self.whole.every(lambda value: imply_lazily(self.condition(value), lambda: holds(value)))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for inside, value in self.whole.any():
             yield conjoin_lazily(inside, partial(self.condition, value)), value
 
     @property
+    @override
     def is_listed(self) -> bool:
         return self.whole.is_listed
 
 
 @attrs.frozen(eq=False)
 class Image(Set):
-    """What an operator makes of the elements of a set."""
+    """The image of a set under an operator."""
 
     source: Set
     make: Callable[[Value], Value]
 
+    @override
     def has(self, value: Value) -> Formula:
         return self.source.some(lambda each: equal(self.make(each), value))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         return self.source.every(lambda value: holds(self.make(value)))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for inside, value in self.source.any():
             if inside is not False:
@@ -467,30 +483,34 @@ class Image(Set):
                 yield inside, made
 
     @property
+    @override
     def is_listed(self) -> bool:
         return self.source.is_listed
 
 
 @attrs.frozen(eq=False)
 class EnumeratedSet(Set):
-    """The elements that are written down."""
+    """A set with explicitly listed elements."""
 
     elements: tuple[Value, ...]
     is_listed = True
 
+    @override
     def has(self, value: Value) -> Formula:
         return disjoin(*(equal(value, each) for each in self.elements))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         return conjoin(*(holds(each) for each in self.elements))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         for each in self.elements:
             yield True, each
 
 
 def numbers(first: Value, last: Value) -> Set:
-    """The numbers from the first to the last one."""
+    """Return the integer interval `first..last`."""
     first, last = as_number(first), as_number(last)
     if isinstance(first, int) and isinstance(last, int):
         return EnumeratedSet(tuple(range(first, last + 1)))
@@ -498,23 +518,23 @@ def numbers(first: Value, last: Value) -> Set:
 
 
 def sequence(length: Value, at: Callable[[Value], Value]) -> TlaSequence:
-    """A sequence."""
+    """Return a sequence with the given length and element function."""
     return TlaSequence(numbers(1, length), at, length)
 
 
 def list_elements(whole: Set) -> list[Value]:
-    """The elements of a set in which nothing is unknown, each once.
+    """Return the distinct elements of a concrete set.
 
     Raises:
-        Misread: something is unknown in it, so that nobody can count its elements.
+        UnsupportedExpression: The set is symbolic, so it cannot be enumerated.
     """
     found: list[Value] = []
     if not whole.is_listed:
-        raise UnsupportedExpression("the elements of this set are not known one by one")
+        raise UnsupportedExpression("cannot enumerate a symbolic set")
     for inside, value in whole.any():
         same = [equal(value, each) for each in found]
         if not all(isinstance(each, bool) for each in (inside, *same)):
-            raise UnsupportedExpression("it is not known which elements of this set are equal, or in it")
+            raise UnsupportedExpression("cannot enumerate a set whose membership or element equality is symbolic")
         if inside and not any(same):
             found.append(value)
     return found
@@ -527,17 +547,20 @@ class Functions(Set):
     domain: Set
     values: Set
 
+    @override
     def has(self, value: Value) -> Formula:
         if not isinstance(value, Function):
-            raise UnsupportedExpression(f"{describe(value)} is looked for among functions")
+            raise UnsupportedExpression(f"expected a function, got {describe(value)}")
         same_domain = equal(value.domain, self.domain)
         return conjoin_lazily(same_domain, lambda: self.domain.every(lambda x: self.values.has(value.apply(x))))
 
+    @override
     def every(self, holds: Callable[[Value], Formula]) -> Formula:
         if not self.is_listed:
-            raise UnsupportedExpression("the proof cannot speak of all functions from a set to a set")
+            raise UnsupportedExpression("the proof cannot quantify over all functions from a set to a set")
         return conjoin(*(holds(each) for _, each in self.any()))
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         if self.is_listed:
             arguments, values = list_elements(self.domain), list_elements(self.values)
@@ -552,6 +575,7 @@ class Functions(Set):
         yield self.has(function), function
 
     @property
+    @override
     def is_listed(self) -> bool:
         return self.domain.is_listed and self.values.is_listed
 
@@ -563,12 +587,15 @@ class Subsets(Set):
     whole: Set
     is_listed = False
 
+    @override
     def has(self, value: Value) -> Formula:
         return as_set(value).every(self.whole.has)
 
-    def every(self, holds: Callable[[Value], Formula]) -> Formula:  # noqa: ARG002
-        raise UnsupportedExpression("the proof cannot speak of all subsets of a set")
+    @override
+    def every(self, holds: Callable[[Value], Formula]) -> Formula:
+        raise UnsupportedExpression("the proof cannot quantify over all subsets of a set")
 
+    @override
     def any(self) -> Iterator[tuple[Formula, Value]]:
         name = f"any{next(_fresh)}!"
 
@@ -583,7 +610,7 @@ class Subsets(Set):
 
 
 def _iter_parts(value: Value, place: str = "") -> Iterator[tuple[str, z3.ExprRef]]:
-    """The terms of which a value consists, each with its place in the records around it."""
+    """Yield (field path, term) for each scalar in a value."""
     if isinstance(value, dict):
         for name in sorted(value, key=str):
             yield from _iter_parts(value[name], f"{place}.{name}")

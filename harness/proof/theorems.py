@@ -1,7 +1,7 @@
-"""Prove the safety of callboard's protocols for any number of hosts: ``python -m harness.proof.theorems``.
+"""Proves callboard's protocols safe for any number of hosts: `python -m harness.proof.theorems`.
 
-Each function here says of one module which lemmas its proof needs, and which values its variables and constants have.
-tla/Proofs.md explains the proofs."""
+Each theory lists a module's lemmas, constants and variable shapes. tla/Proofs.md explains the proofs.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TLA = Path(__file__).resolve().parents[2] / "tla"
 
 
 def exclusive() -> Theory:
-    """ExclusiveHandoff, for any number of incarnations, slots, versions, fences and leaders."""
+    """Return the ExclusiveHandoff theory, for any number of incarnations, slots, versions and leaders."""
     incarnation, slot, name, table = map(z3.DeclareSort, ("Incarnation", "Slot", "Name", "Table"))
     number = z3.IntSort()
     nobody = z3.Const("Nobody", incarnation)
@@ -101,9 +101,12 @@ def exclusive() -> Theory:
 
 
 def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
-    """Leases, for any number of hosts, replicas, epochs and renewals, any lease, and endless time.
+    """Return the Leases theory, for any lease, unbounded time, and any number of hosts, replicas and epochs.
 
-    `unit`: parts in one unit of a clock reading; `slow`, `fast`: parts that a clock gains in an instant.
+    Args:
+        unit: Ticks per unit of a clock reading.
+        slow: The fewest ticks that a clock advances per time step.
+        fast: The most ticks that a clock advances per time step.
     """
     host, replica = z3.DeclareSort("Host"), z3.DeclareSort("Replica")
     number = z3.IntSort()
@@ -170,7 +173,7 @@ def leases(unit: int = 100, slow: int = 99, fast: int = 101) -> Theory:
 
 
 def retained() -> Theory:
-    """RetainedActors, for any number of hosts and moves."""
+    """Return the RetainedActors theory, for any number of hosts and moves."""
     host = z3.DeclareSort("Host")
     hosts, last = SymbolicSet(lambda _: True, host), z3.Int("MaxVersion")
     per_version: Callable[[Shape], Shape] = lambda shape: function(numbers(1, last), shape)  # noqa: E731
@@ -197,12 +200,12 @@ def retained() -> Theory:
 
 
 PAGE = TLA / "Placement.smt2"
-"""The proof of the page Placement, for any solver that reads SMT-LIB."""
+"""The hand-written SMT-LIB proof of the one-page specification, Placement.tla."""
 SOLVERS = ("z3", "cvc5")
 
 
 def run_solver(solver: str) -> list[str]:
-    """What a solver answers to the questions of `PAGE`."""
+    """Return a solver's result for each query in `PAGE`."""
     if solver == "z3":
         command = [Path(sys.executable).with_name("z3"), PAGE]
         return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
@@ -227,21 +230,22 @@ THEORIES: Mapping[str, Callable[[], Theory]] = {
 
 
 def list_mutants(name: str, theory: Theory) -> list[Mutant]:
-    """The mutants of a module that break what is proved of it."""
+    """Return the module's mutants that violate a proved property."""
     proved = {*theory.theorems, *theory.of_steps}
     return [each for each in load_suite(TLA, [name]).mutants if each.killed_by in proved]
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--module", "names", multiple=True, type=click.Choice(list(THEORIES)), help="Only this one; repeatable.")
-@click.option("--mutants", is_flag=True, help="Drop one rule after the other, and show what then cannot be proved.")
+@click.option(
+    "--module", "names", multiple=True, type=click.Choice(list(THEORIES)), help="Prove only this module; repeatable."
+)
+@click.option("--mutants", is_flag=True, help="Also check that each mutant breaks the proof.")
 def main(*, names: tuple[str, ...], mutants: bool) -> None:
-    """Prove the safety of the page Placement, of the handoff and of leases for any number of hosts.
+    """Prove the safety of placement, handoff and leases for any number of hosts.
 
-    tla/Proofs.md explains the proofs. With --mutants a second solver proves the page too.
+    tla/Proofs.md explains the proofs. With --mutants, a second solver also checks Placement.smt2.
 
-    Exit code 1 means that something could not be proved, or a mutant changed nothing or does not fit; 2 that a module
-    cannot be read, or that the lint refuses it.
+    Exits with 1 if a proof fails or a mutant survives or no longer applies, and with 2 on a parse or lint error.
     """
     good = True
     chosen = names or tuple(THEORIES)
@@ -263,33 +267,33 @@ def main(*, names: tuple[str, ...], mutants: bool) -> None:
 
 
 def _prove_page(solver: str) -> tuple[str, bool]:
-    """What to print of the proof of the page Placement, and whether it is complete."""
+    """Check Placement.smt2, and return the report and whether the proof succeeded."""
     proved = set(run_solver(solver)) == {"unsat"}
     caveat = "written by hand: a change of Placement.tla does not change this result"
     return f"{PAGE.name}: {'proved' if proved else 'NOT PROVED'} by {solver}: OneOwner\n  {caveat}", proved
 
 
 def _prove_module(name: str) -> tuple[str, bool]:
-    """What to print of a module's proof, and whether it is complete."""
+    """Prove a module, and return the report and whether the proof succeeded."""
     theory, started = THEORIES[name](), time.monotonic()
     proof = prove(theory)
     outcome = "NOT PROVED" if proof.gaps else "proved"
     lines = (
         f"{name}: {outcome}: {', '.join((*theory.theorems, *theory.of_steps))}",
         f"  {proof.needed} formulas for {len(proof.steps)} actions, {time.monotonic() - started:.0f} s",
-        *(f"  cannot be shown: {gap}" for gap in proof.gaps),
+        *(f"  not proved: {gap}" for gap in proof.gaps),
     )
     return "\n".join(lines), not proof.gaps
 
 
 def _check_mutant(dropped: tuple[str, Mutant]) -> tuple[str, bool]:
-    """What to print of a mutant, and whether it leaves a gap in the proof."""
+    """Return a mutant's report and whether it breaks the proof."""
     name, mutant = dropped
     try:
         gap = find_gap_after(THEORIES[name](), mutant)
-    except TlaError as error:  # the other mutants may still fit a changed module
+    except TlaError as error:  # the other mutants may still apply
         return f"NOT RUN {error}", False
-    return f"{name} with {mutant.name}: {f'{gap} fails, as it has to' if gap else 'CHANGES NOTHING'}", gap is not None
+    return f"{name} with {mutant.name}: {f'{gap} fails, as expected' if gap else 'SURVIVED'}", gap is not None
 
 
 if __name__ == "__main__":

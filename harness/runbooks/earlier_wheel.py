@@ -1,4 +1,4 @@
-"""Builds the wheel of an earlier commit, to which the rehearsal takes replicas back."""
+"""Builds an earlier commit's wheel for the downgrade rehearsal."""
 
 from __future__ import annotations
 
@@ -10,12 +10,18 @@ from pathlib import Path
 from harness.cluster.processes import REPOSITORY, ProcessError
 
 FIXTURES = "tests/core/feature_levels"
-"""A commit that changes what replicas write into their log changes these files."""
+"""These files change whenever the replicated log's format does."""
 
 
 def find_oldest_compatible_commit() -> str | None:
-    """Return the last commit that changed FIXTURES: from it on, replicas write the same data as this checkout's. None
-    if that is no commit before HEAD. Raises ProcessError."""
+    """Return the last commit that changed FIXTURES, which is the oldest with this checkout's data format.
+
+    Returns:
+        The abbreviated hash, or None if no commit before HEAD is compatible.
+
+    Raises:
+        ProcessError: A git command failed.
+    """
     if not (REPOSITORY / ".git").exists() or _run("git", "status", "--porcelain", FIXTURES):
         return None
     commit = _run("git", "log", "-1", "--format=%H", "--", FIXTURES)
@@ -23,7 +29,7 @@ def find_oldest_compatible_commit() -> str | None:
 
 
 def unpack_wheel(commit: str, directory: Path) -> Path:
-    """Build the commit's wheel in `directory`, and return the folder that has its package. Raises ProcessError."""
+    """Build and unpack a commit's wheel in `directory`, and return its import path. Raises ProcessError."""
     source, package = directory / "source", directory / "package"
     _run("git", "clone", "--quiet", "--shared", "--no-checkout", str(REPOSITORY), str(source))
     _run("git", "checkout", "--quiet", _run("git", "rev-parse", "--verify", f"{commit}^{{commit}}"), directory=source)

@@ -1,5 +1,7 @@
-"""Runs `callboard` as a later release would be: `python -m harness.runbooks.next_level N ARGUMENT...` knows the feature
-level N, which does the same as the newest real one."""
+"""Simulates a future release: `python -m harness.runbooks.next_level N ARGUMENT...`.
+
+Runs `callboard` with support for feature level N, which behaves like the latest real level.
+"""
 
 from __future__ import annotations
 
@@ -9,5 +11,5 @@ from callboard.cli.main import main
 from callboard.core.state import feature_levels
 
 if __name__ == "__main__":
-    feature_levels.KNOWN_FEATURE_LEVEL = int(sys.argv[1])  # before `main` imports the module of the command
+    feature_levels.KNOWN_FEATURE_LEVEL = int(sys.argv[1])  # must precede the import of the subcommand
     main(sys.argv[2:])

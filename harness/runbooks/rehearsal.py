@@ -1,8 +1,8 @@
-"""`make rehearsal`: does to real processes what the guide tells operators to do, while actors are called all the time.
+"""Run the guide's operational procedures on a real cluster under load, and report the cost of each.
 
-Each event uses callboard's own commands, and follows an operator's change that must not get lost. A scraper collects
-the metrics of replicas and hosts, on which promtool evaluates the shipped alerts. A table says what each event cost.
-Exit code 0 only if nothing acknowledged was lost without a warning or run twice, and no alert fired without need.
+Each step makes an admin change that must survive, then runs a procedure with callboard's own commands. promtool
+evaluates the shipped alert rules on replica and host metrics. Exits with 0 only if no acknowledged change was lost
+without a warning, no call ran twice, and no false alert fired.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ from harness.tools.documents import make_terminal_table
 
 HOSTS = ("h1", "h2", "h3")
 REPLICAS_MAX = 3
-"""Of one group."""
+"""The largest group size."""
 ROOM_BYTES = 4096
-"""What the log of the replica with the full disk may grow before it ends."""
-OF_A_LOST_REPLICA = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
-OF_AN_OUTAGE = OF_A_LOST_REPLICA | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
-"""The alerts that these troubles may set off."""
+"""How much a replica's log may grow before its disk counts as full."""
+LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
+OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
+"""The alerts that may fire during an outage."""
 NO_EARLIER_COMMIT = (
     "a downgrade. No earlier commit of this checkout reads today's data; `make rehearsal EARLIER=COMMIT` tries one."
 )
@@ -70,8 +70,14 @@ NO_EARLIER_COMMIT = (
 
 @define
 class Cost:
-    """What one event has cost, beside its calls. `needed`: the alerts that it may set off. `warned`: whether a command
-    has warned that changes may be lost."""
+    """The data loss and alerts that one event caused.
+
+    Attributes:
+        needed: The alerts that are allowed to fire.
+        warned: Whether a command warned that changes may be lost.
+        lost: The number of acknowledged calls and admin changes lost.
+        alerts: The alerts that fired.
+    """
 
     needed: Collection[str]
     warned: bool = False
@@ -79,28 +85,28 @@ class Cost:
     alerts: list[str] = Factory(list)
 
     @property
-    def needless(self) -> list[str]:
-        """The alerts that fired without need."""
+    def false_alerts(self) -> list[str]:
+        """The alerts that should not have fired."""
         return [name for name in self.alerts if name not in self.needed]
 
 
 @define(eq=False, kw_only=True)
 class Rehearsal(Tour):
-    """The events. `cluster` has the ports of two groups; its servers change from group to group."""
+    """A tour of operational procedures. `cluster` reserves ports for two groups, and holds the current one."""
 
     host_ports: Mapping[str, Sequence[int]]
-    """Of each host: for calls, and for metrics."""
+    """Each host's call port and metrics port."""
     earlier: str | None
-    """The commit to which replicas go back."""
+    """The commit to downgrade to."""
     ca: CertificateAuthority = Factory(CertificateAuthority)
     open_router: AsyncExitStack = Factory(AsyncExitStack)
     """Closes the current router."""
     groups: int = 0
     level: int = KNOWN_FEATURE_LEVEL
-    """The feature level that new processes know."""
+    """The feature level that new processes support."""
     ports: list[Ports] = Factory(lambda self: [server.ports for server in self.cluster.servers], takes_self=True)
     former: Sequence[ServerProcess] = ()
-    """The group from which the cluster moves now."""
+    """The source group during a resize."""
     marks: set[str] = Factory(set)
     """Names of hosts whose cordon the cluster has acknowledged."""
     costs: list[Cost] = Factory(list)
@@ -118,7 +124,7 @@ class Rehearsal(Tour):
             self.costs[self.event_at(began_ns + after_s * 10**9)].alerts.append(alert.name)
 
     async def _run_planned(self, earlier: Path | None) -> None:
-        async with self.step("no change, to compare"):
+        async with self.step("baseline (no fault)"):
             pass
         async with self.step("grow from 1 to 3 replicas"):
             await self._resize(self.make_group(3, "--await-restore"))
@@ -136,35 +142,35 @@ class Rehearsal(Tour):
                     raise ProcessError(f"a replica of {self.earlier} reports the version of this checkout, {VERSION}")
             async with self.step("upgrade again"):
                 await self._restart_replicas()
-        async with self.step("new authority, certificates"):
+        async with self.step("rotate CA and certificates"):
             await self._rotate()
 
     async def _run_unplanned(self) -> None:
-        async with self.step("lose a disk, replace it", OF_A_LOST_REPLICA):
+        async with self.step("lose a disk, replace it", LOST_REPLICA_ALERTS):
             await self._replace(self.cluster.servers[2])
-        async with self.step("fill a disk", OF_A_LOST_REPLICA):
+        async with self.step("fill a disk", LOST_REPLICA_ALERTS):
             await self._fill_disk()
-        async with self.step("lose 2 disks, save the 3rd", OF_AN_OUTAGE) as cost:
+        async with self.step("lose 2 disks, save the 3rd", OUTAGE_ALERTS) as cost:
             cost.warned = await self._lose_quorum()
             await self._restore()
-        async with self.step("lose 3 disks, restore", OF_AN_OUTAGE):
+        async with self.step("lose 3 disks, restore", OUTAGE_ALERTS):
             await self._run_cli("backup", self._unused_file(), self.addresses)
             await self._run_cli("inspect", self.file)
             await self._restore()
 
     async def _run_later_releases(self, etcd: EtcdCluster) -> None:
-        async with self.step("next level, flag too early"):
+        async with self.step("raise feature level early"):
             await self._upgrade_too_early()
         async with self.step("move to etcd"):
             await self._resize(self.make_group(3, "--await-restore", *etcd.flags, engine="etcd"))
-        async with self.step("next level too early, etcd"):
+        async with self.step("raise level early (etcd)"):
             await self._upgrade_too_early()
         async with self.step("shrink to 1, without etcd"):
             await self._resize(self.make_group(1, "--await-restore"))
 
     @asynccontextmanager
     async def step(self, what: str, needed: Collection[str] = ()) -> AsyncIterator[Cost]:
-        """An event, which begins with an operator's change. `needed`: the alerts that it may set off."""
+        """Record an event, and check that an admin change survives it. The alerts in `needed` may fire."""
         self.costs.append(cost := Cost(needed))
         async with self.record_event(what, *HOSTS):
             await self._mark()
@@ -174,17 +180,17 @@ class Rehearsal(Tour):
         cost.lost, self.marks = len(self.marks - kept), kept
 
     def event_at(self, at_ns: int) -> int:
-        """Return the number of the last event that began before this instant, or of the first one."""
+        """Return the index of the last event that started by `at_ns`, or 0 if none did."""
         return max(0, bisect_right([event.begun_ns for event in self.events], at_ns) - 1)
 
     @property
     def addresses(self) -> str:
-        """The option that names all replicas."""
+        """The --address option for all replicas."""
         return f"--address={','.join(server.address for server in self.cluster.servers)}"
 
     @property
     def file(self) -> str:
-        """Of backups."""
+        """The path of the backup file."""
         return str(self.directory / "callboard.backup")
 
     def _unused_file(self) -> str:
@@ -194,7 +200,7 @@ class Rehearsal(Tour):
 
     @property
     def program(self) -> tuple[str, ...]:
-        """The module of callboard's commands, in the release that knows `level`."""
+        """The CLI module of the release that supports `level`."""
         return CALLBOARD if self.level == KNOWN_FEATURE_LEVEL else ("harness.runbooks.next_level", str(self.level))
 
     def _iter_targets(self) -> Iterator[Target]:
@@ -202,8 +208,7 @@ class Rehearsal(Tour):
         yield from (Target(HOSTS_JOB, name, metrics) for name, (_, metrics) in self.host_ports.items())
 
     def make_group(self, size: int, *flags: str, engine: str = "pysyncobj", beside: bool = True) -> list[ServerProcess]:
-        """Replicas of a new group with empty directories, on the ports of the last one or `beside` it. None is
-        started."""
+        """Return unstarted, empty replicas, on the spare ports if `beside` is set and otherwise on the current ones."""
         self.groups += 1
         directory = self.cluster.directory / f"group-{self.groups}"
         if beside:
@@ -218,19 +223,19 @@ class Rehearsal(Tour):
         return servers
 
     def make_host(self, name: str) -> None:
-        """Put a host into `hosts` that knows the present replicas. It is not started."""
+        """Add an unstarted host that is configured with the current replicas."""
         calls, metrics = self.host_ports[name]
         self.hosts[name] = demo_host(name, calls, ",".join(self.cluster.addresses), self.directory)
         self.hosts[name].command.append(f"--metrics={HOST}:{metrics}")
 
     def certify(self, name: str) -> list[str]:
-        """Write a new certificate for the links of a replica; returns the flags that name it."""
+        """Write a new peer certificate for a replica, and return the matching flags."""
         files = self.ca.write(self.cluster.directory / f"tls-{name}", replica_identity(name))
         paths = {"ca": files.ca, "cert": files.certificate, "key": files.key}
         return [f"--raft-tls-{kind}-file={path}" for kind, path in paths.items()]
 
     async def _run_cli(self, *arguments: str) -> str:
-        """Run a command of callboard that must succeed, and return its output and warnings. Raises ProcessError."""
+        """Run a callboard command and return its stdout and stderr. Raises ProcessError if it fails."""
         result = await run_command(*arguments, program=self.program)
         if result.returncode != 0:
             raise ProcessError(f"callboard {' '.join(arguments)}: exit code {result.returncode}: {result.stderr}")
@@ -243,14 +248,14 @@ class Rehearsal(Tour):
         await wait_until(said, what=f"callboard doctor says {text!r}")
 
     async def _mark(self) -> None:
-        """Make a change that only the replicas keep."""
+        """Make a change that is stored only on the replicas."""
         name = f"spare-{len(self.costs)}-{len(self.marks)}"
         request = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True)
         await (await self.cluster.leader()).call_admin("MarkHost", request.SerializeToString())
         self.marks.add(name)
 
     async def _resize(self, servers: list[ServerProcess]) -> None:
-        """Do what `callboard resize` asks for. --address names one replica, a follower if there is one."""
+        """Move to a new group with `callboard resize`, addressing a follower if there is one."""
         leader, self.former = await self.cluster.leader(), self.cluster.servers
         asked = next((server for server in self.former if server is not leader), leader)
         try:
@@ -288,8 +293,7 @@ class Rehearsal(Tour):
             await wait_until(partial(ready, metrics), what=f"{name} is ready")
 
     async def _upgrade_too_early(self) -> None:
-        """Restart each replica with a later release and, at once, --feature-level. An upgraded replica leads while the
-        last one has the former release."""
+        """Upgrade each replica with --feature-level already set, and check that the level waits for the last one."""
         before, self.level = self.level, self.level + 1
         *others, last = self.cluster.servers
 
@@ -307,12 +311,12 @@ class Rehearsal(Tour):
             await self._restart(last)
         await self._expect_doctor_finding(f"waits for {last.name}. -> Run the version")
         if (await last.status(linearizable=True)).feature_level != before:
-            raise ProcessError(f"the feature level is not {before} any more, although {last.name} knows no other")
+            raise ProcessError(f"the feature level changed from {before} before {last.name} was upgraded")
         await upgrade(last)
         await wait_until(raised, what=f"feature level {self.level}")
 
     def _lose_disk(self, server: ServerProcess) -> None:
-        """The replica's service manager starts it again, on an empty disk."""
+        """Wipe a replica's data and restart it, as its service manager would."""
         server.kill()
         shutil.rmtree(server.data_dir)
         server.start()
@@ -329,8 +333,11 @@ class Rehearsal(Tour):
         await self.cluster.wait_ready()
 
     async def _lose_quorum(self) -> bool:
-        """Two replicas acknowledge a change that the third misses, and lose their disks. The operator waits for the
-        alert, and makes a backup of the third. Returns whether the command warns that changes may be lost."""
+        """Lose two disks with a change that the third replica missed, wait for the alert, and back up the third.
+
+        Returns:
+            Whether the backup command warned that changes may be lost.
+        """
 
         async def paged() -> bool:
             await asyncio.sleep(self.scraper.interval_s)
@@ -352,8 +359,7 @@ class Rehearsal(Tour):
         return "may be lost" in await self._run_cli("backup", self._unused_file(), f"--data-dir={survivor.data_dir}")
 
     async def _rotate(self) -> None:
-        """First everybody trusts both authorities, then shows a certificate of the new one, then trusts only that. The
-        leader restarts at the end, so that links are made anew."""
+        """Rotate the CA: trust both, switch certificates, drop the old CA, and restart the leader to reconnect."""
         former, self.ca = self.ca, CertificateAuthority()
         names = [server.name for server in self.cluster.servers]
         for name in names:
@@ -370,7 +376,7 @@ class Rehearsal(Tour):
         await self._restart(await self.cluster.leader())
 
     async def _fill_disk(self) -> None:
-        """No file of a follower may grow any more. It ends, and starts again when there is room."""
+        """Limit a follower's file size until it exits, then restart it without the limit."""
         leader = await self.cluster.leader()
         full = next(server for server in self.cluster.servers if server is not leader)
         largest = max(path.stat().st_size for path in [full.log_path, *full.data_dir.iterdir()])
@@ -385,7 +391,7 @@ class Rehearsal(Tour):
         await self.cluster.wait_ready()
 
     async def _restore(self) -> None:
-        """Restore the backup into a new group on the ports of the present one."""
+        """Restore the backup into a new group on the current ports."""
 
         async def restored() -> bool:
             return (await run_command("restore", "--take-store", self.file, self.addresses)).returncode == 0
@@ -396,7 +402,7 @@ class Rehearsal(Tour):
         await wait_until(restored, what="the backup is restored")
 
     async def check(self) -> None:
-        """Add lost calls to the costs, and to `failures` what no event may cost."""
+        """Count lost calls, and record silent data loss and false alerts as failures."""
         tokens = {actor: set(await self.router.client.actor(Counter, actor).read()) for actor in ACTORS}
         for call in self.calls:
             if not call.failure and call.token not in tokens[call.actor]:
@@ -404,10 +410,10 @@ class Rehearsal(Tour):
         for event, cost in zip(self.events, self.costs, strict=True):
             if cost.lost and not cost.warned:
                 self.failures.append(f"{event.what}: {cost.lost} acknowledged changes were lost without a warning")
-            self.failures += [f"{event.what}: {name} fired without need" for name in cost.needless]
+            self.failures += [f"{event.what}: false alert {name}" for name in cost.false_alerts]
 
     def render_table(self) -> Table:
-        """What each event cost."""
+        """Return a table of each event's downtime, data loss and alerts."""
         failures = [(self.event_at(call.ended_ns), call.failure) for call in self.calls if call.failure]
         failed = Tally(number for number, _ in failures)
         rows = (
@@ -415,28 +421,27 @@ class Rehearsal(Tour):
                 *(event.what, f"{(event.ended_ns - event.begun_ns) / 1e9:.0f}", failed[number]),
                 max(pauses_ms(self.calls, event, self.events, moved=moved) for moved in (True, False)),
                 f"{cost.lost}, warned" if cost.warned else cost.lost,
-                *(len(cost.alerts) - len(cost.needless), len(cost.needless)),
+                *(len(cost.alerts) - len(cost.false_alerts), len(cost.false_alerts)),
             )
             for number, (event, cost) in enumerate(zip(self.events, self.costs, strict=True))
         )
         headings = (
-            "event",
-            "took\ns",
-            "calls\nfailed",
-            "pause\nms",
-            "changes\nlost",
-            "alerts\nneeded",
-            "alerts\nneedless",
+            "Event",
+            "Time\n(s)",
+            "Failed\ncalls",
+            "Max\npause\n(ms)",
+            "Writes\nlost",
+            "Valid\nalerts",
+            "False\nalerts",
         )
-        table = make_terminal_table("what happened", headings, rows)
+        table = make_terminal_table("Impact of each procedure", headings, rows)
         fired = ", ".join(sorted({name for cost in self.costs for name in cost.alerts}))
         table.caption = (
-            "pause: the longest time in which an actor gave no answer. changes lost: acknowledged calls and changes of "
-            "operators; warned: `callboard backup --data-dir` said so. After the loss of 2 disks the operator waits "
-            f"for the alert; all other events are over sooner than most alerts wait. Fired: {fired}."
+            "warned: `callboard backup --data-dir` warned of the loss. Only the step that loses 2 disks waits for an "
+            f"alert; the others finish before most alerts can fire. Fired: {fired}."
         )
         for number, failure in dict(failures).items():
-            if self.costs[number].needed != OF_AN_OUTAGE:
+            if self.costs[number].needed != OUTAGE_ALERTS:
                 table.caption += f"\nIn {self.events[number].what!r} a call failed with {escape(failure)}"
         if self.earlier is None:
             table.caption += f"\nNOT REHEARSED: {NO_EARLIER_COMMIT}"
@@ -449,7 +454,7 @@ def _make_router(addresses: Sequence[str]) -> Router:
 
 
 async def rehearse(directory: Path, console: Console, *, earlier: str | None) -> Outcome:
-    """The whole run. Raises TimeoutError or ProcessError if it cannot be finished."""
+    """Run and verify the rehearsal. Raises TimeoutError or ProcessError if it does not finish."""
     lease, cluster = PortLease(2 * len(HOSTS)), Cluster(2 * REPLICAS_MAX, directory=directory / "replicas")
     ports = {name: lease.ports[2 * number : 2 * number + 2] for number, name in enumerate(HOSTS)}
     environment = TraceFile(directory / "trace-environment.jsonl", "environment")
@@ -475,7 +480,7 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    text = "the commit to which replicas go back; by default the oldest one that reads the data of this checkout"
+    text = "the commit to downgrade to (default: the oldest that can read this checkout's data)"
     parser.add_argument("--earlier", metavar="COMMIT", help=text)
     sys.exit(
         main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or find_oldest_compatible_commit()))

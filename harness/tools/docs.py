@@ -1,7 +1,7 @@
-"""Make the site of the guide: python -m harness.tools.docs
+"""Builds the guide as a static site that works offline: `python -m harness.tools.docs`.
 
-The pages are the Markdown files in spec/guide, in the order of the lists in its index.md. A page that index.md lacks
-comes at the end, so that a new page needs no other change. The site needs no server, neither its own nor others'.
+The pages are the Markdown files in spec/guide, in the order that index.md lists them. Unlisted pages come last, so
+adding a page needs no other change.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 GUIDE = REPOSITORY / "spec" / "guide"
 BUILT = REPOSITORY / ".build" / "guide"
-"""Pages, settings and site."""
+"""The build directory."""
 INDEX = "index.md"
 ENTRY = re.compile(r"^## (?P<section>.+)|^- \[(?P<title>[^\]]+)\]\((?P<page>[\w-]+\.md)\)", re.MULTILINE)
 OUTSIDE = re.compile(r"\[(?P<text>[^\]]+)\]\((?:\.\./)+(?P<path>[^)]+)\)")
 PROGRAM = re.compile(r"^<!-- include (?P<path>\S+) -->$", re.MULTILINE)
-"""Stands in a page for the text of a program."""
+"""A directive that includes a source file in a page."""
 PYTHON = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 NAME = re.compile(r"# (\w+)\.py$", re.MULTILINE)
 """The first line of a block that readers save as a file."""
-FOREIGN_SCRIPT = re.compile(r"https://[^\"']*iframe-worker[^\"']*")
-"""With this script the generator's search works in pages that were opened as files; spec/offline.js does the same."""
+REMOTE_SCRIPT = re.compile(r"https://[^\"']*iframe-worker[^\"']*")
+"""A remote script that search needs on file:// pages. spec/offline.js replaces it."""
 
 
 def extract_blocks(page: Path) -> list[str]:
-    """Return the Python of a page."""
+    """Return a page's Python code blocks."""
     return PYTHON.findall(page.read_text(encoding="utf-8"))
 
 
 def build_navigation(directory: Path) -> list[dict[str, object]]:
-    """Sections with their pages, as the headings and lists of index.md have them, and then all other pages."""
+    """Return the sections and pages that index.md lists, followed by any unlisted pages."""
     sections: dict[str, list[dict[str, str]]] = {}
     section = ""
     for found in ENTRY.finditer((directory / INDEX).read_text(encoding="utf-8")):
@@ -62,16 +62,19 @@ def _expand_include(found: re.Match[str]) -> str:
 
 
 def make(guide: Path = GUIDE, built: Path = BUILT) -> Path:
-    """Make the site; returns its first page.
+    """Build the site.
+
+    Returns:
+        The path of its index page.
 
     Raises:
-        CalledProcessError: the generator found a fault, such as a link to nowhere.
-        FileNotFoundError: a program that a page includes does not exist.
+        CalledProcessError: The generator reported an error, such as a broken link.
+        FileNotFoundError: A page includes a file that does not exist.
     """
     shutil.rmtree(built, ignore_errors=True)
     shutil.copytree(guide, built / "pages")
     for page in (built / "pages").glob("*.md"):
-        # Files of the repository that are no pages are named, not linked.
+        # Files outside the guide are not on the site, so print their paths instead of linking them.
         text = OUTSIDE.sub(r"\g<text> (`\g<path>` in the sources)", page.read_text(encoding="utf-8"))
         text = PROGRAM.sub(_expand_include, text)
         page.write_text(text, encoding="utf-8")
@@ -83,7 +86,7 @@ def make(guide: Path = GUIDE, built: Path = BUILT) -> Path:
     site = built / "site"
     shutil.copy(REPOSITORY / "spec" / "offline.js", site)
     for page in site.glob("*.html"):
-        page.write_text(FOREIGN_SCRIPT.sub("offline.js", page.read_text(encoding="utf-8")), encoding="utf-8")
+        page.write_text(REMOTE_SCRIPT.sub("offline.js", page.read_text(encoding="utf-8")), encoding="utf-8")
     return site / "index.html"
 
 
@@ -91,4 +94,4 @@ if __name__ == "__main__":
     try:
         print(f"open {make().relative_to(REPOSITORY)}")
     except subprocess.CalledProcessError as error:
-        raise SystemExit(f"the guide has faults, which are above ({error})") from None
+        raise SystemExit(f"cannot build the guide: fix the errors above ({error})") from None

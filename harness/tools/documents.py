@@ -1,4 +1,4 @@
-"""Tables for terminals and for documents, and sections of documents that commands write."""
+"""Formats terminal and Markdown tables, and updates generated sections of documents."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rich.table import Table
 def make_terminal_table(
     title: str, headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 1
 ) -> Table:
-    """A table for terminals. The first columns, as many as `words`, have words, the others numbers."""
+    """Return a terminal table with the first `words` columns aligned left and the rest right."""
     table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
     for at, heading in enumerate(headings):
         table.add_column(heading, justify="left" if at < words else "right")
@@ -22,19 +22,19 @@ def make_terminal_table(
 
 
 def format_markdown_table(headings: Sequence[str], rows: Iterable[Iterable[object]], *, words: int = 100) -> str:
-    """A table in Markdown. The first columns, as many as `words`, have words, the others numbers."""
+    """Return a Markdown table with the first `words` columns aligned left and the rest right."""
     alignment = ["---" if at < words else "--:" for at in range(len(headings))]
     return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in (headings, alignment, *rows))
 
 
 def write_section(document: Path, begin: str, end: str, content: str) -> None:
-    """Put `content` between the comments `begin` and `end` of a document, in place of what is there.
+    """Replace the text between a document's `begin` and `end` markers.
 
     Raises:
-        ValueError: the document does not have these comments.
+        ValueError: A marker is missing.
     """
     before, found_begin, rest = document.read_text(encoding="utf-8").partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:
-        raise ValueError(f"{document.name} has no {begin} with {end} after it")
+        raise ValueError(f"{document.name} has no {begin} followed by {end}")
     document.write_text(f"{before}{begin}\n\n{content}\n\n{end}{after}", encoding="utf-8")

@@ -1,7 +1,8 @@
-"""Generate the code of spec/protos, or check that what is committed is current.
+"""Generates code from spec/protos, or checks that the committed code is current.
 
-python -m harness.tools.protos            write the files
-python -m harness.tools.protos --check    exit 1 and name the files that differ
+Usage:
+    python -m harness.tools.protos            write the files
+    python -m harness.tools.protos --check    list stale files, and exit with 1 if there are any
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ GENERATED = {
     "spec/protos": "impl/callboard/protos/generated",
     "spec/protos/dapr": "impl/callboard/server/dapr/generated",
 }
-"""The folder for the code of each folder of contracts."""
+"""Maps each directory of .proto files to its output directory."""
 
 
 def generate(source: Path, target: Path, package: str) -> None:
-    """Run protoc with the generators of Python and type stubs into `target`, which will be `package`."""
+    """Generate Python modules and type stubs in `target`, to be imported as `package`."""
     from grpc_tools import protoc
 
-    # protoc looks for the generator of type stubs in PATH; it is installed beside this Python.
+    # protoc looks for the stub plugin on PATH, but it is installed next to this interpreter.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     names = sorted(path.name for path in source.glob("*.proto"))
     well_known = str(files("grpc_tools") / "_proto")
@@ -39,7 +40,7 @@ def generate(source: Path, target: Path, package: str) -> None:
 
 
 def find_differences(fresh: Path, committed: Path) -> list[str]:
-    """Names of files that are missing, left over, or not equal."""
+    """Return the names of missing, obsolete and changed files."""
     names = {path.name for directory in (fresh, committed) for path in directory.glob("*.py*") if path.is_file()}
     return sorted(
         name
@@ -51,7 +52,7 @@ def find_differences(fresh: Path, committed: Path) -> list[str]:
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; returns the exit code."""
+    """Update or check the generated code, and return the exit code."""
     stale = 0
     for source, generated in GENERATED.items():
         committed = REPOSITORY / generated

@@ -1,4 +1,4 @@
-"""Write spec/public.txt, the list of all names that users depend on: python -m harness.tools.public_api
+"""Writes spec/public.txt, the list of all names that users depend on: `python -m harness.tools.public_api`.
 
 A test compares the file with the code, so that no public name changes unnoticed. spec/guide/stability.md says which
 changes are allowed.
@@ -35,7 +35,7 @@ from harness.tools.docs import REPOSITORY
 LIST = REPOSITORY / "spec" / "public.txt"
 PACKAGE = REPOSITORY / "impl" / "callboard"
 DESCRIBED = re.compile(r"^::: (\S+)(?:\n +options:\n +members: (.*))?", re.MULTILINE)
-"""An entry of the guide's reference. Without a list of members, all members without an underscore are public."""
+"""An entry in the API reference. If it lists no members, all without a leading underscore are public."""
 MADE_BY_CALLBOARD = {"ActorContext", "Client", "StateStore"}
 """The constructors of these classes are not public, nor are those of exceptions."""
 FOR_THE_SIMULATOR = {"system", "log_times"}

@@ -1,8 +1,6 @@
-"""Run the stages of `make test` in two rounds, and print the processor time of each beside its budget.
+"""Run the stages of `make test` in two rounds, and compare their CPU time with their budgets.
 
-    python -m harness.tools.stages [--only style,types,...]
-
-Exits with 1 if a stage fails. A stage over its budget is reported, not failed: speed is no test.
+Exits with 1 if a stage fails. Exceeding a budget is reported, but is not a failure.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ SUMMARY = re.compile(r"(\d+) (passed|failed|error|errors)\b")
 
 @frozen
 class Stage:
-    """One stage: commands that must all exit with 0, and the processor seconds that they should stay below."""
+    """Commands that must all succeed, and their budget in CPU seconds."""
 
     name: str
     what: str
@@ -39,9 +37,10 @@ class Stage:
 
 
 def rounds() -> list[list[Stage]]:
-    """All stages. Those of one round run at once, so that no core is idle; a round needs the one before to pass.
+    """Return the stages, grouped into rounds.
 
-    On two cores the budgets add up to less than nine minutes, which leaves one for the set-up.
+    Stages within a round run concurrently, and a round runs only if the previous one passed. On two cores the budgets
+    total less than nine minutes, which leaves one for setup.
     """
     python, ruff, tlc = sys.executable, str(BIN / "ruff"), "harness.modelcheck"
     # Four workers for two cores: many tests wait for processes.
@@ -55,10 +54,10 @@ def rounds() -> list[list[Stage]]:
             Stage(
                 "protos", "generated code matches spec/protos", 5, ((python, "-m", "harness.tools.protos", "--check"),)
             ),
-            Stage("archive", "TLC's classes, for a quick start", 8, ((python, "-m", f"{tlc}.archive"),)),
+            Stage("archive", "class archive for faster TLC startup", 8, ((python, "-m", f"{tlc}.archive"),)),
             Stage("types", "mypy --strict", 45, ((str(BIN / "mypy"),),)),
             # Collecting the tests fills the caches of Python and Hypothesis, which each worker would otherwise fill.
-            Stage("compile", "the tests, once for all workers", 30, (collect,)),
+            Stage("compile", "precompile tests for all workers", 30, (collect,)),
         ],
         [
             Stage("proofs", "safety for any number of hosts", 30, ((python, "-m", "harness.proof.theorems"),)),
@@ -70,9 +69,9 @@ def rounds() -> list[list[Stage]]:
 
 
 def run(stage: Stage, lines: SimpleQueue[str]) -> tuple[bool, float]:
-    """Run one stage; its output goes into `lines`, and then "". Returns whether it passed, and its processor time."""
+    """Stream a stage's output to `lines`, ending with "". Return whether it passed, and its CPU seconds."""
     environment = {**os.environ, "PATH": f"{BIN}{os.pathsep}{os.environ.get('PATH', '')}"}
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # else each of some hundred processes compiles callboard anew
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise hundreds of processes each recompile callboard
     used_s = 0.0
     try:
         for command in stage.commands:
@@ -93,8 +92,11 @@ def run(stage: Stage, lines: SimpleQueue[str]) -> tuple[bool, float]:
 
 
 def run_round(stages: Sequence[Stage], counts: Counter[str]) -> dict[str, tuple[bool, float]]:
-    """Run stages at once, and print the output of one after the other. Returns what `run` does, by the names of the
-    stages; the counts of a test runner's summary line go into `counts`."""
+    """Run stages concurrently, print their output in order, and add their test totals to `counts`.
+
+    Returns:
+        For each stage name, whether it passed and its CPU seconds.
+    """
     outputs = {stage: SimpleQueue[str]() for stage in stages}
     with ThreadPoolExecutor(len(stages) or 1) as pool:
         running = {stage.name: pool.submit(run, stage, lines) for stage, lines in outputs.items()}
@@ -110,15 +112,15 @@ def run_round(stages: Sequence[Stage], counts: Counter[str]) -> dict[str, tuple[
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; returns the exit code."""
+    """Run the selected stages and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", help="comma-separated names of stages")
+    parser.add_argument("--only", help="comma-separated stage names")
     only, every = parser.parse_args(arguments).only, rounds()
     names = [stage.name for stages in every for stage in stages]
     wanted = only.split(",") if only else names
     if unknown := set(wanted) - set(names):
-        parser.error(f"--only: no stage {', '.join(sorted(unknown))}; there are {names}")
-    table = Table("stage", "what", "result", "processor s", "budget s", title="make test")
+        parser.error(f"--only: unknown stage {', '.join(sorted(unknown))}; choose from {', '.join(names)}")
+    table = Table("stage", "description", "result", "CPU (s)", "budget (s)", title="make test")
     counts, succeeded, started = Counter[str](), True, time.monotonic()
     for stages in every:
         chosen = [stage for stage in stages if stage.name in wanted]
@@ -131,7 +133,7 @@ def main(arguments: list[str]) -> int:
             result = ("ok" if passed else "FAILED") + (" (over budget)" if used_s > stage.budget_s else "")
             table.add_row(stage.name, stage.what, result, f"{used_s:.0f}", str(stage.budget_s))
             succeeded &= passed
-    table.caption = f"{time.monotonic() - started:.0f} s by the clock"
+    table.caption = f"{time.monotonic() - started:.0f} s elapsed"
     Console(width=110).print(table)
     print(f"{counts['passed']} passed, {counts['failed']} failed", flush=True)
     return 0 if succeeded else 1

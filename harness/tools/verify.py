@@ -23,7 +23,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 SIZES = ("smoke", "default", "full")
 PROGRESS_INTERVAL_S = 60
 SUMMARY_LINES = 150
-"""How much of the end of each command's output the summary includes."""
+"""How many trailing lines of each command's output the summary includes."""
 
 
 @frozen

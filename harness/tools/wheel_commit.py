@@ -1,4 +1,4 @@
-"""A hook of hatchling that writes the checkout's commit into the package, where `callboard.version` reads it."""
+"""A hatchling build hook that records the git commit for `callboard.version`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ class WheelCommit(BuildHookInterface[Any]):
     """Adds the file COMMIT to wheels, and to source archives, whose wheels are built without git."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Called by hatchling before a build. `version`: the kind of build."""
+        """Add the COMMIT file, unless the build is editable or outside a git checkout."""
         if version == "editable" or not (Path(self.root) / ".git").exists():
             return
         describe = ("git", "describe", "--always", "--abbrev=8", "--dirty=.dirty", "--exclude=*")
         try:
             commit = subprocess.run(describe, cwd=self.root, capture_output=True, check=True).stdout.strip()
         except (OSError, subprocess.CalledProcessError) as error:
-            self.app.display_warning(f"the version of this build has no commit: {error}")
+            self.app.display_warning(f"cannot determine the git commit, so the version will omit it: {error}")
             return
         self._directory = tempfile.TemporaryDirectory()  # lasts as long as the build
         file = Path(self._directory.name) / "COMMIT"

@@ -68,7 +68,7 @@ def test_actions_at_zero_need_a_reason_that_holds() -> None:
     seen = {"Act": 3}
     assert check_coverage(["Act", "Other"], seen, {}) == ["no trace has Other"]
     assert check_coverage(["Act", "Other"], seen, {"Other": "why"}) == []
-    assert check_coverage(["Act"], seen, {"Act": "why"}) == ["Act is seen, so this is wrong: why"]
+    assert check_coverage(["Act"], seen, {"Act": "why"}) == ["Act occurred despite its exemption: why"]
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_files_that_are_no_traces_are_refused_in_one_line(tmp_path: Path) -> Non
     with pytest.raises(TraceError, match=r"trace\.jsonl:1: not a trace event: at_ns, process or event is missing"):
         read_files([path])
     path.write_text('{"at_ns": 1, "process": "host h1", "event": "Truncated"}\n')
-    with pytest.raises(TraceError, match=r"trace\.jsonl:1: the file reached its bound here"):
+    with pytest.raises(TraceError, match=r"trace\.jsonl:1: the trace was truncated here"):
         read_files([path])
     path.write_text("no\n")
     with pytest.raises(TraceError, match=r"trace\.jsonl:1: not a line of JSON"):

@@ -32,26 +32,26 @@ def test_a_sound_run_is_accepted() -> None:
     stats, failures = check_tour(CALLS, TOKENS, TRACES)
     assert failures == []
     assert stats == {
-        "made": 4,
-        "failed, surely not run": 1,
-        "failed, outcome unknown": 1,
-        "acknowledged and lost": 0,
-        "run twice": 0,
-        "two activations at once": 0,
-        "turns traced": 2,
-        "late writes of the frozen host, refused": 1,
+        "calls made": 4,
+        "calls rejected (not executed)": 1,
+        "calls failed (outcome unknown)": 1,
+        "acknowledged writes lost": 0,
+        "calls executed twice": 0,
+        "overlapping activations": 0,
+        "turns checked for overlap": 2,
+        "stale writes rejected by fencing": 1,
     }
 
 
 @pytest.mark.parametrize(
     ("tokens", "traces", "words"),
     [
-        ({**TOKENS, "b": []}, TRACES, "acknowledged calls are lost"),
-        ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "although they surely failed"),
-        ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "had their effect twice"),
+        ({**TOKENS, "b": []}, TRACES, "acknowledged calls were lost"),
+        ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "rejected calls were executed"),
+        ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "executed twice"),
         (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REJECTED), "run one actor at once"),
         (TOKENS, (turn("h1", 3, 0, 9), turn("h2", 2, 40, 49), REJECTED), "fence"),
-        (TOKENS, TRACES[:2], "no write was refused"),
+        (TOKENS, TRACES[:2], "rejected no write"),
     ],
 )
 def test_each_fault_is_noticed(

@@ -22,7 +22,7 @@ async def test_sidecars_start_go_and_agree_on_complete_tables() -> None:
             assert set(members) - set(replica.state.namespaces["default"].members) == {"10.0.0.19:50002"}
             fleet.types_of = lambda _number: ("Cart", "Lamp", "Desk")
             fleet.join([20])
-            with pytest.raises(TimeoutError, match="the same table for 20 sidecars"):
+            with pytest.raises(TimeoutError, match="of 20 sidecars hold the same table"):
                 await fleet.wait_for_agreement(0.5)
         finally:
             fleet.close()

@@ -31,12 +31,12 @@ async def test_an_end_that_nobody_asked_for_is_told_once(hidden_by: str, tmp_pat
         await ended(ends)
     elif hidden_by == "kill":
         ends.kill()
-    assert ends.take_unasked() == [UnexpectedExit(7, expected=False)] * (2 if hidden_by == "start" else 1)
-    assert ends.take_unasked() == []
+    assert ends.pop_unexpected_exits() == [UnexpectedExit(7, expected=False)] * (2 if hidden_by == "start" else 1)
+    assert ends.pop_unexpected_exits() == []
     ends.may_end = True
     ends.start()
     await ended(ends)
-    assert ends.take_unasked() == [UnexpectedExit(7, expected=True)]
+    assert ends.pop_unexpected_exits() == [UnexpectedExit(7, expected=True)]
 
 
 async def test_ends_that_were_asked_for_are_not_told(tmp_path: Path) -> None:
@@ -46,12 +46,12 @@ async def test_ends_that_were_asked_for_are_not_told(tmp_path: Path) -> None:
     runs.kill()
     runs.start()
     assert await runs.stop() == -signal.SIGTERM
-    assert runs.take_unasked() == []
+    assert runs.pop_unexpected_exits() == []
     assert told == ["started", "killed", "started", "leaving"]
     runs.start()
     os.kill(runs.pid, signal.SIGKILL)
     await ended(runs)
-    assert runs.take_unasked() == [UnexpectedExit(-signal.SIGKILL, expected=False)]
+    assert runs.pop_unexpected_exits() == [UnexpectedExit(-signal.SIGKILL, expected=False)]
 
 
 async def test_a_process_that_does_not_die_does_not_keep_the_others_alive(
@@ -84,9 +84,9 @@ def test_leases_never_share_a_port() -> None:
 async def test_process_that_does_not_run_says_so_with_its_log(tmp_path: Path) -> None:
     cluster = Cluster(1, "memory", directory=tmp_path, flags=("--no-such-flag",))
     server = cluster.servers[0]
-    with pytest.raises(ProcessError, match="replica-1 does not run"):
+    with pytest.raises(ProcessError, match="replica-1 was never started"):
         await server.stop()
-    with pytest.raises(ProcessError, match="replica-1 does not run") as caught:
+    with pytest.raises(ProcessError, match="replica-1 is not running") as caught:
         async with cluster:
             pass
     assert any("--no-such-flag" in note for note in caught.value.__notes__)

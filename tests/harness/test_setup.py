@@ -97,7 +97,7 @@ def test_each_need_has_its_own_packages_and_a_second_run_has_nothing_to_do(check
 
 
 def test_a_need_that_nobody_knows_is_an_error(checkout: Checkout) -> None:
-    assert checkout.run("modle") == (1, "setup: no such need: modle\n")
+    assert checkout.run("modle") == (1, "setup: unknown component: modle\n")
 
 
 def test_each_target_names_needs_that_the_script_knows() -> None:
@@ -112,7 +112,7 @@ def test_what_fails_once_is_tried_again(checkout: Checkout) -> None:
     (checkout.path / "failures").write_text("1\n0\n1\n")
     code, output = checkout.run("product")
     assert code == 0, output
-    assert output.count("is tried once more") == 2
+    assert output.count("retrying") == 2
     assert len(checkout.installed()) == 4
 
 

@@ -1,4 +1,1 @@
-"""A page that steps through models of the specification in a browser: ``python -m harness.modelcheck.explore``.
-
-All states in it were written by TLC.
-"""
+"""Builds a web page for stepping through TLC-generated states: `python -m harness.modelcheck.explore`."""

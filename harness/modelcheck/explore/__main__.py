@@ -27,10 +27,17 @@ GRAPHS = {
 
 
 def build_pages(tours: Iterable[str], graphs: dict[str, str]) -> list[dict[str, Any]]:
-    """Let TLC write the states of configs: `tours` are keys of TOURS, `graphs` have neither view nor symmetry.
+    """Run TLC to generate the page data.
+
+    Args:
+        tours: Keys of `TOURS`.
+        graphs: Titles by config name, for full state graphs. The configs must not use VIEW or SYMMETRY.
+
+    Returns:
+        The data for each tour and graph.
 
     Raises:
-        TlaError: TLC cannot run, or a config has another outcome.
+        TlaError: TLC cannot run, or a result is unexpected.
     """
     suite = load_suite(REPOSITORY / "tla")
     found = [_build_tour(suite, name) for name in tours]
@@ -57,7 +64,7 @@ def _build_tour(suite: Suite, name: str) -> dict[str, Any]:
 
 
 def write(target: Path, content: list[dict[str, Any]]) -> None:
-    """Write the page: one file that needs nothing else."""
+    """Write the page as one self-contained HTML file."""
     frame = Path(__file__).with_name("page.html").read_text(encoding="utf-8")
     data = json.dumps(content, separators=(",", ":")).replace("</", "<\\/")
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -66,14 +73,14 @@ def write(target: Path, content: list[dict[str, Any]]) -> None:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """Write a page that steps through models of the specification: tours of counterexamples first."""
+    """Build a web page for stepping through the specification's counterexamples and models."""
     target = REPOSITORY / ".build" / "explore.html"
     try:
         write(target, build_pages(TOURS, GRAPHS))
     except TlaError as error:
         click.echo(f"error: {error}", err=True)
         sys.exit(2)
-    click.echo(f"written: open {target.as_uri()} in a browser")
+    click.echo(f"Open {target.as_uri()} in a browser")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the page shows, for JSON: variables and actions with their comments, states, and the steps between them."""
+"""Builds the explorer's JSON data: states, transitions, and documented variables and actions."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ _DEFINITION = re.compile(r"^(\w+)(?:\([^)]*\))? ==")
 
 
 def specified_name(name: str) -> str:
-    """Return the specification's name of an action: `MCInstall` is its `Install`, with a bound."""
+    """Map a bounded model's action name, such as `MCInstall`, to the specification's `Install`."""
     return name.removeprefix("MC")
 
 
 def build_graph_page(name: str, title: str, module: Path, graph: Graph) -> dict[str, Any]:
-    """A model to walk through: every state of it."""
+    """Return the page data for a model's full state graph."""
     steps = [(edge.source, edge.action, edge.target) for edge in graph.edges]
     return _build_page(name, title, module, graph.states, steps, tour=False) | {"initial": graph.initial[0]}
 
 
 def build_tour_page(name: str, tour: Tour, module: Path, steps: Sequence[Step], violated: str) -> dict[str, Any]:
-    """One behaviour, from its beginning to its end. `violated`: the property that it breaks, if any."""
+    """Return the page data for one behavior. `violated` names the property that it breaks, if any."""
     moves = [(at - 1, specified_name(step.action), at) for at, step in enumerate(steps) if at]
     return _build_page(name, tour.title, module, [step.values for step in steps], moves, tour=True) | {
         "initial": 0,
@@ -44,9 +44,9 @@ def _build_page(
     name: str, title: str, module: Path, states: Sequence[State], steps: Iterable[tuple[int, str, int]], *, tour: bool
 ) -> dict[str, Any]:
     text = read_whole_text(module)
-    parsed, said = parse_module(text), _read_comments(text)
+    parsed, comments = parse_module(text), _read_comments(text)
     variables = sorted(states[0], key=parsed.variables.index)
-    values: dict[str, int] = {}  # as text: in Python TRUE equals 1
+    values: dict[str, int] = {}  # keyed by JSON text, because True == 1 in Python
 
     def encode(variable: str, value: Value) -> str:
         if parsed.owners.get(variable) == "replica" and isinstance(value, Mapping):
@@ -61,9 +61,9 @@ def _build_page(
         "title": title,
         "tour": tour,
         "variables": [
-            {"name": each, "owner": parsed.owners.get(each, ""), "about": said.get(each, "")} for each in variables
+            {"name": each, "owner": parsed.owners.get(each, ""), "about": comments.get(each, "")} for each in variables
         ],
-        "actions": [{"name": each, "about": said.get(each, "")} for each in actions],
+        "actions": [{"name": each, "about": comments.get(each, "")} for each in actions],
         "values": [json.loads(each) for each in values],
         "states": rows,
         "steps": moves,
@@ -71,7 +71,7 @@ def _build_page(
 
 
 def _read_comments(text: str) -> Mapping[str, str]:
-    """The comment beside a variable, or above a definition."""
+    """Return the comment for each variable and definition, by name."""
     found: dict[str, str] = {}
     above: list[str] = []
     for line in text.splitlines():
@@ -87,7 +87,7 @@ def _read_comments(text: str) -> Mapping[str, str]:
 
 
 def _to_json(value: Value) -> Any:
-    """A value for JSON: a set is {"set": [...]}, a record {"record": {...}}, a function over 1..n an array."""
+    """Convert a value to JSON: sets to {"set": [...]}, records to {"record": {...}}, sequences to arrays."""
     if isinstance(value, frozenset):
         return {"set": [_to_json(each) for each in sorted(value, key=repr)]}
     if isinstance(value, Mapping):

@@ -7,7 +7,7 @@ from attrs import frozen
 
 @frozen
 class Tour:
-    """`explanation` says what went wrong in a counterexample, or why an allowed behavior is safe."""
+    """A guided behavior. `explanation` says what goes wrong, or why an allowed behavior is safe."""
 
     title: str
     explanation: str
@@ -20,12 +20,12 @@ TOURS = {
         "removed host never learns of this and has no lease that would stop it. Both hosts now run actor 0.",
     ),
     "MCUpstreamBarrier_BadLeaderForgets": Tour(
-        "Dapr today: a new leader knows nobody",
+        "Dapr today: a new leader forgets all members",
         "Membership lives only in the leader's memory. The new leader starts empty and gives every actor to the first "
         "host that connects, while the other host still uses the old leader's table. Both hosts now run actor 0.",
     ),
     "MCUpstreamBarrier_BadSameVersion": Tour(
-        "Dapr today: two tables with one number",
+        "Dapr today: two tables with the same version",
         "Each leader counts versions from zero. Two leaders have published different tables under the same version, "
         "so a host cannot tell from the version whether its table is current.",
     ),
@@ -97,4 +97,4 @@ TOURS = {
         "declares the host gone while the host's lease is still valid. The real wait adds one unit.",
     ),
 }
-"""By the name of a config, or MODULE.MUTANT."""
+"""Keyed by config name or MODULE.MUTANT."""

@@ -1,4 +1,4 @@
-"""The command line of drills."""
+"""The `make drill` command."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ Chosen = Sequence[tuple[Fault, str]]
 
 @frozen
 class Round:
-    """What an operator sees, and the mistakes of doctor, alerts and logs."""
+    """The output that an operator sees, and any misdiagnoses by doctor, alerts or logs."""
 
     seen: str
     mistakes: list[str]
 
 
-def _choose(names: Sequence[str], chance: random.Random) -> Chosen:
-    """Give each fault another victim."""
+def _choose(names: Sequence[str], rng: random.Random) -> Chosen:
+    """Assign a different victim to each fault."""
     chosen: list[tuple[Fault, str]] = []
     for fault in (each for each in FAULTS.values() if each.name in names):
-        chosen.append((fault, chance.choice([each for each in fault.victims if all(each != v for _, v in chosen)])))
+        chosen.append((fault, rng.choice([each for each in fault.victims if all(each != v for _, v in chosen)])))
     return chosen
 
 
 async def run_drill(directory: Path, chosen: Chosen, wait_s: float) -> Round:
-    """Start a cluster, inject the faults, wait, and look once. Raises TimeoutError or ProcessError."""
+    """Start a cluster, inject faults, wait, and collect diagnostics. Raises TimeoutError or ProcessError."""
     victims = {fault.name: victim for fault, victim in chosen}
     async with prepare_cluster(directory, {victims.get("host-crashes", "")}) as cluster:
         if "disk-full" in victims:
@@ -63,18 +63,18 @@ async def run_drill(directory: Path, chosen: Chosen, wait_s: float) -> Round:
         alerts = await prometheus.alerts()
         mistakes = find_mistakes(doctor, chosen, cluster.addresses)
         if not any(fault.finding for fault, _ in chosen):
-            mistakes += [f"an alert without need: {each}" for each in (*alerts, *await prometheus.list_fired())]
+            mistakes += [f"false alert: {each}" for each in (*alerts, *await prometheus.list_fired())]
             mistakes += [f"noise in a log: {line}" for name, at in before.items() for line in _log(cluster, name)[at:]]
         parts = {
             "The cluster": "\n".join(f"{name} at {at}" for name, at in cluster.addresses.items() if name != NEWCOMER)
-            + "\nOther ports in the logs are the network between them.",
+            + "\nOther ports in the logs belong to the proxies between them.",
             "Alerts (a pending one fires if its condition lasts)": "\n".join(map(str, alerts)) or "none",
             "$ callboard doctor": doctor,
             "$ callboard members": members,
         }
         for name in cluster.processes:
             if lines := _select_newest_lines(_log(cluster, name)[logged[name] :]):
-                parts[f"New in the log of {name}"] = "\n".join(lines)
+                parts[f"New log lines from {name}"] = "\n".join(lines)
         return Round("\n\n".join(f"== {title}\n{text}" for title, text in parts.items()), mistakes)
 
 
@@ -84,7 +84,7 @@ def _log(cluster: DrillCluster, name: str) -> list[str]:
 
 
 def _select_newest_lines(lines: Sequence[str]) -> list[str]:
-    """The newest lines that differ in more than their numbers, without the frames of tracebacks."""
+    """Return the latest lines, omitting traceback frames and repeats that differ only in numbers."""
     kinds = {re.sub(r"\d{3,}|[\d.:T-]{8,}|/\d+", "", line): at for at, line in enumerate(lines) if line[:1].strip()}
     return [textwrap.shorten(lines[at], 400) for at in sorted(kinds.values())[-LOG_LINES:]]
 
@@ -102,46 +102,50 @@ def find_mistakes(doctor: str, chosen: Chosen, addresses: Mapping[str, str]) -> 
     return [f"doctor does not name {name}" for name in unnamed] + [f"doctor also blames: {each}" for each in others]
 
 
-@click.command(epilog=f"Faults: {', '.join(FAULTS)}.")
-@click.argument("faults", nargs=-1, type=click.Choice(list(FAULTS)), metavar="[FAULT]...")
-@click.option("--two", is_flag=True, help="Chance chooses two faults at once.")
-@click.option("--all", "each", is_flag=True, help="One round for each fault; print only those with mistakes.")
-@click.option("--wait", "wait_s", default=15.0, show_default=True, help="Seconds from the fault to the look.")
-@click.option("--seed", type=int, help="For the choice of faults and victims.")
-def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed: int | None) -> None:
-    """Inject FAULTs, or one by chance, into a real cluster under load, and show what alerts, doctor and logs say.
-
-    If chance has chosen, the answer goes into a file, and the exit code is 0. With named faults or --all the answer is
-    printed, and the exit code is 1 unless doctor names each fault and blames nothing else.
-    """
+def _validate_faults(faults: Sequence[str], possible: Sequence[str]) -> None:
     if len(faults) > 2:
         raise click.UsageError(f"{len(faults)} faults; the limit is 2")
     if "rolling-restart" in faults and len(faults) > 1:
-        raise click.UsageError("rolling-restart needs a healthy cluster: name no other fault beside it")
-    chance = random.Random(seed)
-    possible = [name for name in FAULTS if name != "disk-full" or os.getuid() == 0]
+        raise click.UsageError("rolling-restart needs a healthy cluster and cannot be combined with another fault")
     if "disk-full" in faults and "disk-full" not in possible:
         raise click.UsageError("disk-full needs root, because it mounts a small file system")
+
+
+@click.command(epilog=f"Faults: {', '.join(FAULTS)}.")
+@click.argument("faults", nargs=-1, type=click.Choice(list(FAULTS)), metavar="[FAULT]...")
+@click.option("--two", is_flag=True, help="Inject two random faults together.")
+@click.option("--all", "each", is_flag=True, help="Run every fault; show details only for misdiagnoses.")
+@click.option("--wait", "wait_s", default=15.0, show_default=True, help="Seconds to wait before diagnosing.")
+@click.option("--seed", type=int, help="Random seed for choosing faults and victims.")
+def main(faults: tuple[str, ...], *, two: bool, each: bool, wait_s: float, seed: int | None) -> None:
+    """Inject FAULTs into a real cluster under load, and show the alerts, doctor's report and the logs.
+
+    By default the fault is random, the solution goes to a file, and the exit code is 0. With named faults or --all, the
+    solution is printed, and the exit code is 1 unless doctor reports exactly the injected faults.
+    """
+    rng = random.Random(seed)
+    possible = [name for name in FAULTS if name != "disk-full" or os.getuid() == 0]
+    _validate_faults(faults, possible)
     if len(possible) < len(FAULTS) and (each or not faults):
-        click.echo("Without root, disk-full is left out.")
-    generated = chance.sample([name for name in possible if FAULTS[name].finding], 2 if two else 1)
+        click.echo("Skipping disk-full, which needs root.")
+    generated = rng.sample([name for name in possible if FAULTS[name].finding], 2 if two else 1)
     wrong = 0
     for names in [[name] for name in possible] if each else [faults or generated]:
-        chosen = _choose(names, chance)
+        chosen = _choose(names, rng)
         with tempfile.TemporaryDirectory(prefix="drill-") as directory:
             found = asyncio.run(run_drill(Path(directory), chosen, wait_s))
-        told = "; ".join(f"{fault.name}: {victim} {fault.story}" for fault, victim in chosen)
-        verdict = "\n".join(f"WRONG: {line}" for line in found.mistakes) or "right"
+        solution = "; ".join(f"{fault.name}: {victim} {fault.story}" for fault, victim in chosen)
+        verdict = "\n".join(f"WRONG: {line}" for line in found.mistakes) or "diagnosed correctly"
         if found.mistakes or not each:
             click.echo(f"{found.seen}\n")
         if each or faults:
-            click.echo(f"{told} -- {verdict}")
+            click.echo(f"{solution} -- {verdict}")
             wrong += bool(found.mistakes)
         else:
             reply = REPOSITORY / ".build" / "drill-answer.txt"
             reply.parent.mkdir(parents=True, exist_ok=True)
-            reply.write_text(f"{told} -- {verdict}\n")
-            click.echo(f"What has happened? The answer is in {reply}.")
+            reply.write_text(f"{solution} -- {verdict}\n")
+            click.echo(f"What happened? The answer is in {reply}.")
     sys.exit(1 if wrong else 0)
 
 

@@ -1,5 +1,4 @@
-"""The cluster of a drill: three replicas and three hosts with mutual TLS. Hosts dial replicas and each other, and
-replicas each other's consensus ports, through links of toxiproxy."""
+"""The drill cluster: three replicas and three hosts with mutual TLS, connected through toxiproxy."""
 
 from __future__ import annotations
 
@@ -41,12 +40,12 @@ PROGRAM = "harness.runbooks.drill.process"
 REPLICA_NAMES = ("replica-1", "replica-2", "replica-3")
 HOST_NAMES = ("h1", "h2", "h3")
 NEWCOMER = "h4"
-"""A host that only a fault starts."""
+"""An extra host, started only by a fault."""
 
 
 @define(eq=False)
 class DrillCluster:
-    """The processes, and what faults can do to them."""
+    """A drill's processes, with the operations that faults use."""
 
     directory: Path
     group: Cluster
@@ -57,13 +56,13 @@ class DrillCluster:
     links: dict[tuple[str, str], Link] = field(factory=dict)
     targets: list[Target] = field(factory=list)
     operator: list[str] = field(init=False)
-    """The flags that name the operator's certificate."""
+    """The TLS flags for the operator's commands."""
 
     def __attrs_post_init__(self) -> None:
         self.operator = self.certify("ada")
 
     def certify(self, name: str, valid: dt.timedelta = DAY, ca: CertificateAuthority | None = None) -> list[str]:
-        """Write the TLS files of a replica, a host or the operator. Returns the flags that name them."""
+        """Write TLS files for a replica, host or operator, and return the matching flags."""
         identity: Identity = replica_identity(name) if name in REPLICA_NAMES else HostIdentity(NAMESPACE, name)
         identity = OperatorIdentity(name) if name == "ada" else identity
         files = (ca or self.ca).write(self.directory / name, identity, HOST, valid=valid)
@@ -71,21 +70,21 @@ class DrillCluster:
         return [f"--tls-ca-file={files.ca}", f"--tls-cert-file={files.certificate}", f"--tls-key-file={files.key}"]
 
     async def run_cli(self, *arguments: str) -> str:
-        """Run a command of callboard as the operator. Returns what it prints, and its exit code."""
+        """Run a callboard command as the operator, and return its output followed by its exit code."""
         done = await run_command(*arguments, f"--address={','.join(self.group.addresses)}", *self.operator)
         return f"{done.stdout}{done.stderr}(exit code {done.returncode})"
 
     def inject(self, name: str, order: str) -> None:
-        """Let a process fall ill; `harness.runbooks.drill.process` knows the orders."""
+        """Make a process inject a fault. See `harness.runbooks.drill.process` for the values of `order`."""
         Path(self.processes[name].environment[VARIABLE]).write_text(order)
         os.kill(self.processes[name].pid, signal.SIGUSR1)
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """Go on with a fault until the drill ends."""
+        """Keep a fault running until the drill ends."""
         self.cleanup.callback(asyncio.ensure_future(work).cancel)
 
     async def members(self) -> dict[str, admin_pb2.Member]:
-        """The members that the first replica with a quorum knows."""
+        """Return the members, read from the first replica that has a quorum."""
         files = self.ca.write(self.directory / "watcher", ClientIdentity(NAMESPACE, "watcher"))
         request = admin_pb2.ListMembersRequest(linearizable=True).SerializeToString()
         for address in self.group.addresses:
@@ -96,8 +95,11 @@ class DrillCluster:
         return {}
 
     async def wait_serving(self, *names: str, after: int = 0) -> int:
-        """Wait until these hosts are members with incarnations above `after`, and have released what others own.
-        Returns the newest incarnation."""
+        """Wait until the hosts have joined with incarnations above `after` and have finished their handoffs.
+
+        Returns:
+            The highest incarnation.
+        """
         found: dict[str, admin_pb2.Member] = {}
 
         async def joined() -> bool:
@@ -120,7 +122,7 @@ class DrillCluster:
         await wait_until(all_ready, what=f"{', '.join(names)} are ready")
 
     def make_scraper(self) -> Scraper:
-        """Prometheus, with the certificate of a client."""
+        """Return a metrics scraper with a client certificate."""
         tls = self.ca.context(self.directory / "prometheus", ClientIdentity(NAMESPACE, "prometheus"))
         return Scraper(lambda: self.targets, tls)
 
@@ -135,7 +137,7 @@ class DrillCluster:
             self.targets.append(Target.for_replica(server))
 
     def add_host(self, name: str, metrics_port: int, *, has_parent: bool) -> None:
-        """Make the process of a host. `has_parent`: `callboard run` starts it."""
+        """Create a host process, supervised by `callboard run` if `has_parent` is set."""
         self.certify(name)
         options = {
             "listen": self.addresses[name],
@@ -153,7 +155,7 @@ class DrillCluster:
 
 @asynccontextmanager
 async def prepare_cluster(directory: Path, with_parent: set[str]) -> AsyncIterator[DrillCluster]:
-    """Give the body a cluster none of whose processes runs yet. `with_parent`: hosts that `callboard run` starts."""
+    """Yield an unstarted cluster. `callboard run` supervises the hosts in `with_parent`."""
     async with AsyncExitStack() as cleanup:
         group, lease = Cluster(directory=directory, flags=["--slot-bits=6"], program=[PROGRAM]), PortLease(8)
         cleanup.callback(lease.release)
@@ -162,7 +164,7 @@ async def prepare_cluster(directory: Path, with_parent: set[str]) -> AsyncIterat
         cluster.addresses = {server.name: server.address for server in group.servers}
         cluster.addresses |= {name: f"{HOST}:{port}" for name, port in zip(hosts, lease.ports, strict=False)}
         upstream = {(by, to): at for by in hosts for to, at in cluster.addresses.items() if to not in {by, NEWCOMER}}
-        for server in group.servers:  # of two replicas the one with the greater id dials
+        for server in group.servers:  # in each pair, the replica with the higher id dials
             upstream |= {
                 (by, server.name): f"{HOST}:{server.ports.consensus}" for by in REPLICA_NAMES if by > server.name
             }

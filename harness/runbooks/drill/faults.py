@@ -1,4 +1,4 @@
-"""The faults of a drill, and the finding by which `callboard doctor` has to name each."""
+"""The drill's faults, and the `callboard doctor` finding expected for each."""
 
 from __future__ import annotations
 
@@ -17,15 +17,22 @@ from harness.runbooks.drill.cluster import HOST_NAMES, NEWCOMER, REPLICA_NAMES, 
 from harness.runbooks.drill.process import NAMESPACE
 
 CERTIFICATE_S = 5
-"""A process takes only renewed files that are valid; it looks at them every second or two."""
+"""Lifetime of an expiring certificate. It must still be valid at the next reload, a second or two later."""
 PAUSED_S, RUNNING_S = 3.0, 1.5
 LOSSES = 3
 
 
 @frozen
 class Fault:
-    """`victims`: among which chance chooses. `finding`: a regular expression; VICTIM and ADDRESS stand for those of the
-    victim. Empty for what is no fault."""
+    """A fault and its expected diagnosis.
+
+    Attributes:
+        name: The name on the command line.
+        victims: The candidates, of which one is picked at random.
+        inject: Applies the fault to a victim.
+        finding: A regular expression with the placeholders VICTIM and ADDRESS. Empty if doctor must find nothing.
+        story: What happened, as a phrase that follows the victim's name.
+    """
 
     name: str
     victims: tuple[str, ...]
@@ -52,14 +59,14 @@ async def _freeze(cluster: DrillCluster, victim: str) -> None:
 
 
 async def _pause(cluster: DrillCluster, victim: str) -> None:
-    async def again_and_again() -> None:
+    async def pause_repeatedly() -> None:
         while True:
             await cluster.processes[victim].suspend()
             await asyncio.sleep(PAUSED_S)
             cluster.processes[victim].resume()
             await asyncio.sleep(RUNNING_S)
 
-    cluster.run_in_background(again_and_again())
+    cluster.run_in_background(pause_repeatedly())
 
 
 async def _flap(cluster: DrillCluster, victim: str) -> None:
@@ -88,7 +95,7 @@ async def _cut_from_callers(cluster: DrillCluster, victim: str) -> None:
 
 
 async def _expire(cluster: DrillCluster, victim: str) -> None:
-    """TLS looks at certificates only when a connection begins, so the connections to replicas end too."""
+    """Let a certificate expire, then drop replica connections: TLS checks expiry only during the handshake."""
     cluster.certify(victim, dt.timedelta(seconds=CERTIFICATE_S))
     await asyncio.sleep(CERTIFICATE_S + 1)
     await to_each(_find_links(cluster, victim, REPLICA_NAMES), Link.end_connections)
@@ -138,17 +145,17 @@ _CLOCK = r"^The clock of \w+ VICTIM (of namespace \w+ )?is 3,(59\d|600) s ahead"
 FAULTS = {each.name: each for each in (
     _on_host("host-killed", _kill, _HOST + "vanished .* does not run now", "is killed"),
     _on_host("host-crashes", _crash, _HOST + "vanished .* its process ended", "crashes under `callboard run`"),
-    _on_host("host-flaps", _flap, _HOST + "comes and goes", "is killed and started again, three times"),
+    _on_host("host-flaps", _flap, _HOST + "comes and goes", "is killed and restarted three times"),
     _on_host("host-frozen", _freeze, _HOST + "says nothing: it is frozen", "is stopped by SIGSTOP"),
-    _on_host("host-paused", _pause, _HOST + "the process was frozen", "is stopped for three seconds, again and again"),
+    _on_host("host-paused", _pause, _HOST + "the process was frozen", "is repeatedly paused for three seconds"),
     _on_host("turn-blocks", partial(_send, "block"), _HOST + "turns of Cart.add blocked", "sleeps in Cart.add"),
-    _on_host("code-computes", partial(_send, "compute"), _HOST + "outside of turns computes", "computes in its loop"),
+    _on_host("code-computes", partial(_send, "compute"), _HOST + "outside of turns computes", "hogs its event loop"),
     _on_host("actor-raises", partial(_send, "raise"), _HOST + "Cart.add: KeyError", "raises KeyError in Cart.add"),
     _on_host("host-cut-off", _cut_from_replicas, _HOST + "no replica takes it", "loses its network to the replicas"),
     _on_host("host-unreachable", _cut_from_callers, _HOST + "do not reach it", "is behind a firewall for other hosts"),
     _on_host("host-certificate", _expire, _HOST + "certificate has expired", "has an expiring certificate"),
     _on_host("host-clock", partial(_send, "clock"), _CLOCK, "has a clock that jumps an hour ahead"),
-    Fault("foreign-host", (NEWCOMER,), _join_untrusted, "refused .*'host shop/VICTIM'", "has a certificate of others"),
+    Fault("foreign-host", (NEWCOMER,), _join_untrusted, "refused .*'host shop/VICTIM'", "uses an untrusted CA"),
     _on_replica("replica-killed", _kill, _REPLICA + "does not run", "is killed"),
     _on_replica("replica-frozen", _freeze, _REPLICA + "accepts connections, but says nothing", "is stopped by SIGSTOP"),
     _on_replica("replica-cut-off", _cut_from_replicas, "^Replica.* VICTIM .*no link", "loses its links to the others"),
@@ -158,8 +165,8 @@ FAULTS = {each.name: each for each in (
     _on_replica("disk-full", _fill_disk, "^The disk of replica VICTIM is nearly full", "has half a MiB of disk left"),
     Fault("all-cordoned", ("an operator",), _cordon, "are cordoned or draining", "cordons all hosts"),
     Fault("store-locked", ("a program",), _lock_store, "^The state store .* locked", "locks the state store"),
-    Fault("rolling-restart", ("the operator",), _restart_all, "", "restarts all replicas and hosts, in order"),
-    Fault("none", ("nobody",), _do_nothing, "", "does anything"),
+    Fault("rolling-restart", ("the operator",), _restart_all, "", "restarts all replicas and hosts gracefully"),
+    Fault("none", ("the cluster",), _do_nothing, "", "is healthy"),
 )}
-"""Two faults are injected in this order: none keeps a later one from being injected. `rolling-restart` runs alone."""
+"""In injection order, so that no fault prevents a later one. `rolling-restart` runs alone."""
 # fmt: on

@@ -1,9 +1,9 @@
-"""Runs a replica or a host of a drill, which falls ill when the drill orders it:
+"""Runs a replica or host that injects faults on request.
 
-python -m harness.runbooks.drill.process (serve ARGUMENTS... | host NAME FOLDER OPTIONS_AS_JSON)
+    python -m harness.runbooks.drill.process (serve ARGUMENTS... | host NAME DIRECTORY OPTIONS_AS_JSON)
 
-The drill writes an order into the file that the variable DRILL_ORDER names, and sends SIGUSR1. A host also makes the
-load: it calls actors at all hosts, five times a second.
+The drill writes a fault's name to the file $DRILL_ORDER and sends SIGUSR1. Each host also generates load by calling a
+random actor five times a second.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ orders: set[str] = set()
 
 
 def apply_fault(*_: object) -> None:
-    """Carry out the order in the file. Clock and disk are changed where Python asks the kernel: libfaketime would break
-    the timed waits of gRPC's library too."""
+    """Inject the requested fault.
+
+    Clock and disk faults patch Python's functions, because libfaketime would also break gRPC's timed waits.
+    """
     order = Path(os.environ[VARIABLE]).read_text()
     orders.add(order)
     now_ns, sync = time.time_ns, os.fdatasync
@@ -54,7 +56,7 @@ def apply_fault(*_: object) -> None:
 
 
 class Cart(Actor):
-    """Saves something in each turn."""
+    """Saves state in every turn."""
 
     blocked_s = 0.0
 
@@ -64,7 +66,7 @@ class Cart(Actor):
 
     @method
     async def add(self) -> None:
-        """Save, unless the host's order is to fail."""
+        """Save state, unless an injected fault makes the turn fail."""
         if "raise" in orders:
             raise KeyError("price")
         if "block" in orders and time.monotonic() - Cart.blocked_s > BLOCK_EVERY_S:

@@ -143,7 +143,7 @@ View == <<table, Kept, now>>
 def test_a_view_forgets_nothing_for_good() -> None:
     assert list(lint_view(VIEW, "View")) == []
     (fault,) = lint_view(VIEW.replace("OTHER -> TRUE", "OTHER -> FALSE"), "View")
-    assert fault == "view View: Useful forgets something whatever the state is: -> FALSE"
+    assert fault == "view View: Useful hides state unconditionally: -> FALSE"
     assert list(lint_view(VIEW.replace(", now>>", ">>"), "View")) == ["view View does not mention now"]
 
 

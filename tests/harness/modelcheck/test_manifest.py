@@ -45,11 +45,11 @@ def test_the_tests_own_manifest_is_good() -> None:
         ("depth = 8", "deepness = 8", "unknown field 'deepness'"),
         ('name = "MCCounter"', 'name = "MCConter"', "MCConter.tla"),
         ('kind = "safety"', 'kind = "reachability"', "violates must be given exactly when"),
-        ('"Agree", "Steps"', '"Agrees"', "'Agrees' is none of the invariants and properties that it checks"),
+        ('"Agree", "Steps"', '"Agrees"', "'Agrees' is not among the invariants and properties that it checks"),
         ('name = "MCCounter_ReachFull"', 'name = "MCCounter"', "config 'MCCounter' is also in"),
         ('Overflow = "the limit is never passed"', 'Overflow = ""', "coverage_exempt.Overflow needs a reason"),
         ("simulate = { num = 20, depth = 30, seed = 1 }", "", "simulate must be given exactly when"),
-        ('kind = "safety"', 'kind = "safety"\ncfg = "VIEW"', "cfg is for variants"),
+        ('kind = "safety"', 'kind = "safety"\ncfg = "VIEW"', "cfg is only for variants"),
         ('cfg = "INVARIANT Bounded"', 'cfg = "Bounded"', "begins with 'Bounded' instead of a keyword"),
         ('cfg = "INVARIANT Bounded"', 'cfg = "CONSTANT Limit 3"', "'Limit 3' has no value"),
         ("[[config]]", "[[configs]]", "unknown table 'configs'"),
@@ -64,7 +64,7 @@ def test_bad_entries_are_named(tmp_path: Path, old: str, new: str, message: str)
 
 @pytest.mark.parametrize("line", ["SYMMETRY Symmetry", "VIEW View", "CONSTRAINT Small", "ACTION_CONSTRAINT Small"])
 def test_liveness_with_a_reduced_state_space_is_refused(tmp_path: Path, line: str) -> None:
-    with pytest.raises(TlaError, match="makes liveness checking wrong"):
+    with pytest.raises(TlaError, match="makes liveness checking unsound"):
         load_changed(tmp_path, "counter/Counter.toml", "PROPERTY Returns", f"{line}\nPROPERTY Returns")
 
 

@@ -106,8 +106,8 @@ def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, s
     assert "distinct is 8, but the manifest says 9" in surprises["MCCounter"]
     assert "action Overflow never fired" in surprises["MCCounter"]
     assert "NeverFull is violated instead of Bounded" in surprises["MCCounter_ReachFull"]
-    assert "Returns is violated, but the config was to pass" in surprises["MCCounter_Live"]
-    assert "Bounded holds, but was to be violated" in surprises["no_limit"]
+    assert "Returns is violated, but was expected to hold" in surprises["MCCounter_Live"]
+    assert "Bounded holds, but was expected to be violated" in surprises["no_limit"]
     assert set(surprises) == {"MCCounter", "MCCounter_ReachFull", "MCCounter_Live", "no_limit"}
 
 
@@ -144,7 +144,7 @@ def test_a_run_without_an_end_is_no_surprise_and_no_pass(run: Run, specs: Path) 
     result = run("--only", "MCCounter")
     assert result.exit_code == 1
     assert "runs: 1, surprises: 0, not finished: 1" in result.stdout
-    assert "NOT FINISHED: Counter MCCounter (not within 1 s). Run again" in result.stdout
+    assert "NOT FINISHED: Counter MCCounter (timed out after 1 s). Run again" in result.stdout
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_change
     def takes_an_earlier_result() -> bool:
         result = run("--only", "MCCounter")
         assert result.exit_code == 0, result.output
-        return "1 of them from earlier runs" in result.stdout
+        return "1 of them cached from earlier runs" in result.stdout
 
     with monkeypatch.context() as patched:
         patched.setattr(execute, "run_tlc", lambda *given: attrs.evolve(tlc.run_tlc(*given), exit_code=143))

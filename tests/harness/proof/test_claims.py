@@ -245,7 +245,7 @@ Init == x = 0 /\ msgs = {}
 Next == \/ msgs' = msgs \cup {[kind |-> "c", n |-> 1]} /\ x' = x
         \/ (\E m \in msgs : m.kind = "c") /\ x' = 5 /\ msgs' = msgs
 Claim == x = 0""",
-        "Toy.tla:5:12: no kind of elements",
+        "Toy.tla:5:12: no declared element kind",
     ),
     "a message has a field more": (
         TALKING,
@@ -253,7 +253,7 @@ Claim == x = 0""",
 Init == x = 0 /\ msgs = {}
 Next == msgs' = msgs \cup {[kind |-> "a", n |-> 1, more |-> 2]} /\ x' = x
 Claim == msgs = {}""",
-        "Toy.tla:5:9: no kind of elements",
+        "Toy.tla:5:9: no declared element kind",
     ),
     "a message has a text for a number": (
         TALKING,
@@ -261,7 +261,7 @@ Claim == msgs = {}""",
 Init == x = 0 /\ msgs = {}
 Next == msgs' = msgs \cup {[kind |-> "a", n |-> "one"]} /\ x' = x
 Claim == msgs = {}""",
-        "Toy.tla:5:9: no kind of elements",
+        "Toy.tla:5:9: no declared element kind",
     ),
     "the start has a message of no kind": (
         TALKING,
@@ -269,7 +269,7 @@ Claim == msgs = {}""",
 Init == x = 0 /\ (msgs = {} \/ msgs = {[kind |-> "c"]})
 Next == UNCHANGED <<x, msgs>>
 Claim == msgs = {}""",
-        "Toy.tla:4:32: no kind of elements",
+        "Toy.tla:4:32: no declared element kind",
     ),
     "a subset has messages of the second kind": (
         TALKING,
@@ -418,7 +418,7 @@ def test_a_false_claim_is_not_proved(tmp_path: Path, name: str) -> None:
 def test_a_module_that_tlc_refuses_has_no_proof(tmp_path: Path) -> None:
     """Does the conjunction come first, or the disjunction? TLC wants parentheses."""
     text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == TRUE \\/ TRUE /\\ FALSE"
-    with pytest.raises(TlaError, match=r"TLC refuses Toy\.tla: .*Precedence conflict"):
+    with pytest.raises(TlaError, match=r"TLC cannot parse Toy\.tla: .*Precedence conflict"):
         prove(theory(tmp_path, text, NUMBERS))
 
 
