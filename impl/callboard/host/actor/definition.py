@@ -376,8 +376,9 @@ def _check_class(actor_class: object) -> None:
     problems = [find_name_problem(f"{name}.type_name", get_type_name(actor_class))]
     for attribute, least in (("reentrancy_depth_max", 0), ("idle_timeout_ms", 0), ("mailbox_max", 0)):
         problems.append(find_number_problem(f"{name}.{attribute}", getattr(actor_class, attribute), least))
-    if type(actor_class.batch_turns) is not bool:
-        problems.append(f"{name}.batch_turns: {actor_class.batch_turns!r:.80} is neither True nor False")
+    batch_turns: object = actor_class.batch_turns
+    if not isinstance(batch_turns, bool):
+        problems.append(f"{name}.batch_turns: {batch_turns!r:.80} is neither True nor False")
     for problem in filter(None, problems):
         raise TypeError(problem)
     for hook, parameters in HOOKS.items():
