@@ -146,3 +146,28 @@ async def test_clusters_in_quick_succession_have_rising_fences(year: int, restor
 async def test_the_bug_generation_used_twice_is_caught(restores: bool) -> None:
     with inject_bug(BUGS["generation_used_twice"]), pytest.raises(AssertionError, match="fences repeat"):
         await test_clusters_in_quick_succession_have_rising_fences(2039, restores)
+
+
+@pytest.mark.parametrize("kept_in", ["namespace", "deleted", "deleted_floor"])
+async def test_restores_start_above_fences_that_are_ahead_of_the_clock(kept_in: str) -> None:
+    """A database failover skips hours of generations, and the restored cluster may never see that store."""
+    async with ActorTestCluster([Counter]) as cluster:
+        first, now_ms = cluster.replicas[REPLICA], cluster.clock.wall_ms()
+        mark = HighWaterMark(fence=((generation_at(now_ms) + 5000) << 32) + 7)
+        state = evolve(first.state, native={}, last_backup_ms=now_ms)
+        backup = {
+            "namespace": evolve(state, native={NAMESPACE: evolve(first.state.native[NAMESPACE], fence=mark.fence)}),
+            "deleted": evolve(state, deleted={NAMESPACE: mark, "damaged": HighWaterMark(fence=FENCE_MAX)}),
+            "deleted_floor": evolve(state, deleted_floor=mark),
+        }[kept_in]
+
+        async def restore(port: int) -> int:
+            replica = Replica(evolve(first.settings, engine=OnlyLifeSettings(), port=port), first.system)
+            await replica.start()
+            await replica.admin.restorer.restore(encode_state(backup), 0)
+            await (await replica.wait_for_leader_epoch()).leader_runner(NAMESPACE)
+            await replica.stop()
+            return replica.state.native[NAMESPACE].fence
+
+        once, twice = [await cluster.run(cluster.processes[REPLICA].start(restore(port))) for port in (1, 2)]
+    assert mark.fence < once < twice

@@ -23,10 +23,10 @@ from callboard.core.state.commands import (
     RecordBackup,
     TakeState,
 )
-from callboard.core.state.records import CommandResult
+from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.snapshot import decode_state, digest
-from callboard.core.state.versions import generation_at, generation_remaining_ms, latest_generation
+from callboard.core.state.versions import COUNTER_BITS, generation_at, generation_remaining_ms, latest_generation
 from callboard.protos.generated.admin_pb2 import RestoreReply
 from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch
@@ -95,7 +95,7 @@ class Restorer:
             return found  # complete, and hosts have come and gone since
         wall_ms = self._clock.wall_ms()
         latest = latest_generation(wall_ms)
-        after_backup = backup.generation + 1 if backup.generation < latest else 0  # else a clock was wrong
+        after_backup = _compute_generation_after(backup, wall_ms)
         generation = max(self._group.state.generation + 1, after_backup, at_least_generation, generation_at(wall_ms))
         if generation > latest:
             origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
@@ -173,3 +173,18 @@ class Restorer:
                 return await self._epochs.wait()
         except TimeoutError:
             raise ProposalError("this replica was not leading for 10 s") from None
+
+
+def _compute_generation_after(backup: ReplicatedState, wall_ms: int) -> int:
+    """Return a generation above all versions and fencing tokens in a backup, including those of deleted namespaces.
+
+    Tokens run ahead of the clock after a database failover. The result rises with the backup's age, so that two
+    restores of one file differ even then. Implausible numbers, from a wrong clock or a damaged store, do not count.
+    """
+    latest = latest_generation(wall_ms)
+    fences = [each.fence for each in (backup.deleted_floor, *backup.deleted.values())]
+    fences += [each.fence for each in backup.native.values()]
+    used = [backup.generation, *(fence >> COUNTER_BITS for fence in fences)]
+    unused = max((each + 1 for each in used if each < latest), default=0)
+    age = max(0, generation_at(wall_ms) - generation_at(backup.last_backup_ms or wall_ms))
+    return unused + age if unused + age <= latest else unused
