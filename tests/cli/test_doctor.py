@@ -110,9 +110,9 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         third.start()
         await says(cluster.addresses, 0)
 
-        moved = (first.data_dir / "journal").rename(tmp_path / "moved")  # made after the start, when all had met
+        moved = (first.data_dir / "identity").rename(tmp_path / "moved")
         await says(cluster.addresses, 1, r"replica-1 runs, but loses its data when it ends")
-        moved.rename(first.data_dir / "journal")
+        moved.rename(first.data_dir / "identity")
 
         third.kill()
         not_running = r"replica-3 at \S+ does not run, or waits to start: .* -> Start it \(`callboard serve`\)"

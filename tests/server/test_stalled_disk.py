@@ -21,10 +21,11 @@ from callboard.core.state.commands import CreateNamespace, Request, encode_reque
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.host import Actor, Host, MemoryStore, method
 from callboard.server.replica import Replica
+from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import DEADLINE_S, Cluster
 from harness.faults import witness
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.server.support import on_disk, serving, until
+from tests.server.support import group, on_disk, serving, until
 
 
 class FaultyDisk:
@@ -114,6 +115,18 @@ async def test_a_failed_sync_ends_the_replica_unacknowledged(disk: FaultyDisk, t
         disk.responds.set()
         assert "the disk failed" in await replica.wait_failed()
         assert "new" not in replica.state.namespaces
+
+
+@pytest.mark.slow
+async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path: Path) -> None:
+    async with group(tmp_path, CertificateAuthority()) as replicas:
+        *followers, leader = sorted(replicas, key=Replica.leads)
+        for each in followers:
+            (each.settings.engine.directory() / "journal").unlink()
+        with pytest.raises(ProposalError):
+            await write(leader)
+        for each in followers:
+            assert "journal was deleted" in await each.wait_failed()
 
 
 async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from callboard.consensus.pysyncobj_engine.core import Core, CoreView, JoinState
 from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.guards import RolledBackError
 from callboard.consensus.pysyncobj_engine.identity import Directory
-from callboard.consensus.pysyncobj_engine.journal import JournalCorrupt
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
 from callboard.consensus.pysyncobj_engine.transport import RaftLinks
@@ -348,7 +348,7 @@ class PysyncobjEngine:
         """
         if self._stopped or self._disk_worker is None or self._core is None or not self._core.journal.dirty:
             return
-        started_s, sync = asyncio.get_running_loop().time(), self._disk_worker.submit(self._core.journal.sync)
+        started_s, sync = asyncio.get_running_loop().time(), self._disk_worker.submit(self._persist)
         try:
             if concurrent.futures.wait([sync], DISK_STALL_S).not_done:
                 logger.error("the disk of %s is stalled: this replica acknowledges nothing", self._options.data_dir)
@@ -361,6 +361,17 @@ class PysyncobjEngine:
         except OSError as error:
             self._stalled_since_s = None
             self._fail(EngineFailed(f"the disk failed: {error}"))
+
+    def _persist(self) -> None:
+        """Sync the journal. Raises OSError, also if it was deleted: writes to a deleted file succeed, but do not last.
+
+        A replica without peers keeps running, because its memory is the only copy left to back up.
+        """
+        assert self._core is not None
+        assert self._directory is not None
+        self._core.journal.sync()
+        if len(self._directory.identity.replicas) > 1 and not (path := self._options.data_dir / JOURNAL_FILE).exists():
+            raise OSError(f"{path} was deleted, so replace this replica (see `callboard replica --help`)")
 
     def _run_guarded(self, action: Callable[[Core], None]) -> None:
         core = self._core
