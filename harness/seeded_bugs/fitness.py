@@ -56,3 +56,15 @@ def step_downs_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
 def successor_waits_for_its_timeout(patched: pytest.MonkeyPatch) -> None:
     """Followers ignore the leader's notice that it has stepped down."""
     patched.setattr(GuardedRaft, "_on_timeout_now", lambda _self, _node, _message: None)
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def leader_that_cannot_write_stays(patched: pytest.MonkeyPatch) -> None:
+    """A prompt rejection of a write counts as a timely commit."""
+    patched.setattr(CommitTimer, "record_miss", lambda self, _rejection="": self.reset())
+
+
+@bug("EventuallyServed", needs=Scope.CLUSTER)
+def leader_with_expired_certificate_stays(patched: pytest.MonkeyPatch) -> None:
+    """A leader ignores the dates of its certificate."""
+    patched.setattr(fitness.FitnessMonitor, "_check_certificate", lambda _self: {})

@@ -100,15 +100,16 @@ async def serving(settings: ServerSettings | None = None) -> AsyncIterator[Repli
 
 @asynccontextmanager
 async def group(
-    directory: Path, ca: CertificateAuthority, etcd: EtcdSettings | None = None, **more: Any
+    directory: Path, ca: CertificateAuthority, etcd: EtcdSettings | None = None, shared_name: str = "", **more: Any
 ) -> AsyncIterator[list[Replica]]:
     """Three replicas with TLS in this process, one of which leads. No setting names where the others serve. `etcd`: the
-    engine in place of the embedded one. `more`: further settings of each."""
+    engine in place of the embedded one. `shared_name`: one SPIFFE id for all, as from Sentry. `more`: further settings
+    of each."""
     lease = PortLease(3)
     peers = tuple(Peer(f"r{number}", "127.0.0.1", port) for number, port in enumerate(lease.ports, 1))
     replicas = []
     for peer in peers:
-        tls = ca.write(directory / peer.replica_id, replica_identity(peer.replica_id), "127.0.0.1")
+        tls = ca.write(directory / peer.replica_id, shared_name or replica_identity(peer.replica_id), "127.0.0.1")
         data_dir = directory / peer.replica_id / "data"
         engine = PysyncobjSettings(peers=peers, data_dir=data_dir, listen_port=peer.port, tls=tls)
         settings = evolve(memory_settings(), replica_id=peer.replica_id, tls=tls, engine=engine)

@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from attrs import evolve
 
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.consensus.etcd_engine.election import Election
 from callboard.consensus.etcd_engine.settings import EtcdSettings
+from callboard.consensus.interface import NotApplied
+from callboard.core.state.commands import CreateNamespace
 from callboard.protos.generated import admin_pb2
 from callboard.server.leader.fitness import Condition
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
+from callboard.transport.identity import read_certificate
+from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.cli.rewording import diagnose
 from tests.cli.test_alerts import lasting, metrics
+from tests.server.dapr.test_sentry import PLACEMENT
 from tests.server.support import group, memory_settings, until
 from tests.support.cart import Cart
 
@@ -109,6 +118,77 @@ async def test_one_pause_or_one_bad_follower_deposes_nobody() -> None:
             cluster.network.set_latency(follower, name, (2000, 2000))
         await cluster.advance(10_000)
         assert (count_step_downs(cluster), list_unready(cluster)) == (0, [follower])
+
+
+async def test_a_cancelled_proposal_does_not_depose_an_idle_leader() -> None:
+    async with make_cluster() as cluster:
+        await cluster.stop("host-1")
+        await cluster.advance(3000)
+
+        async def abandon_proposal() -> None:
+            epoch = await cluster.replicas[FIRST].wait_for_leader_epoch()
+            proposal = asyncio.ensure_future(epoch.proposer.propose(CreateNamespace("new")))
+            await asyncio.sleep(0)
+            assert proposal.cancel()
+
+        await cluster.run(cluster.processes[FIRST].start(abandon_proposal()))
+        await cluster.advance(5000)
+        assert (count_step_downs(cluster), list_unready(cluster)) == (0, [])
+
+
+@pytest.mark.parametrize("bug", ["", "leader_that_cannot_write_stays"])
+async def test_rejected_writes_depose_a_leader(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with make_cluster() as cluster:
+        monkeypatch.setattr(cluster.replicas[FIRST].engine, "propose", AsyncMock(side_effect=NotApplied("read-only")))
+        with inject_bug(BUGS[bug]) if bug else nullcontext():
+            await cluster.advance(4000)
+        assert count_step_downs(cluster) == (0 if bug else 1)
+
+
+@pytest.mark.parametrize("bug", ["", "leader_with_expired_certificate_stays"])
+async def test_an_expired_certificate_deposes_a_leader(bug: str, tmp_path: Path) -> None:
+    certificates = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity(FIRST)))
+    expiry_ms = 1000 * read_certificate(certificates.current().certificate).not_after_s
+    async with make_cluster() as cluster:
+        cluster.replicas[FIRST].fitness._certificates = certificates  # the simulated network has no TLS
+        cluster.clock.ahead_ms += expiry_ms - cluster.clock.wall_ms()
+        with inject_bug(BUGS[bug]) if bug else nullcontext():
+            await cluster.advance(2000)
+        assert count_step_downs(cluster) == (0 if bug else 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared_name", ["", PLACEMENT], ids=["own-authority", "sentry"])
+async def test_ports_are_probed_under_tls(tmp_path: Path, shared_name: str) -> None:
+    async with group(tmp_path, CertificateAuthority(), shared_name=shared_name) as replicas:
+        leader = next(each for each in replicas if each.leads())
+        followers = [each for each in replicas if each is not leader]
+        await until(lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "probes are answered")
+        assert leader._server is not None
+        await leader._server.stop(0)
+        await until(lambda: any(each.leads() for each in followers), "another replica leads")
+        assert Condition.PORT_UNREACHABLE in leader.fitness.problems
+        assert not any(Condition.PORT_UNREACHABLE in each.fitness.problems for each in followers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("followers_crash", [True, False])
+async def test_a_leader_on_etcd_tells_crashed_followers_from_a_blocked_port(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, followers_crash: bool
+) -> None:
+    with EtcdCluster(tmp_path / "etcd", 1) as etcd:
+        settings = EtcdSettings(endpoints=etcd.endpoints[0], data_dir=tmp_path, lease_ms=6000)
+        async with group(tmp_path, CertificateAuthority(), settings) as (leader, *followers):
+            await until(lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "probes are answered")
+            if followers_crash:
+                monkeypatch.setattr(Election, "resign", AsyncMock())  # a crash leaves the lease behind
+                await asyncio.gather(*(each.stop() for each in followers))
+                await until(lambda: not leader.engine.status().peers_connected, "their leases have expired")
+            else:
+                assert leader._server is not None
+                await leader._server.stop(0)
+                await until(lambda: any(each.leads() for each in followers), "another replica leads")
+            assert leader.fitness.step_downs == (0 if followers_crash else 1)
 
 
 @pytest.mark.slow

@@ -170,6 +170,8 @@ class EngineStatus:
     durable: bool
     peers_connected: tuple[str, ...]
     details: tuple[tuple[str, str], ...] = ()
+    peer_expiry_s: float = 0.0
+    """If a replica can lead without its peers: how long a crashed one stays in `peers_connected`."""
     problems: tuple[tuple[str, LinkFailure], ...] = ()
     """(replica id, reason) of peers to which this replica has no link, as far as it knows the reason."""
     never_met: tuple[str, ...] = ()

@@ -145,6 +145,7 @@ class EtcdEngine:
             commit_index=self._follower.commit_index,
             durable=True,
             peers_connected=tuple(name for name in candidates if name != self.replica_id),
+            peer_expiry_s=self._settings.lease_ms / 1000 + 1.5,  # etcd raises short leases, and revokes them late
             details=(
                 ("cluster_id", self._cluster_id or NOT_JOINED),
                 ("prefix", self._settings.prefix),

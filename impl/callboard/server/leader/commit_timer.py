@@ -38,7 +38,7 @@ class CommitTimer:
             self.record_miss()
 
     def record_miss(self, rejection: str = "") -> None:
-        """Record an attempt that was late, timed out or was rejected."""
+        """Record an attempt that was late, timed out, or was cancelled or rejected."""
         self.start()
         self.missed, self.rejection = True, rejection
 

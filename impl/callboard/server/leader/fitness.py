@@ -140,9 +140,10 @@ class FitnessMonitor:
                 elapsed_s = await self._wait(
                     self._compute_commit_limit_s() if self._elected and not connected else TICK_S
                 )
-                connected = self._engine.status().peers_connected
+                status = self._engine.status()
+                connected = status.peers_connected
                 self._now_s += elapsed_s
-                self.prober.advance(elapsed_s, connected, tasks)
+                self.prober.advance(elapsed_s, status, tasks)
                 if self._elected:
                     self._check_commits(elapsed_s)
                 elif self._commit_problems and (self._recovery is None or self._recovery.done()):

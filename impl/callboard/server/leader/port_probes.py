@@ -3,7 +3,7 @@
 Every replica probes the client port of every other one. A probe vouches for the port for a short time if the probe
 before it was answered promptly, so lost requests, lost replies and slow links all look the same to the target: nobody
 vouches for it. Only peers that the consensus engine reports as connected count, so dead peers are not mistaken for a
-blocked port.
+blocked port. etcd reports a dead peer until its lease expires; for that long, a peer counts only if it answers probes.
 
 Followers learn the leader's address from the log, and each other's addresses from the replies to their probes.
 """
@@ -11,11 +11,12 @@ Followers learn the leader's address from the log, and each other's addresses fr
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 
 from attrs import define
 
+from callboard.consensus.interface import EngineStatus
 from callboard.protos.generated import relays_pb2
 from callboard.server.group import GroupView
 from callboard.server.leader_address import resolve_own_address
@@ -31,6 +32,8 @@ FOLLOWER_INTERVAL_MS = 1600
 TIMEOUT_MS = 900
 GRACE_S = 4.0
 """Time for a peer's first probe to arrive."""
+ALIVE_S = 1.0
+"""How long a reply shows that a peer runs. A peer that crashes vouches for longer than that."""
 FAILURES_BEFORE_REDIAL = 5
 """gRPC keeps a silently dropped connection for as long as the kernel does."""
 
@@ -45,6 +48,8 @@ class _Peer:
     """How much longer it vouches for this replica's port; None while it may not know the address."""
     is_fit: bool = False
     """Whether it answered the last probe and reported no problem."""
+    silent_s: float = float("inf")
+    """Time since it last answered a probe."""
 
     def expect_probes(self) -> None:
         if self.vouches_s is None:
@@ -68,6 +73,7 @@ class PortProber:
         self._certificates = certificates
         self._is_fit = is_fit
         self._peers: dict[str, _Peer] = {}
+        self._peer_expiry_s = 0.0
         self.unreachable = False
         """True from when no connected peer vouches for this replica's port until one does."""
 
@@ -82,8 +88,9 @@ class PortProber:
         leader = self._peers.get(self._group.leader_id() or "")
         return leader is not None and leader.is_fit
 
-    def advance(self, elapsed_s: float, connected: Collection[str], tasks: asyncio.TaskGroup) -> None:
+    def advance(self, elapsed_s: float, status: EngineStatus, tasks: asyncio.TaskGroup) -> None:
         """Let time pass, update `unreachable`, and keep one probing task in `tasks` for each connected peer."""
+        connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
         for name in [each for each in self._peers if each not in connected]:
             self._peers.pop(name).task.cancel()
         announced = self._group.state.leader_service
@@ -95,8 +102,11 @@ class PortProber:
                 peer.expect_probes()
             if peer.vouches_s is not None:
                 peer.vouches_s -= elapsed_s
-        if all(peer.vouches_s is not None and peer.vouches_s <= 0 for peer in self._peers.values()):
-            self.unreachable = bool(self._peers)
+            peer.silent_s += elapsed_s
+        peers = self._peers.values()
+        patience_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
+        if all(peer.vouches_s is not None and peer.vouches_s <= -patience_s for peer in peers):
+            self.unreachable = bool(peers)
 
     def _find_address(self, name: str) -> str:
         announced, peer = self._group.state.leader_service, self._peers[name]
@@ -105,7 +115,9 @@ class PortProber:
         return dict(self._settings.host_service.replicas).get(name, peer.address)
 
     def _get_interval_ms(self, name: str) -> int:
-        return LEADER_INTERVAL_MS if name == self._group.leader_id() else FOLLOWER_INTERVAL_MS
+        leader = self._group.leader_id()
+        needs_signs_of_life = self._peer_expiry_s > 0 and leader == self._group.replica_id
+        return LEADER_INTERVAL_MS if name == leader or needs_signs_of_life else FOLLOWER_INTERVAL_MS
 
     async def _probe_forever(self, name: str) -> None:
         while True:
@@ -143,7 +155,7 @@ class PortProber:
         with suppress(StatusError):  # the target reports the problem
             payload = await channel.unary(f"/{SERVICE}/Probe", request.SerializeToString(), timeout_ms=TIMEOUT_MS)
             reply = decode_message(relays_pb2.ProbeReply, payload)
-            peer.is_fit = reply.fit
+            peer.is_fit, peer.silent_s = reply.fit, 0.0
             for known in reply.peers:
                 if known.replica_id == request.sender:
                     peer.expect_probes()

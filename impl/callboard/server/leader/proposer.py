@@ -118,6 +118,9 @@ class Proposer:
                 unknown = error
                 self._commits.record_miss()
                 self.failing.record_failure(work, f"the outcome is unknown: {error}", passing=True)
+            except asyncio.CancelledError:
+                self._commits.record_miss()  # triggers a retest; nothing else would stop an idle leader's timer
+                raise
             except NotLeader:
                 break
             except NotApplied as error:
