@@ -36,6 +36,7 @@ CAUGHT_BY = {
     "hosts_without_store_keep_slots": "host/store/refused",
     "hosts_without_lease_keep_slots": "host/replicas/flapping",
     "starved_hosts_keep_slots": "host/cpu/slow-1000",
+    "drained_hosts_keep_busy_actors": "host/port/black-hole",
     "one_passing_probe_readmits": "host/port/flapping",
     "shared_faults_drain_hosts": "all-hosts/store/refused",
 }

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from callboard.core.hosts.auto_drain import LEADER, DrainPolicy, select_peers
+from callboard.core.hosts.messages import HealthReport
 from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_membership import commit_batch, create
 from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostMark, HostRecord
 from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from spec.model.drains import DrainsWithinLimits, trim
 
@@ -44,3 +48,28 @@ def test_every_batch_keeps_the_drains_that_the_model_allows(
         owners = {owner for table in namespace.tables.values() for owner in table.owners}
         assert owners.isdisjoint(namespace.members[name].incarnation for name in drained)
     assert decode_state(encode_state(state)) == state
+
+
+@pytest.mark.parametrize("machines", ["ab", "abc"])
+@pytest.mark.parametrize("direction", ["inbound", "outbound"])
+def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(machines: str, direction: str) -> None:
+    """Each machine has four workers, and machine a loses its traffic with other hosts in one direction."""
+
+    def reaches(source: str, target: str) -> bool:
+        return source[:1] == target[0] or not (target if direction == "inbound" else source).startswith("a")
+
+    names = [f"{machine}:{port}" for machine in machines for port in range(4)]
+    state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
+    state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, n, ("A",), n) for n in names)))
+    hosts = {number: HostEntry(number, name, name) for number, name in enumerate(names)}
+    policy = DrainPolicy(state.native["n"], is_enabled=True)
+    policy.follow(policy.namespace, 0)
+    for now_ms in range(0, 10_000, 1000):
+        for number, name in enumerate(names):
+            unreached = tuple(each.name for each in select_peers(hosts, number) if not reaches(name, each.name))
+            policy.observe(name, HealthReport(unreached=unreached), now_ms)
+            policy.record_probe(name, LEADER, is_reached=reaches(LEADER, name))
+    assert [name for name in names if policy.get_fault(name)] == (names[:4] if direction == "inbound" else [])
+    for witness in names[:2]:
+        policy.observe(witness, HealthReport(unreached=(names[-1],)), 10_000)
+    assert policy.find_lone_accuser(names[-1]) is not None

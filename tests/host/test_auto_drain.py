@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 
 import pytest
 from attrs import evolve
 
 from callboard.cli.doctor.host_rules import check_hosts
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport
-from callboard.core.state.slot_records import HostNamespace
+from callboard.core.hosts.leader import LeaderProtocol
+from callboard.core.hosts.messages import HealthReport, Renewal
+from callboard.core.state.slot_records import HostFault, HostNamespace
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, CallError, MemoryStore, StoreUnavailableError, method
 from callboard.host import probes as host_probes
@@ -19,6 +22,10 @@ from callboard.server.hosts.metrics import HostNamespaceCollector
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
 from callboard.testing.virtual_time import compute, current_process
+from callboard.transport.identity import HostIdentity
+from harness.cluster.certificates import CertificateAuthority
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.server.support import group, host_of, until
 
 
 class Worker(Actor):
@@ -175,3 +182,86 @@ async def test_a_loop_that_lags_because_it_computes_is_not_faulty() -> None:
             await asyncio.sleep(0)
             assert not cluster.hosts["host-1"].runner.protocol.health.faults
         assert cluster.hosts["host-1"].runner.protocol.health.is_overloaded
+
+
+async def test_a_lagging_host_is_no_witness() -> None:
+    """With TLS, its own lag would make every new connection time out."""
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        await close_port(cluster, "host-2")
+        for _ in range(100):
+            compute(80)
+            await asyncio.sleep(0)
+        assert not cluster.hosts["host-1"].runner.protocol.health.unreached
+
+
+async def test_a_new_host_does_not_make_a_shared_fault_look_local(without_store: set[str]) -> None:
+    async with ActorTestCluster([Worker], hosts=1) as cluster:
+        without_store.update(["host-1", "host-2"])
+        await cluster.advance(10_000)
+        await cluster.add_host()
+        await cluster.advance(10_000)
+        assert not get_namespace(cluster).drains
+
+
+async def test_a_recovered_host_does_not_sit_out_its_backoff_while_the_other_fails(without_store: set[str]) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        for _ in range(3):
+            await cluster.until(lambda: not list_drained(cluster))
+            without_store.add("host-1")
+            await cluster.until(lambda: bool(list_drained(cluster)))
+            without_store.clear()
+            await cluster.advance(20_000)
+        without_store.add("host-2")
+        await cluster.advance(12_000)
+        assert list_drained(cluster) == {"host-2": "store"}
+
+
+async def test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its slots move within one lease, but not before that lease has ended."""
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        name = cluster.owner(Worker, "a")
+        protocol, on_renewal = cluster.hosts[name].runner.protocol, LeaderProtocol._on_renewal
+        version = get_namespace(cluster).version.wire
+
+        def hide_release(leader: LeaderProtocol, stream_id: int, renewal: Renewal) -> None:
+            if renewal.incarnation == protocol.incarnation:
+                renewal = evolve(renewal, version=version, health=HealthReport(faults=(HostFault.LEASE,)))
+            on_renewal(leader, stream_id, renewal)
+
+        monkeypatch.setattr(LeaderProtocol, "_on_renewal", hide_release)
+        await cluster.until(lambda: protocol.drained_for == "lease")
+        drained_ms, lease_end_ms = cluster.clock.now_ms(), protocol._deadlines.serve_until_ms
+        await cluster.advance(3000)
+        assert protocol._deadlines.serve_until_ms == lease_end_ms
+        assert await cluster.client.actor(Worker, "a").answer() == 1
+        assert lease_end_ms <= cluster.clock.now_ms() <= drained_ms + protocol.settings.wait_ms() + 1000
+
+
+@pytest.mark.slow
+async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
+    ca, store = CertificateAuthority(), MemoryStore()
+    async with group(tmp_path, ca) as (replica, *_), AsyncExitStack() as stack:
+        tls = ca.write(tmp_path / "web", HostIdentity(NAMESPACE, "web"))
+        hosts = [host_of(replica, f"web/{n}", Worker, namespace=NAMESPACE, tls=tls, store=store) for n in (1, 2)]
+        for host in hosts:
+            await stack.enter_async_context(host)
+        await until(lambda: all(host.runner.protocol.health.reached for host in hosts), "the hosts reach each other")
+        await hosts[0]._service.stop(0)
+        await until(lambda: hosts[0].runner.protocol.drained_for == "port", "the leader is the second witness")
+
+
+async def test_the_bug_one_witness_drains_a_host_is_caught() -> None:
+    with inject_bug(BUGS["one_witness_drains_a_host"]), pytest.raises(AssertionError):
+        await test_one_witness_drains_nobody(3)
+
+
+async def test_the_bug_readmissions_do_not_back_off_is_caught(without_store: set[str]) -> None:
+    with inject_bug(BUGS["readmissions_do_not_back_off"]), pytest.raises(AssertionError):
+        await test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store)
+
+
+async def test_the_bug_unresponsive_hosts_keep_their_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):
+        await test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(monkeypatch)

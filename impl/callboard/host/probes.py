@@ -1,17 +1,17 @@
 """Probes the host's state store, its event loop and the ports of two peers. Renewals carry the results to the leader.
 
-The peers are the next two members by incarnation, so each host sends and answers two pings a round in a cluster of
+The peers are the next two members in a ring, so each host sends and answers two pings a round in a cluster of
 any size. The leader decides what follows (`callboard.core.hosts.auto_drain`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections.abc import Mapping
 
+from callboard.core.hosts.auto_drain import select_peers
 from callboard.core.hosts.leases import probe_period_ms
-from callboard.core.hosts.messages import WITNESSES, HealthReport
+from callboard.core.hosts.messages import HealthReport
 from callboard.core.state.slot_records import HostFault
 from callboard.core.state.table_view import HostEntry
 from callboard.host.membership import Membership
@@ -103,8 +103,8 @@ class Prober:
         report = HealthReport(
             faults=tuple(fault for fault, is_present in faults.items() if is_present),
             reached=tuple(peer.name for peer in reached),
-            # A lagging witness cannot tell a peer's delay from its own.
-            unreached=tuple(peer.name for peer in peers if peer not in reached and lag_s < STARVATION_LAG * period_s),
+            # A lagging witness cannot tell a peer's delay from its own: a TLS handshake takes several times the lag.
+            unreached=tuple(peer.name for peer in peers if peer not in reached and lag_s < OVERLOAD_LAG * period_s),
             is_overloaded=is_overloaded,
         )
         self._membership.protocol.set_health(report)
@@ -151,10 +151,7 @@ class Prober:
 
     def _select_peers(self) -> list[HostEntry]:
         protocol = self._membership.protocol
-        hosts = {} if protocol.view is None else protocol.view.hosts
-        ring = list(hosts)
-        first = bisect_right(ring, protocol.incarnation)
-        return [hosts[ring[(first + step) % len(ring)]] for step in range(min(WITNESSES, len(ring) - 1))]
+        return [] if protocol.view is None else select_peers(protocol.view.hosts, protocol.incarnation)
 
     async def _probe_port(self, peer: HostEntry) -> bool:
         # Callers allow one period for the two round trips that open a stream. An open connection needs only one.

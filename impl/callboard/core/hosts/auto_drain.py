@@ -11,16 +11,22 @@ decisions are replicated.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
+
 from attrs import define, evolve, field
 
 from callboard.core.hosts.leases import NEVER_MS, compute_deadlines, probe_period_ms, renew_every_ms
 from callboard.core.hosts.messages import WITNESSES, HealthReport
 from callboard.core.state.drains import select_drainable
 from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostNamespace
+from callboard.core.state.table_view import HostEntry
 
 CONFIRM_PERIODS = 3
 """A drain needs this much faulty time, and as much between the first and the last observation of a fault. A host that
 has paused once recovers sooner, and a shared fault shows at the other hosts meanwhile."""
+SETTLE_PERIODS = 6
+"""How long a shared fault may take to show at a new member. Until then the member does not count as free of it."""
 RECOVERY_PERIODS = 15
 """The uninterrupted healthy time that clears the evidence and ends a first drain. It doubles with each further one."""
 DOUBLINGS_MAX = 6
@@ -31,6 +37,27 @@ LEADER = ""
 """The leader's name as a witness."""
 
 
+def select_peers(hosts: Mapping[int, HostEntry], incarnation: int) -> list[HostEntry]:
+    """Return the members whose ports a host probes: its successors in a ring that alternates between machines.
+
+    Workers of one machine join together, and still reach each other when the machine is cut off.
+    """
+    counts, ranks = Counter[str](), dict[int, int]()
+    for each in hosts.values():
+        machine = _parse_machine(each.address)
+        ranks[each.incarnation] = counts[machine]
+        counts[machine] += 1
+    if incarnation not in ranks:
+        return []
+    ring = sorted(ranks, key=ranks.__getitem__)
+    first = ring.index(incarnation) + 1
+    return [hosts[ring[(first + step) % len(ring)]] for step in range(min(WITNESSES, len(ring) - 1))]
+
+
+def _parse_machine(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
 @define(eq=False)
 class Evidence:
     """The observations of one host name.
@@ -38,10 +65,12 @@ class Evidence:
     Attributes:
         faults: Those of the last observation.
         recent: Those since the evidence was last cleared, first observed at `since_ms`.
+        settled_ms: From when the absence of faults is meaningful.
     """
 
     observed_ms: int
     renewed_ms: int
+    settled_ms: int
     report: HealthReport = field(factory=HealthReport)
     faults: tuple[HostFault, ...] = ()
     recent: set[HostFault] = field(factory=set)
@@ -76,10 +105,14 @@ class DrainPolicy:
         before, self.namespace = self.namespace, namespace
         members = namespace.members
         self.drained = [name for name in namespace.drains if name in members and namespace.get_drain_fault(name)]
+        self._probes = {
+            name: {witness: result for witness, result in results.items() if witness == LEADER or witness in members}
+            for name, results in self._probes.items()
+            if name in members
+        }
         for name, evidence in list(self._evidence.items()):
             if name not in members:
                 self._replace_report(name, HealthReport())
-                self._probes.pop(name, None)
                 self._suspects.discard(name)
                 evidence.healthy_ms = 0
                 if now_ms - evidence.observed_ms > 2 * RECOVERY_PERIODS * self.period_ms:
@@ -88,7 +121,8 @@ class DrainPolicy:
             departures = namespace.history[name].departures if name in namespace.history else ()
             is_new = name not in before.members and not (departures and departures[-1].cause in EVICTIONS)
             if is_new or name not in self._evidence:
-                self._evidence[name] = Evidence(now_ms, now_ms)
+                settled_ms = now_ms if name in before.members else now_ms + SETTLE_PERIODS * self.period_ms
+                self._evidence[name] = Evidence(now_ms, now_ms, settled_ms)
 
     def note_stall(self, now_ms: int) -> None:
         """Blame no host for renewals that waited while the leader itself stood still."""
@@ -157,7 +191,14 @@ class DrainPolicy:
             self._probes.setdefault(name, {})[witness] = is_reached
 
     def _list_accusers(self, name: str) -> list[str]:
-        return [witness for witness, is_reached in self._probes.get(name, {}).items() if not is_reached]
+        """Return the independent witnesses that cannot reach a member. Hosts on one remote machine count as one."""
+        members, accusers = self.namespace.members, dict[str, str]()
+        for witness, is_reached in self._probes.get(name, {}).items():
+            if not is_reached:
+                address = LEADER if witness == LEADER else members[witness].host.address
+                is_local = _parse_machine(address) == _parse_machine(members[name].host.address)
+                accusers.setdefault(address if is_local else _parse_machine(address), witness)
+        return list(accusers.values())
 
     def find_lone_accuser(self, name: str) -> str | None:
         """Return the only host that cannot reach this member, if there is one. The leader is the second witness."""
@@ -184,28 +225,32 @@ class DrainPolicy:
         self._decide_at_ms = now_ms + self.namespace.settings.tick_ms
         if not self.is_enabled:
             return [evolve(each, count=0) for each in self.namespace.drains.values()]
-        return self._list_readmissions() + self._list_drains(now_ms)
+        faults = self._find_undrained_faults()
+        drains = self._list_drains(faults, now_ms)
+        # A recovered host must not sit out its backoff while the limits keep a faulty one in service.
+        return self._list_readmissions(0 if len(drains) < len(faults) else DOUBLINGS_MAX) + drains
 
-    def _list_readmissions(self) -> list[AutoDrain]:
+    def _list_readmissions(self, doublings_max: int) -> list[AutoDrain]:
         changes = []
         for name, drain in self.namespace.drains.items():
             periods = self._evidence[name].healthy_ms // self.period_ms if name in self.namespace.members else 0
-            if drain.is_active and periods >= RECOVERY_PERIODS << min(drain.count - 1, DOUBLINGS_MAX):
+            if drain.is_active and periods >= RECOVERY_PERIODS << min(drain.count - 1, doublings_max):
                 changes.append(evolve(drain, is_active=False))
             elif periods >= RESET_PERIODS:
                 changes.append(evolve(drain, count=0))
         return changes
 
-    def _list_drains(self, now_ms: int) -> list[AutoDrain]:
+    def _find_undrained_faults(self) -> dict[str, HostFault]:
         namespace, members = self.namespace, self.namespace.members
-        faults = {
+        return {
             name: fault
             for name in sorted(self._suspects)
             if (fault := self.get_fault(name)) and not namespace.get_drain_fault(name)
             if not members[name].host.leaving
         }
-        if not faults:
-            return []
+
+    def _list_drains(self, faults: dict[str, HostFault], now_ms: int) -> list[AutoDrain]:
+        namespace, members = self.namespace, self.namespace.members
         drained = list(self.drained)
         changes = []
         for fault in dict.fromkeys(faults.values()):
@@ -222,4 +267,4 @@ class DrainPolicy:
 
     def _is_free_of(self, name: str, fault: HostFault, now_ms: int) -> bool:
         evidence = self._evidence[name]
-        return fault not in evidence.recent and not self._is_late(evidence, now_ms)
+        return now_ms >= evidence.settled_ms and fault not in evidence.recent and not self._is_late(evidence, now_ms)
