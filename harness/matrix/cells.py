@@ -18,7 +18,12 @@ RESOURCES = {
     "follower": ("peers", "port", "replicas", "disk", "cpu"),
     "host": ("port", "replicas", "store", "cpu"),
 }
-KNOWN_MISSES: dict[str, str] = {}
+KNOWN_MISSES = {
+    "combined/crash-all-stall": (
+        "The dead host is removed in time. But all replicas keep stalling, so there is no better leader, and a "
+        "healthy host's renewal is sometimes answered too late."
+    )
+}
 """The cause for each cell that misses an availability target. A safety violation is never excused."""
 CAUGHT_BY = {
     "late_hosts_do_not_probe": "follower/replicas/black-hole",
