@@ -139,8 +139,10 @@ class Run:
         course = asyncio.ensure_future(self._run_phases())
         ends: tuple[asyncio.Future[Any], ...] = (course, self.world.violation)
         longest_s = self.plan.duration_ms / 1000 + HEALED_S
-        await asyncio.wait(ends, timeout=longest_s, return_when=asyncio.FIRST_COMPLETED)
-        self.world.end()
+        try:
+            await asyncio.wait(ends, timeout=longest_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:  # also on Ctrl-C: live processes would keep the event loop from closing
+            self.world.end()
         if self.world.violation.done():
             return self.world.violation.result()
         if not course.done():
