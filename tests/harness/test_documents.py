@@ -15,7 +15,15 @@ from harness.seeded_bugs import BUGS
 from harness.tools.documents import format_markdown_table, write_section
 
 DIRECTORIES = ("impl", "spec", "harness", "tests", "tla")
-DOCUMENTS = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "spec/*.md", "harness/**/*.md", "tla/**/*.md")
+DOCUMENTS = (
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "spec/*.md",
+    "tests/*.md",
+    "harness/**/*.md",
+    "tla/**/*.md",
+)
 SOURCES = {".py", ".tla", ".cfg", ".toml", ".proto", ".txt", ".sh", ""}
 EXAMPLES = {"MODULE_Variant"}
 LINK = re.compile(r"\]\(([^)# ]+)[^)]*\)")
@@ -93,7 +101,7 @@ def names_tests(cell: str) -> bool:
 
 
 def test_each_bound_names_the_tests_that_reach_it() -> None:
-    bounds = rows("ARCHITECTURE.md", "what | bound | set by | reached by")
+    bounds = rows("spec/guide/limits.md", "what | bound | set by | reached by")
     assert len(bounds) > 50
     assert [what for what, *_, tests in bounds if not names_tests(tests)] == []
 

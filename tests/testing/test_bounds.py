@@ -1,4 +1,4 @@
-"""Reaches those bounds of ARCHITECTURE.md, with shortened limits, that no test of another subject reaches."""
+"""Reaches those bounds of spec/guide/limits.md, with shortened limits, that no test of another subject reaches."""
 
 from __future__ import annotations
 
