@@ -15,7 +15,7 @@ from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.messages import HealthReport, Renewal
 from callboard.core.state.slot_records import HostFault, HostNamespace
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, CallError, MemoryStore, StoreUnavailableError, method
+from callboard.host import Actor, CallError, MemoryStore, OwnedKey, StoreUnavailableError, method, owned
 from callboard.host import probes as host_probes
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.metrics import HostNamespaceCollector
@@ -133,6 +133,32 @@ async def test_a_drain_ends_a_turn_that_resists_cancellation(without_store: set[
         assert cluster.clock.now_ms() - began_ms < 15_000
         with pytest.raises(CallError):
             await hanging
+
+
+@pytest.mark.parametrize(("how", "cleanup_s"), [("drain", 3), ("drain", 60), ("remove", 2)])
+async def test_an_owned_function_keeps_its_time_to_clean_up(without_store: set[str], how: str, cleanup_s: int) -> None:
+    events = []
+
+    @owned("Work", keys=["only"])
+    async def function(key: OwnedKey) -> None:
+        events.append("start")
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await asyncio.sleep(cleanup_s if is_faulty else 0)
+            events.append("end")
+
+    is_faulty = False
+    async with ActorTestCluster([function], hosts=2) as cluster:
+        await cluster.advance(12_000)
+        name, is_faulty = cluster.owner(function, "only"), True
+        events.clear()
+        if how == "drain":
+            without_store.add(name)
+        else:
+            await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name))
+        await cluster.until(lambda: "start" in events)
+        assert (events, name in cluster.hosts) == ((["start"], False) if cleanup_s > 10 else (["end", "start"], True))
 
 
 async def test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store: set[str]) -> None:

@@ -19,6 +19,7 @@ from callboard.host import (
     MemoryStore,
     OwnedKey,
     Policy,
+    RuntimeLimits,
     StaleFenceError,
     method,
     owned,
@@ -166,6 +167,24 @@ async def test_a_function_that_ends_restarts_with_backoff(error: type[BaseExcept
     async with ActorTestCluster([function]) as cluster:
         await cluster.until(lambda: len(starts) == 8)
     assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2, 4, 8, 16, 32, 60]
+
+
+async def test_the_activation_limit_does_not_shorten_a_backoff() -> None:
+    starts = []
+
+    @owned("Work", keys=["only"])
+    async def function(key: OwnedKey) -> None:
+        starts.append(now_s())
+
+    class Page(Actor):
+        @method
+        async def read(self) -> None: ...
+
+    async with ActorTestCluster([function, Page], limits=RuntimeLimits(activations_max=3)) as cluster:
+        for number in range(40):
+            await cluster.client.actor(Page, str(number)).read()
+            await cluster.advance(100)
+    assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2]
 
 
 async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.LogCaptureFixture) -> None:

@@ -639,7 +639,9 @@ class HostProtocol:
         self._grace_ends_ms = NEVER_MS
         if not self._is_drained_but_busy():
             return
-        if self._grace_cancelled:
+        if self._grace_cancelled and self._drains_paused:
+            self._grace_ends_ms = now_ms + self.settings.tick_ms
+        elif self._grace_cancelled:
             self._emit_ended(self._held_grants.expire_all(), EndReason.DRAINED)
             self._renew_soon(now_ms)
         else:

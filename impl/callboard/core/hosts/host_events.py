@@ -113,7 +113,7 @@ class Drained:
 
 @frozen
 class DrainsPaused:
-    """Whether idle actors of draining slots are queued for deactivation. That time does not count as drain time."""
+    """Whether idle actors await deactivation, or owned functions clean up. That time does not count as drain time."""
 
     is_paused: bool
 

@@ -28,6 +28,7 @@ from callboard.core.hosts.host_events import (
 )
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
+from callboard.host.actor.owned import KeyActor
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
@@ -75,6 +76,8 @@ class Handoff:
         self._draining: set[HeldGrant] = set()
         self._unswept: set[HeldGrant] = set()
         """Draining grants with idle actors whose deactivation has not begun."""
+        self._cleaning_up: set[Activation] = set()
+        """Owned keys whose functions were cancelled. `RuntimeLimits.owned_cancel_ms` bounds their cleanup."""
         self._is_paused = False
         self._unreported: set[HeldGrant] = set()
         self._retained: dict[HeldGrant, asyncio.TimerHandle] = {}
@@ -114,8 +117,11 @@ class Handoff:
         self._update_pause()
 
     def _update_pause(self) -> None:
-        """Stop the drain timeout while actors wait for their slice, so that none misses its `on_deactivate`."""
-        if self._is_paused != bool(self._unswept):
+        """Stop the drain timeout while actors wait for their slice, so that none misses its `on_deactivate`.
+
+        Also stop it while owned functions clean up: cutting one off would take the whole process down.
+        """
+        if self._is_paused != bool(self._unswept or self._cleaning_up):
             self._is_paused = not self._is_paused
             self._placement.handle(DrainsPaused(self._is_paused))
 
@@ -181,11 +187,14 @@ class Handoff:
         for activation in activations:
             if activation.closing is not None:  # the others live on if the lease is renewed after all
                 activation.last_turn_ends_ms = now + (effect.lease_expires_at_ms - now) // 2
+                if isinstance(activation.actor, KeyActor):
+                    self._cleaning_up.add(activation)
             for turn in (*activation.turns, *activation.beside):
                 turn.lease_ends = effect.turns_of is TurnsOf.ALL
             self._stats.cancelled += activation.cancel()
         if turns:
             log.warning("turns are cancelled: their time in this host is over", turns=turns)
+        self._update_pause()
 
     def drop_slots(self, effect: Ended) -> None:
         """The gate of these slots is shut: cancel running turns, and drop the activations without `on_deactivate`."""
@@ -203,6 +212,9 @@ class Handoff:
 
     def handle_removal(self, activation: Activation) -> None:
         """Report an ended activation, if the handoff of its slot or actor was waiting for it."""
+        if activation in self._cleaning_up:
+            self._cleaning_up.remove(activation)
+            self._update_pause()
         grant = activation.grant
         if grant in self._retained:
             if not self._table.has_any(grant):

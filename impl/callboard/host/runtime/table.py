@@ -12,6 +12,7 @@ from callboard.core.hosts.host_events import HeldGrant
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import ActorContext, DeactivationReason
 from callboard.host.actor.definition import ActorType
+from callboard.host.actor.owned import KeyActor
 from callboard.host.actor.state import check_declared_in_class
 from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, NotOwnerError
@@ -164,7 +165,7 @@ class ActivationTable:
             return False
         for _ in range(len(self)):
             name, activation = next(iter(self._activations.items()))
-            if activation.is_idle:
+            if activation.is_idle and not isinstance(activation.actor, KeyActor):  # a key would restart immediately
                 self._evicted.add(activation)
                 self._on_idle(activation)
                 return True
