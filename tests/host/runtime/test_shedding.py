@@ -62,6 +62,17 @@ class Worker(Actor):
         self.count += 1
 
     @method
+    async def poll(self, seconds: float, writes: bool = False) -> None:
+        await asyncio.sleep(seconds)
+        self.count += writes
+
+    @method(interleave=True)
+    async def write_and_fail(self) -> None:
+        self.count += 1
+        await asyncio.sleep(0.5)
+        raise ValueError
+
+    @method
     async def calculate(self) -> None:
         compute(WORK_MS)
 
@@ -197,6 +208,49 @@ async def test_stuck_turns_do_not_keep_others_from_the_store(prefix: str, second
         for _ in range(5):
             await cluster.client.actor(Worker, "other", timeout_ms=1_000).write()
         await stuck
+
+
+async def test_a_throttled_call_does_not_keep_a_failed_turn_from_rolling_back() -> None:
+    async with create_cluster() as cluster:
+        actor = cluster.client.actor(Worker, "a")
+        await actor.write()
+        failing = asyncio.ensure_future(actor.write_and_fail())
+        backlog = asyncio.gather(*(cluster.client.actor(Worker, str(number)).write() for number in range(30)))
+        await cluster.advance(100)
+        throttled = asyncio.ensure_future(actor.write())
+        with pytest.raises(CallError, match="ValueError"):
+            await failing
+        throttled.cancel()
+        await backlog
+        assert await actor.read() == 1
+
+
+async def test_an_idle_host_sheds_nothing_after_a_slow_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def on_activate(self: Worker) -> None:
+        await asyncio.sleep(2)
+        compute(WORK_MS)
+
+    monkeypatch.setattr(Worker, "on_activate", on_activate)
+    async with create_cluster() as cluster:
+        for number in range(5):
+            await cluster.client.actor(Worker, str(number)).poll(7)
+
+
+async def test_slow_turns_do_not_lock_out_a_distant_caller() -> None:
+    async with ActorTestCluster([Worker], latency_ms=(60, 60)) as cluster:
+        for _ in range(3):
+            await cluster.client.actor(Worker, "a").poll(1)
+        for _ in range(3):
+            await cluster.client.actor(Worker, "a", timeout_ms=1_000).poll(0)
+
+
+async def test_a_method_that_rarely_writes_is_not_limited_by_the_store() -> None:
+    async with create_cluster() as cluster:
+        actors = [cluster.client.actor(Worker, str(number)) for number in range(300)]
+        await actors[0].poll(0, writes=True)
+        await asyncio.gather(*(actor.poll(0.5) for actor in actors))
+        results = await asyncio.gather(*(actor.poll(0, writes=True) for actor in actors), return_exceptions=True)
+        assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
 async def test_throttled_calls_follow_their_actors_or_are_cancelled() -> None:

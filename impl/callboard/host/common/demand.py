@@ -15,6 +15,8 @@ OUTLIERS = 2
 HEADROOM = 1.25
 CPU_SAMPLE_MS_MAX = 100
 """Limits the effect of a garbage collection or a frozen process on a method's average CPU time."""
+COMMIT_SHARE_MIN = 1 / 16
+"""Bounds the work that reaches the store if all turns of a method suddenly write."""
 
 WINDOW_MS = 500
 WINDOW_CALLS = 20
@@ -34,6 +36,8 @@ class MethodCost:
 
     commits: bool | None = None
     """Whether any turn has written to the store. None until a turn has written or ended."""
+    commit_share: float = 1.0
+    """A cautious estimate of the share of turns that write: 1 after each write, and lower after each other turn."""
     cpu_ms: float | None = None
     deferred_cpu_ms: float = 0.0
     """The part of `cpu_ms` that comes after a turn first suspends."""
@@ -48,6 +52,10 @@ class MethodCost:
         if total_ms:
             self.cpu_ms += GAIN * min(total_ms, CPU_SAMPLE_MS_MAX)
             self.deferred_cpu_ms += GAIN * min(deferred_ms, CPU_SAMPLE_MS_MAX)
+
+    def record_read(self) -> None:
+        """Count a turn that ended without writing."""
+        self.commit_share = max(COMMIT_SHARE_MIN, self.commit_share * (1 - GAIN))
 
     def estimate_duration_ms(self) -> float:
         """Return a time within which most turns end, including their commit. 0 if too few have ended."""
@@ -65,6 +73,9 @@ class Ticket:
     """Lower ranks start first, and equal ranks in order of arrival."""
     waiter: asyncio.Future[None] | None = None
     """Set once the call has had to wait at a throttle."""
+    has_queued: bool = False
+    """Whether the call has waited behind another, in a mailbox or at a throttle."""
+    has_committed: bool = False
     began_ms: int | None = None
     cpu_ms: int = 0
     deferred_cpu_ms: int = 0
@@ -75,13 +86,19 @@ class Ticket:
         """The time that the call had when it was issued."""
         return self.deadline_ms - self.issued_ms
 
+    def record_commit(self) -> None:
+        """Record that the turn writes to the store."""
+        self.has_committed = self.cost.commits = True
+        self.cost.commit_share = 1.0
+
     def is_late(self, now_ms: int, load_ms: float = 0) -> bool:
         """Whether waiting has left too little time for the turn, after a state load of `load_ms`.
 
-        A call that has hardly waited always runs. Otherwise an estimate that is too high would never be corrected.
+        A call always runs if it has hardly waited, or only for the network or its actor's activation. Otherwise an
+        estimate that is too high would never be corrected.
         """
         timeout_ms = self.deadline_ms - self.issued_ms
-        if 10 * (now_ms - self.issued_ms) <= timeout_ms:
+        if not self.has_queued or 10 * (now_ms - self.issued_ms) <= timeout_ms:
             return False
         needed_ms = self.cost.estimate_duration_ms() + 2 * load_ms  # a load is wasted if its call is then shed
         return needed_ms > 0 and self.deadline_ms - now_ms < needed_ms + timeout_ms / 50

@@ -267,10 +267,10 @@ class Activation:
 
     def has_other_turns(self) -> bool:
         """Whether other turns than the present task's run. Interleaving methods that stream do not count: they may last
-        as long as the activation."""
+        as long as the activation. Nor do turns that have not begun: they may yet be shed."""
         beside = (turn for turn, streams in self.beside.items() if not streams)
         present = get_current_turn()
-        return any(turn is not present for turn in (*self.turns, *beside))
+        return any(turn.began and turn is not present for turn in (*self.turns, *beside))
 
     def has_only_timers(self, now_ms: int) -> bool:
         """Whether the actor has had no call or reminder for its idle timeout, and none runs or waits."""
@@ -304,6 +304,8 @@ class Activation:
             if len(self.waiting) >= self.kind.actor_class.mailbox_max:
                 raise BusyError(f"{len(self.waiting)} calls wait for {self.name}")
             turn.timer = self.loop.call_later(timeout_s, self._expire, turn)
+        if turn.ticket is not None:
+            turn.ticket.has_queued = True
         self.waiting[turn] = body, self.loop.time()
         self.stats.waiting += 1
 

@@ -256,7 +256,7 @@ class TurnExecutor:
         if ticket and not turn.over and not self._shedder.cpu.try_acquire(ticket, began_ms):
             await self._shedder.cpu.acquire(ticket)
             began_ms = self._clock.now_ms()
-        if activation.activated and activation.transaction.is_stale:
+        while activation.activated and activation.transaction.is_stale:  # another turn may roll back meanwhile
             await self._synchronize(activation, turn)
             began_ms = self._clock.now_ms()
         if turn.over or (

@@ -21,7 +21,7 @@ from callboard.host.common.errors import BusyError
 from callboard.host.common.invocation import Invocation
 from callboard.host.common.limits import SHED_REASONS, Stats
 from callboard.host.runtime.activation import Activation
-from callboard.host.runtime.throttles import CpuThrottle, StoreThrottle, Throttle
+from callboard.host.runtime.throttles import CommitThrottle, CpuThrottle, StoreThrottle, Throttle
 from callboard.system import Clock
 from callboard.util.futures import fail
 
@@ -43,7 +43,7 @@ class LoadShedder:
         self._costs: defaultdict[tuple[str, str], MethodCost] = defaultdict(MethodCost)
         self.cpu = CpuThrottle("cpu", clock, self.reject)
         self.loads = StoreThrottle("store", clock, self.reject)
-        self.commits = StoreThrottle("store", clock, self.reject)
+        self.commits = CommitThrottle("store", clock, self.reject)
 
     def reject(self, reason: str) -> BusyError:
         """Count a shed call and return its error. `reason` is a key of `SHED_REASONS`."""
@@ -150,7 +150,7 @@ class LoadShedder:
             throttle.meter.started += len(turns) - 1
         for turn in turns:
             if committed and turn.ticket is not None:
-                turn.ticket.cost.commits = True
+                turn.ticket.record_commit()
             self.finish(activation, turn, now_ms)
 
     @contextmanager
@@ -191,6 +191,8 @@ class LoadShedder:
         if ticket.began_ms is None:
             self.loads.release(ticket)
             return
+        if ticket.cost.commits and not ticket.has_committed:
+            ticket.cost.record_read()
         if activation.kind.methods[turn.method].streams:  # it lasts as long as its reader wants
             ticket.cost.record_cpu(ticket.cpu_ms - ticket.deferred_cpu_ms, 0)
             return

@@ -77,7 +77,7 @@ class StoreAccess:
         turn = get_current_turn()
         ticket = turn.ticket if turn is not None and turn.began and not turn.over else None
         if ticket is not None:
-            ticket.cost.commits = True
+            ticket.record_commit()
         access = self._commits.begin_access(ticket)
         try:
             return await self.run(activation, commit)

@@ -61,6 +61,7 @@ class Throttle(ABC):
         """Wait until the turn may pass. Raises BusyError if it is shed."""
         loop, now_ms = asyncio.get_running_loop(), self._clock.now_ms()
         ticket.waiter = loop.create_future()
+        ticket.has_queued |= bool(self.waiting)
         self.waiting[ticket] = now_ms
         heappush(self._ranked, (ticket.rank, next(self._numbers), ticket))
         self._schedule_wakeup(now_ms)
@@ -248,3 +249,19 @@ class StoreThrottle(Throttle):
             pass
         if self._ranked:
             self._schedule_wakeup(now_ms)
+
+
+class CommitThrottle(StoreThrottle):
+    """Reserves places only for the share of turns that are expected to write.
+
+    Otherwise a method that waits for something and rarely writes would be held back while the store is idle.
+    """
+
+    _expected_commits = 0.0
+
+    def _take(self, ticket: Ticket, now_ms: int) -> None:
+        self._admitted_ms = now_ms
+        self._expected_commits += ticket.cost.commit_share
+        if self._expected_commits >= 1:
+            self._expected_commits -= 1
+            super()._take(ticket, now_ms)
