@@ -309,7 +309,7 @@ class Rehearsal(Tour):
             await upgrade(server)
         while await self.cluster.leader() is last:
             await self._restart(last)
-        await self._expect_doctor_finding(f"waits for {last.name}. -> Run the version")
+        await self._expect_doctor_finding(f"waiting for {last.name}. -> Upgrade them")
         if (await last.status(linearizable=True)).feature_level != before:
             raise ProcessError(f"the feature level changed from {before} before {last.name} was upgraded")
         await upgrade(last)

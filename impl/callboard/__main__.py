@@ -1,4 +1,4 @@
-"""`python -m callboard` is the command `callboard`."""
+"""Entry point for `python -m callboard`."""
 
 from callboard.cli.main import main
 

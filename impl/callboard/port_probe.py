@@ -1,4 +1,4 @@
-"""Tests whether a host's port is reachable. Other hosts and the leader use it to witness a fault."""
+"""Reachability probe for a host's port, used by other hosts and the leader to confirm a fault."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class PortProbe:
         )
 
     async def ping(self, channel: Channel, cluster_id: str, name: str, timeout_ms: int) -> bool:
-        """Return whether this very host answers in time."""
+        """Return whether the named host, rather than another process at its address, responds in time."""
         request = PingRequest(cluster_id=cluster_id, namespace=self.namespace, host=name)
         try:
             await channel.unary(PING, request.SerializeToString(), timeout_ms=timeout_ms)

@@ -1,7 +1,7 @@
-"""Names what a callboard process gets from outside: network, clocks, random numbers and the sink of its trace.
+"""The injectable environment of a callboard process: network, clocks, randomness and tracing.
 
-In production the computer has them. A simulation gives others, so that the same code takes the same course
-each time. Durations that matter to one process only are measured by the clock of its event loop.
+Production uses the operating system; simulations substitute deterministic implementations. Durations that matter to
+only one process use its event loop's clock instead.
 """
 
 from __future__ import annotations
@@ -25,27 +25,29 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))  #
 
 
 class Clock(Protocol):
-    """The clocks of leases, deadlines and reminders."""
+    """The time source for leases, deadlines and reminders."""
 
     def now_ms(self) -> int:
-        """Milliseconds that never go back. Where the computer has such a clock it goes on while it is suspended."""
+        """Return monotonic time in milliseconds, including time spent suspended if the platform supports that."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970: comparable between hosts as far as their clocks agree."""
+        """Return Unix time in milliseconds, which is comparable between hosts up to their clock skew."""
 
 
 class SystemClock:
-    """The computer's clocks."""
+    """A `Clock` backed by the operating system."""
 
     def now_ms(self) -> int:
+        """Return CLOCK_BOOTTIME in milliseconds, or CLOCK_MONOTONIC where that is unavailable."""
         return floor(time.clock_gettime(_CLOCK) * 1000)
 
     def wall_ms(self) -> int:
+        """Return Unix time in milliseconds."""
         return time.time_ns() // 1_000_000
 
 
 def _make_grpc_transport() -> Transport:
-    """Import gRPC only now: programs import `callboard.host` for its actors, too, and their tests need no gRPC."""
+    """Create the gRPC transport, importing it lazily so that actor definitions and their tests do not load gRPC."""
     from callboard.transport.grpc_transport import GrpcTransport
 
     return GrpcTransport()
@@ -62,21 +64,21 @@ def _abort_process() -> None:
 
 @frozen
 class System:
-    """One process's surroundings. The defaults are the computer's own."""
+    """The external dependencies of one process. The defaults use the real operating system."""
 
     transport: Transport = field(factory=_make_grpc_transport)
     clock: Clock = field(factory=SystemClock)
     random: random.Random = field(factory=random.SystemRandom)
     trace: Callable[[str], TraceSink | None] = trace_file.from_environment
-    """Opens the sink for a process of this name, if its trace events are wanted. Raises OSError."""
+    """Opens the trace sink for the named process, or returns None if tracing is off. May raise OSError."""
     end_process: Callable[[], None] = _end_process
-    """Asks the process to stop, as `kill` does."""
+    """Requests a graceful shutdown, like SIGTERM."""
     abort_process: Callable[[], None] = _abort_process
     """Exits immediately, without cleanup."""
     process_id: Callable[[], int] = os.getpid
     cpu_s: Callable[[], float] = time.thread_time
-    """The processor time that the thread of the event loop has used."""
+    """Returns the CPU time used by the event loop's thread."""
 
     def generate_token(self) -> str:
-        """16 hexadecimal digits that nobody can guess."""
+        """Return an unpredictable token of 16 hexadecimal digits."""
         return self.random.randbytes(8).hex()

@@ -1,8 +1,8 @@
-"""A file of trace events (see callboard.core.state.tracing): one JSON line each, for checking a run against tla/.
+"""A JSON Lines sink for trace events (see callboard.core.state.tracing), used to check a run against tla/.
 
-Replicas and hosts write one if the variable CALLBOARD_TRACE_FILE names it; the name may hold `{pid}`. Each line has
-`at_ns`, CLOCK_MONOTONIC, so that the files of one computer merge into one order: what is received was stamped by its
-sender before. Lines go to the system at once; a killed process loses none.
+Set CALLBOARD_TRACE_FILE to a path, which may contain `{pid}`, to enable it on a replica or host. Each line has a
+CLOCK_MONOTONIC timestamp, `at_ns`, so files from one machine can be merged in causal order. Writes are unbuffered, so a
+killed process loses no events.
 """
 
 from __future__ import annotations
@@ -20,14 +20,18 @@ VARIABLE = "CALLBOARD_TRACE_FILE"
 
 
 class TraceFile:
-    """A sink. Beyond `bytes_max` it writes one line with the event `Truncated` and then nothing more.
+    """A trace sink that appends to a file, and stops with a `Truncated` event after `bytes_max` bytes.
 
-    It never raises when it is called: what a trace event names happens anyway, and a replica whose disk is full
-    must not apply otherwise than the others. The file then ends, perhaps in half a line, and the log says why.
+    Write errors are never raised, because a full disk must not make one replica's state diverge. The sink logs the
+    error and stops instead, possibly in the middle of a line.
     """
 
     def __init__(self, path: Path, process: str, bytes_max: int = 256 * 1024 * 1024) -> None:
-        """Open the file for appending; `{pid}` in its name is replaced. Raises OSError."""
+        """Open `path` for appending, replacing `{pid}` in its name.
+
+        Raises:
+            OSError: The file cannot be opened.
+        """
         path = path.with_name(path.name.replace("{pid}", str(os.getpid())))
         self._path = path
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -35,6 +39,7 @@ class TraceFile:
         self._left = bytes_max
 
     def __call__(self, event: str, fields: Fields) -> None:
+        """Append one event."""
         if self._left <= 0:
             return
         line = self._encode_line(event, fields)
@@ -51,7 +56,7 @@ class TraceFile:
 
     def _end(self, why: str) -> None:
         self._left = 0
-        logging.getLogger(__name__).warning("trace file %s ends here: %s", self._path, why)
+        logging.getLogger(__name__).warning("stopped writing trace file %s: %s", self._path, why)
 
     def _encode_line(self, event: str, fields: Fields) -> bytes:
         stamp = {"at_ns": time.monotonic_ns(), "process": self._process, "event": event}
@@ -59,6 +64,10 @@ class TraceFile:
 
 
 def from_environment(process: str) -> TraceSink | None:
-    """The sink that CALLBOARD_TRACE_FILE asks for, if it is set. Raises OSError."""
+    """Return a sink for CALLBOARD_TRACE_FILE, or None if the variable is unset.
+
+    Raises:
+        OSError: The file cannot be opened.
+    """
     path = os.environ.get(VARIABLE)
     return TraceFile(Path(path), process) if path else None

@@ -1,4 +1,4 @@
-"""Names the build of callboard that runs: two builds of one release differ in their commits."""
+"""The full version string, including the commit to distinguish builds of the same release."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from callboard import __version__
 
 
 def _read_commit() -> str:
-    """Return the commit of the wheel (harness/tools/wheel_commit.py wrote it) or of the checkout; empty if unknown."""
+    """Return the commit recorded by harness/tools/wheel_commit.py, else the checkout's, else an empty string."""
     package = Path(__file__).parent
     with suppress(OSError):
         return (package / "COMMIT").read_text(encoding="ascii")
@@ -23,4 +23,4 @@ def _read_commit() -> str:
 
 
 VERSION = f"{__version__}+{_read_commit()}".removesuffix("+")
-"""For example 1.0.0+0506bdf2. Read at the start, since a checkout or an installation changes under a process."""
+"""For example, 1.0.0+0506bdf2. Read at import, since the installation may change while the process runs."""

@@ -1,6 +1,6 @@
-# Three replicas on one computer, for trials: make package && docker compose -f impl/deploy/compose.yaml up
+# Three replicas on one machine, for evaluation: make package && docker compose -f impl/deploy/compose.yaml up
 #
-# Without TLS: only this computer reaches the published ports, and everybody who does may do everything.
+# TLS is off. The ports are published on loopback only, and any local user has full access.
 x-replica: &replica
   image: callboard
   build:

@@ -1,6 +1,6 @@
-# Alerts for a callboard cluster. Prometheus scrapes the metrics port of each replica in a job named callboard, and that of
-# each host (HostSettings.metrics) in a job named callboard-hosts.
-# spec/guide/operate.md has such a prometheus.yml. When an alert fires, run `callboard doctor` first.
+# Alerts for a callboard cluster. They expect Prometheus to scrape replicas in a job named callboard, and hosts
+# (HostSettings.metrics) in a job named callboard-hosts; spec/guide/operate.md has an example prometheus.yml. When an
+# alert fires, run `callboard doctor` first.
 groups:
   - name: callboard
     rules:
@@ -13,19 +13,19 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No replica leads, or the group awaits a restore. Hosts lose their leases, and calls to actors fail.
+          summary: There is no leader, or the group is waiting for a restore. Hosts lose their leases, and calls to actors fail.
       - alert: CallboardSeveralLeaders
         expr: sum(callboard_leading{job="callboard"}) > 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Several replicas lead, so they belong to different clusters. Give all their addresses to `callboard doctor`.
+          summary: There are several leaders, so the replicas belong to different clusters. Run `callboard doctor` with all their addresses.
       - alert: CallboardReplicaDown
         expr: up{job="callboard"} == 0 unless on (instance) last_over_time(callboard_group_ended{job="callboard"}[1d]) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} does not answer. The cluster serves as long as a majority does (on etcd, one).
+          summary: Replica {{ $labels.instance }} is down. The cluster keeps serving while a majority is up (on etcd, any one replica).
       - alert: CallboardReplicaIsolated
         expr: >-
           (
@@ -36,36 +36,36 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} has no link to any other replica, or lacks a link although all replicas run. On etcd, this replica or the other one may have lost etcd. `callboard doctor` names the cause.
-      - alert: CallboardReplicaRestarts # an upgrade and its way back need fewer
+          summary: Replica {{ $labels.instance }} is disconnected from all peers, or from one although all are up. On etcd, either side may have lost its etcd connection. Run `callboard doctor`.
+      - alert: CallboardReplicaRestarts # the threshold allows for an upgrade and a rollback
         expr: changes(process_start_time_seconds{job="callboard"}[15m]) > 10
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} started {{ $value }} times in 15 minutes; its log says why it ends.
+          summary: Replica {{ $labels.instance }} started {{ $value }} times in 15 minutes. Check its log.
       - alert: CallboardFormerGroup
         expr: up{job="callboard"} and on (instance) last_over_time(callboard_group_ended{job="callboard"}[1d]) == 1
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: The cluster has moved away from {{ $labels.instance }}. Let Prometheus scrape the new replicas instead.
+          summary: The cluster has moved away from {{ $labels.instance }}. Scrape the new replicas instead.
       - alert: CallboardReplicaCertificate
         expr: callboard_certificate_problems{job="callboard"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Peers refuse the certificate of {{ $labels.instance }} for {{ $labels.use }}, or will soon.
+          summary: Peers reject the certificate of {{ $labels.instance }} for {{ $labels.use }}, or will soon.
       - alert: CallboardDiskNearlyFull
         expr: callboard_disk_free_bytes{job="callboard"} < 536870912 and callboard_disk_free_bytes / callboard_disk_bytes < 0.05
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The disk of {{ $labels.instance }} is nearly full. A replica that cannot write ends.
+          summary: The disk of {{ $labels.instance }} is nearly full. A replica exits if it cannot write.
       - alert: CallboardDiskSlow
         expr: rate(callboard_log_sync_seconds_total{job="callboard"}[5m]) / rate(callboard_log_syncs_total[5m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Each write of {{ $labels.instance }} to its disk takes {{ $value | humanizeDuration }}.
+          summary: Disk syncs on {{ $labels.instance }} take {{ $value | humanizeDuration }}.
       - alert: CallboardDiskStalled
         expr: callboard_disk_stalled_seconds{job="callboard"} > 10
         labels: {severity: critical}
@@ -82,18 +82,18 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} soon has as many open files and connections as it may."
+          summary: "{{ $labels.instance }} is close to its open file limit."
       - alert: CallboardSlotsWait
         expr: max by (namespace) (callboard_namespace_oldest_wait_seconds{job="callboard"}) > 30
         labels: {severity: warning}
         annotations:
-          summary: In namespace {{ $labels.namespace }}, nobody has served some actors for 30 s; callboard handoff says why.
+          summary: Some actors in namespace {{ $labels.namespace }} have been unavailable for 30 s. Run `callboard handoff`.
       - alert: CallboardHostVanished
         expr: max by (namespace, host) (callboard_namespace_vanished_seconds{job="callboard"}) < 3600
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Host {{ $labels.namespace }}/{{ $labels.host }} is gone without a farewell, and has not come back.
+          summary: Host {{ $labels.namespace }}/{{ $labels.host }} disappeared without deregistering and has not returned.
       - alert: CallboardHostFlaps
         expr: max by (namespace, host) (callboard_namespace_recent_losses{job="callboard"}) >= 3
         labels: {severity: warning}
@@ -111,7 +111,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Hosts of {{ $labels.namespace }} have fault "{{ $labels.fault }}", and cannot be drained; `callboard members` names them.
-      - alert: CallboardNoHosts # after a restore a type has no series until a host brings it; only a leader has the last metric
+      - alert: CallboardNoHosts # after a restore, a type has no series until a host offers it; only the leader exports the last metric
         expr: >-
           max by (namespace, actor_type) (max_over_time(callboard_namespace_type_served{job="callboard"}[1d])) == 1
           unless on (namespace, actor_type) callboard_namespace_type_served{job="callboard"} == 1
@@ -125,13 +125,13 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: All hosts of namespace {{ $labels.namespace }} are cordoned or draining. Nobody takes over from a lost one.
+          summary: All hosts of namespace {{ $labels.namespace }} are cordoned or draining. None can take over if a host fails.
       - alert: CallboardFailingWork
         expr: callboard_failing_work{job="callboard"} > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Replica {{ $labels.instance }} repeats work that fails each time; callboard doctor names it.
+          summary: Replica {{ $labels.instance }} keeps retrying a failing operation. Run `callboard doctor`.
       - alert: CallboardReplicaUnfit # certificates have their own alert
         expr: callboard_replica_unfit{job="callboard", condition!~"certificate_.*"} == 1
         for: 1m
@@ -148,7 +148,7 @@ groups:
         expr: sum(increase(callboard_leadership_lost_total{job="callboard"}[15m])) > 3.5
         labels: {severity: warning}
         annotations:
-          summary: Running leaders were deposed more than 3 times in 15 minutes; are the replicas short of processor time?
+          summary: Running leaders were deposed more than 3 times in 15 minutes. Check the replicas for CPU starvation.
       - alert: CallboardVersionsDiffer
         expr: count(count by (version) (callboard_build_info{job="callboard"})) > 1
         for: 1h
@@ -160,7 +160,7 @@ groups:
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: Nobody has stored a backup for more than a day. See why the job that runs callboard backup fails.
+          summary: No backup has succeeded for more than a day. Check the job that runs `callboard backup`.
   - name: callboard-hosts
     rules:
       - alert: CallboardHostWithoutLease
@@ -168,20 +168,20 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Host {{ $labels.instance }} runs, but has no lease, and serves nothing.
+          summary: Host {{ $labels.instance }} is running but has no lease, so it is not serving.
       - alert: CallboardHostUnhealthy
         expr: callboard_host_healthy{job="callboard-hosts"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Host {{ $labels.instance }} accepts no callers until its restart; its /healthz says why.
+          summary: Host {{ $labels.instance }} cannot accept calls until it is restarted. Check its /healthz.
       - alert: CallboardHostDown
         expr: up{job="callboard-hosts"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Host {{ $labels.instance }} does not answer Prometheus; it is dead or frozen, or its certificate is refused.
-      - alert: CallboardCallsFail # actors may raise exceptions on purpose, so their share may be larger
+          summary: Host {{ $labels.instance }} cannot be scraped. It is down or frozen, or its certificate is rejected.
+      - alert: CallboardCallsFail # the threshold for exceptions is higher, since actors may raise them on purpose
         expr: >-
           sum by (instance, reason) (rate(callboard_host_failed_calls_total{job="callboard-hosts",reason!="exception"}[2m]))
             > on (instance) group_left () 0.05 * (sum by (instance) (rate(callboard_host_turn_seconds_count{job="callboard-hosts"}[2m])) or on (instance) 0 * up)
@@ -190,7 +190,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Calls fail at host {{ $labels.instance }}, for the reason "{{ $labels.reason }}".
+          summary: Calls are failing on host {{ $labels.instance }} with reason "{{ $labels.reason }}".
       - alert: CallboardCallsUnanswered
         expr: >-
           sum(rate(callboard_host_unanswered_calls_total{job="callboard-hosts"}[2m])) > 0.01 * (
@@ -200,16 +200,16 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: Calls that hosts make get no answer, from a host that is out or that they cannot reach.
+          summary: Calls between hosts are getting no response. The target host is down or unreachable.
       - alert: CallboardHostStalls
         expr: rate(callboard_host_stall_seconds_total{job="callboard-hosts"}[2m]) > 0.03
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: The event loop of host {{ $labels.instance }} stands still again and again; the cause is "{{ $labels.cause }}".
+          summary: The event loop of host {{ $labels.instance }} stalls repeatedly; the cause is "{{ $labels.cause }}".
       - alert: CallboardHostCertificate
         expr: callboard_host_certificate_problems{job="callboard-hosts"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Peers refuse the certificate of host {{ $labels.instance }}, or will soon.
+          summary: Peers reject the certificate of host {{ $labels.instance }}, or will soon.

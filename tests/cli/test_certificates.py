@@ -115,24 +115,24 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
     assert "replica r1, until" in output
     assert "--initial-cluster" in output  # without which `callboard serve --id r1` refuses to start
     assert len(list(tmp_path.iterdir())) == len(before) + 2
-    text = "r1.replica.pem is there, but it names 10.0.0.1, "
+    text = "r1.replica.pem exists, but it names 10.0.0.1, "
     assert text in made(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.2", code=1)
     assert {file: file.read_bytes() for file in before} == before
     (tmp_path / "ops.operator.pem").unlink()
-    assert "ops.operator.key is there without" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ops.operator.key exists without" in made(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").unlink()
     assert "ca.key: No such file" in made(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").write_bytes((tmp_path / "r1.replica.key").read_bytes())
-    assert "are not the files that this command makes" in made(tmp_path, "--operator", "eve", code=1)
+    assert "are not a CA created by this command" in made(tmp_path, "--operator", "eve", code=1)
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ((), "name at least one --replica"),
+        ((), "specify at least one --replica"),
         (("--host", "h1"), "--host 'h1' is not of the form NAMESPACE/NAME"),
         (("--client", "/web"), "--client '/web' is not of the form NAMESPACE/NAME"),
-        (("--operator", ""), "'' is no name"),
+        (("--operator", ""), "'' is not a valid name"),
         (("--operator", "Ä" * 99), "its name in a certificate would have"),
         (("--replica", "r1", "--address", "r2=10.0.0.1"), "--address 'r2=10.0.0.1' is not of the form OWNER=ADDRESS"),
         (("--replica", "r1", "--address", "r1=callboard"), "names that end in callboard are identities"),
@@ -151,4 +151,4 @@ def test_wrong_options_make_nothing(options: tuple[str, ...], text: str, tmp_pat
 def test_a_certificate_whose_key_is_gone_is_not_reported_as_made(tmp_path: Path) -> None:
     made(tmp_path, "--operator", "ops")
     next(tmp_path.rglob("ops.operator.key")).unlink()
-    assert "ops.operator.pem is there without" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ops.operator.pem exists without" in made(tmp_path, "--operator", "ops", code=1)

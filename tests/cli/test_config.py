@@ -51,15 +51,15 @@ def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
     ("line", "text"),
     [
         ("prot = 1", "r1.toml: `callboard serve` has no flag --prot; did you mean port?"),
-        ('tls-ca-file = "~/ca"', "r1.toml: tls-ca-file = '~/ca': only a shell expands ~"),
+        ('tls-ca-file = "~/ca"', "r1.toml: tls-ca-file = '~/ca': ~ is not expanded"),
         ("port = 99999", "r1.toml: port = '99999': 99999 is not in the range"),
         ("drain = 9", "r1.toml: drain = '9': '9' is not a duration"),
         ('raft-logstore-path = "x"', "r1.toml: data-dir is given twice, under two names"),
         ('tls-key-file = "k"', "--tls-key-file has no effect without --tls-enabled: refusing to start without TLS"),
-        ('raft-listen-address = "0.0.0.0:1"', "replicas would talk over 0.0.0.0 without TLS: --raft-allow-plaintext"),
+        ('raft-listen-address = "0.0.0.0:1"', "would use 0.0.0.0 without TLS: enable TLS or pass"),
         ("port = 8201", "--port and the consensus port are both 8201"),
         ('metrics-port = 8080\nmetrics-listen-address = "0.0.0.0"', "--healthz-port and --metrics-port are both 8080"),
-        ("port 1", "r1.toml is no TOML"),
+        ("port 1", "r1.toml is not valid TOML"),
     ],
 )
 def test_slips_name_file_key_and_value(tmp_path: Path, line: str, text: str) -> None:

@@ -56,7 +56,7 @@ from tests.support.cart import Cart
 
 pytestmark = pytest.mark.process
 
-OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stood still"
+OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stalled"
 
 
 @pytest.fixture(autouse=True)
@@ -104,34 +104,36 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
     try:
         first.start()
         second.start()
-        await says(cluster.addresses, 3, r"replica-3 at \S+ does not run")
+        await says(cluster.addresses, 3, r"replica-3 at \S+ is not running")
         result = await run("doctor", f"--address={','.join(cluster.addresses)}")
-        assert "it is new, and begins when all 3 replicas run" in " ".join(result.stdout.split())
+        assert "it is new, and starts once all 3 replicas are running" in " ".join(result.stdout.split())
         third.start()
         await says(cluster.addresses, 0)
 
         moved = (first.data_dir / "identity").rename(tmp_path / "moved")
-        await says(cluster.addresses, 1, r"replica-1 runs, but loses its data when it ends")
+        await says(cluster.addresses, 1, r"replica-1 will lose its data when it exits")
         moved.rename(first.data_dir / "identity")
 
         third.kill()
-        not_running = r"replica-3 at \S+ does not run, or waits to start: .* -> Start it \(`callboard serve`\)"
+        not_running = (
+            r"replica-3 at \S+ is not running or has not finished starting: .* -> Start it \(`callboard serve`\)"
+        )
         await says(cluster.addresses, 1, not_running)
         assert await find_firing(cluster.servers) == {"CallboardReplicaDown"}
-        await says(one_known, 1, r"replica-3 was not asked, and no other replica is connected with it \(.+\)")
+        await says(one_known, 1, r"replica-3 was not queried, and no other replica is connected to it \(.+\)")
 
         await second.suspend()
-        frozen = r"at \S+ accepts connections, but says nothing: it is frozen or overloaded, or waits to start\."
-        await says(cluster.addresses, 3, frozen, r"does not run, or waits to start: nothing listens there")
-        for addresses, begin in ((cluster.addresses, "The cluster does not serve"), (one_known, "No quorum answered")):
+        frozen = r"at \S+ accepts connections but does not respond: it is frozen, overloaded or still starting\."
+        await says(cluster.addresses, 3, frozen, r"is not running or has not finished starting: connection refused")
+        for addresses, begin in ((cluster.addresses, "The cluster is not serving"), (one_known, "No quorum responded")):
             assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(begin)
         without_quorum = {"CallboardNoLeader", "CallboardReplicaDown", "CallboardReplicaIsolated"}
-        assert await find_firing(cluster.servers) == without_quorum
+        assert await find_firing(cluster.servers) == {*without_quorum, "CallboardReplicaDegraded"}
         second.resume()
 
         shutil.rmtree(third.data_dir)
         third.start()
-        lost = r"replica-3 came back with another data directory .* If its disk was lost: callboard replica replace"
+        lost = r"replica-3 restarted with a different data directory.* If its disk was lost: callboard replica replace"
         await says(cluster.addresses, 1, lost)
         assert await find_firing(cluster.servers) == {"CallboardReplicaIsolated"}
         await second.suspend()
@@ -146,7 +148,7 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         assert (unwritten.exit_code, "cannot write" in unwritten.output) == (1, True)
         for _ in range(2):  # an operator may repeat the command, with the same file
             replaced = await run("replica", "replace", "replica-3", ticket, everybody)
-            assert "replica-1, replica-2 refuse the former directory of replica-3" in replaced.output
+            assert "replica-1, replica-2 now reject the old directory of replica-3" in replaced.output
         created = await run("replica", "create", f"--data-dir={third.data_dir}", ticket)
         assert created.exit_code == 0, created.output
         third.start()
@@ -166,7 +168,7 @@ async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
             files = psutil.Process(server.pid).num_fds()
             resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (files + 5, files + 5))
             full = r"The disk of replica replica-1 is nearly full: [01] MiB are free"
-            many = r"replica-1 has \d+ files and connections open, of \d+ that it may have"
+            many = r"replica-1 is using \d+ of \d+ file descriptors"
             await says(cluster.addresses, 1, full, many, r"replica-1 for links between replicas, \S+, expired")
             assert await find_firing([server]) == {
                 "CallboardDiskNearlyFull",
@@ -178,7 +180,7 @@ async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
 async def test_a_data_directory_that_is_deleted_while_its_replica_runs(tmp_path: Path) -> None:
     async with Cluster(1, directory=tmp_path) as cluster:
         shutil.rmtree(cluster.servers[0].data_dir)
-        await says(cluster.addresses, 1, r"loses its data when it ends: .*/journal\. -> .* callboard backup FILE")
+        await says(cluster.addresses, 1, r"will lose its data when it exits, .*/journal\. -> .* callboard backup FILE")
         assert await find_firing(cluster.servers) == {"CallboardFailingWork"}
 
 
@@ -205,22 +207,20 @@ async def test_troubles_of_certificates(tmp_path: Path) -> None:
     certify(ca, tmp_path / "tls1", replica_identity("replica-1"), server=first)
     certify(ca, tmp_path / "tls2", HostIdentity("default", "h1"), server=second)
     certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=-DAY / 2, server=third)
-    other = r"shows a certificate that speaks for host default/h1, not for a replica: make another one"
-    expired = r"shows a certificate that expired on .* -> Write a new certificate and its key to the same files"
+    other = r"presents a certificate that identifies host default/h1, not a replica: issue a new one"
+    expired = r"presents a certificate that expired on .* -> Write a new certificate and its key to the same files"
     try:
         cluster.start()
         await says(cluster.addresses, 3, other, expired, flags=flags)
-        await says(cluster.addresses, 3, *(3 * [r"serves with TLS only\. -> Give --tls-ca-file"]))
+        await says(cluster.addresses, 3, *(3 * [r"requires TLS\. -> Pass --tls-ca-file"]))
         certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=dt.timedelta(hours=1), server=third)
         soon = r"replica-3 .*, expires on \d{4}-"
         await says(cluster.addresses, 3, other, soon, flags=flags)
         certify(ca, tmp_path / "tls2", replica_identity("replica-2"), server=second)
         await says(cluster.addresses, 1, soon, flags=flags)  # nobody was restarted
-        await says(
-            cluster.addresses[:1], 3, r"answers nobody without a certificate\. -> Give --tls-cert", flags=flags[:1]
-        )
+        await says(cluster.addresses[:1], 3, r"requires a client certificate\. -> Pass --tls-cert", flags=flags[:1])
         foreign = certify(CertificateAuthority(), tmp_path / "foreign", OperatorIdentity("ops"))
-        await says(cluster.addresses[:1], 3, r"certificate is refused: .* -> See that --tls-ca-file has", flags=foreign)
+        await says(cluster.addresses[:1], 3, r"certificate is rejected: .* -> Check that --tls-ca-file", flags=foreign)
     finally:
         await cluster.close()
 
@@ -260,9 +260,7 @@ async def test_troubles_of_hosts(tmp_path: Path) -> None:
             store=MemoryStore(),
         )
         async with typo:
-            unreachable = (
-                r"typo has renewed its lease lately, but this computer cannot connect to .* 127\.0\.0\.1:1\. -> Correct"
-            )
+            unreachable = r"typo has renewed .* this machine cannot connect to .* 127\.0\.0\.1:1\. -> Correct"
             await says(cluster.addresses, 1, unreachable)
             await frozen.suspend()
             silent = rf"Host frozen .* has not renewed its lease .* it is frozen, .* -> .* -p {frozen.pid}`"
@@ -299,7 +297,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
         await callboard(replica, "cordon", "--label=zone=a", "--namespace=carts")
         result = await callboard(replica, "doctor", "--output=json")
         assert (len(at_once), max(at_once)) == (3, 2)
-        assert "doctor calls 3 hosts at most" in result.stdout
+        assert "doctor queries at most 3 hosts" in result.stdout
         commands = [each["command"].split()[1:] for each in json.loads(result.stdout)["findings"] if each["command"]]
         assert {command[0] for command in commands} == {"remove", "uncordon"}
         for command in reversed(commands):
@@ -319,7 +317,7 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
     async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore()):
         monkeypatch.setattr(GrpcChannel, "unary", slow)
         assert (await callboard(replica, "namespace", "create", "carts")).exit_code == 0
-        assert "1 of 1 hosts answered" in (await callboard(replica, "doctor")).stdout
+        assert "1 of 1 hosts responded" in (await callboard(replica, "doctor")).stdout
         (member,) = json.loads((await callboard(replica, "members", "--output=json")).stdout)["members"]
         assert member["host"]["callboard_version"] == VERSION
         hurried = await run("namespace", "create", "x", f"--address=127.0.0.1:{replica.grpc_port}", "--timeout=2s")
@@ -346,7 +344,7 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
     reports = [ReplicaReport("h:1", reply) for reply in replies[:answering]]
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
     said = summarize(DiagnosticReport(reports, "no quorum"))
-    assert said.startswith("The cluster does not serve: " if is_known else "No quorum answered: ")
+    assert said.startswith("The cluster is not serving: " if is_known else "No quorum responded: ")
 
 
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
@@ -360,7 +358,7 @@ def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: i
     assert [each.what for each in diagnose(found)] == ["Namespace shop has no host: calls to its actors fail."]
     leader.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     assert not is_serving(found)
-    assert [each.what for each in diagnose(found)] == ["This group is empty and waits for its data."]
+    assert [each.what for each in diagnose(found)] == ["This group is empty and waiting for a restore."]
 
 
 def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_restore() -> None:
@@ -389,22 +387,22 @@ def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> 
         name, connected = other.replica_id, "r2" in {reply.replica_id, other.replica_id}
         reply.health.peers.add(replica_id=name, address=f"{name}:8201", connected=connected)
     (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
-    assert finding.what.startswith("Replicas r1 and r3 both run, but have no link")
+    assert finding.what.startswith("Replicas r1 and r3 are running but have no link")
     assert finding.remedy.startswith("r3 dials r1 at r1:8201")
 
 
 def test_a_replica_with_two_addresses_counts_once() -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = DiagnosticReport([ReplicaReport(f"{host}:1", reply) for host in "ab"], handoff=admin_pb2.HandoffReply())
-    assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
-    assert "Asked: 1 of 2 replicas" in summarize(found)
+    assert list_skipped_checks(found) == ["replicas r2: not listed in --address"]
+    assert "Queried 1 of 2 replicas" in summarize(found)
 
 
 def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_it() -> None:
     report = ReplicaReport("h:1", admin_pb2.StatusReply(replica_id="r1", engine_needs="etcd has to run"))
     departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)])
     found = DiagnosticReport([report], "no", hosts=[HostReport("default", "h", "h:1", True, departed=departed)])
-    assert [each.what[:15] for each in diagnose(found)] == ["No quorum confi", "Host h was lost"]
+    assert [each.what[:15] for each in diagnose(found)] == ["Quorum reads ar", "Host h was lost"]
     silent = evolve(found, reports=[report, ReplicaReport("h:2")])
     assert [each.what[:15] for each in diagnose(silent)] == ["The replica at ", "Host h was lost"]
 
@@ -434,7 +432,7 @@ def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
 
 
 def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
-    for work, begin in (("ConfirmEpoch", "The cluster does not serve"), ("RaiseFences", "The cluster serves")):
+    for work, begin in (("ConfirmEpoch", "The cluster is not serving"), ("RaiseFences", "The cluster is serving")):
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
         reply.health.epoch_writes_fail = work == "ConfirmEpoch"
@@ -455,12 +453,12 @@ def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, com
 def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     found = DiagnosticReport([ReplicaReport("h:1", reply)])
-    assert summarize(found).startswith("The cluster does not serve: no replica leads")
+    assert summarize(found).startswith("The cluster is not serving: no replica leads")
     assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
-    assert summarize(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster serves")
+    assert summarize(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster is serving")
 
 
-@pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster serves"), ("r3", "Whether the cluster serves")])
+@pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster is serving"), ("r3", "The cluster's status")])
 def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: str) -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leader=leader, peers_connected=["r3"]) for name in ("r1", "r2")]
     found = DiagnosticReport([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
@@ -486,14 +484,14 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
         reply.health.peers.add(replica_id=other.replica_id)
         reply.engine_unreachable = contact == "no"
     (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
-    assert finding.what.startswith("Replica r2 runs, but does not reach etcd")
+    assert finding.what.startswith("Replica r2 is running, but cannot reach etcd")
     for reply in replies:
         reply.engine_unreachable, reply.cluster_id = False, f"of-{reply.replica_id}"
     (finding,) = diagnose(DiagnosticReport([ReplicaReport("h:1", reply) for reply in replies]))
     assert finding.what.startswith("The replicas belong to different clusters: r1 at h:1 to of-r1")
     alone = admin_pb2.StatusReply(replica_id="r1", peers_connected=["r2"], leading=True)
     found = DiagnosticReport([ReplicaReport("h:1", alone)], handoff=admin_pb2.HandoffReply())
-    assert list_skipped_checks(found) == ["replicas r2: --address does not name them"]
+    assert list_skipped_checks(found) == ["replicas r2: not listed in --address"]
 
 
 @pytest.mark.parametrize("needs", ["", "etcd"])
@@ -547,18 +545,18 @@ def test_doctor_says_what_it_has_seen_and_no_more() -> None:
 
     for unanswered in (Unanswered.CERTIFICATE, Unanswered.NO_ROUTE):  # the cause may be at the operator's computer
         (finding,) = diagnose(evolve(found, hosts=[evolve(well, health=None, unanswered=unanswered)]))
-        assert "this computer" in finding.what
+        assert "this machine" in finding.what
 
     lost = HostReport("a", "g", "g:1", False, departed=admin_pb2.HostDepartures(has_vanished=True))
     assert summarize(evolve(found, hosts=[well, lost])).endswith(
-        "1 of 1 hosts answered. Besides, one host has vanished."
+        "1 of 1 hosts responded. In addition, one host has vanished."
     )
     silent = [ReplicaReport(f"{host}:1") for host in "xy"]
     assert [_guess_id(each, silent, {"r2": "x", "r3": "y"}) for each in silent] == ["r2", "r3"]
     for losses in (FLAPS - 1, FLAPS):
         departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)] * losses)
         findings = diagnose(evolve(found, hosts=[evolve(well, departed=departed)]))
-        assert any("comes and goes" in each.what for each in findings) is (losses == FLAPS)
+        assert any("is flapping" in each.what for each in findings) is (losses == FLAPS)
     assert host_rules.FAILURES.keys() == set(FAILURES.values()), "each reason of failed calls has its own remedy"
 
 
@@ -619,11 +617,11 @@ async def test_a_store_that_another_cluster_has_taken(monkeypatch: pytest.Monkey
         for _ in range(2 * host_rules.FAILED_MIN):
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()
-        problem = "belongs to another cluster, and refuses h. -> .* callboard namespace take-store default$"
+        problem = "belongs to another cluster and rejects h. -> .* callboard namespace take-store default$"
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "ask again in a minute")
+        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "check again in a minute")
         await cart.add()
 
 
@@ -656,7 +654,7 @@ def test_the_rewording_check_catches_a_rule_that_matches_text(monkeypatch: pytes
         diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))
 
 
-@pytest.mark.parametrize("text", ["reworded", "its certificate speaks for another host"])
+@pytest.mark.parametrize("text", ["reworded", "its certificate identifies another host"])
 @pytest.mark.parametrize(
     ("failure", "expected"),
     [

@@ -152,7 +152,7 @@ def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
     killed = finished(shop, *command)
     assert killed.returncode == 128 + signal.SIGKILL
     assert killed.stdout == ""
-    assert "is dead, and the cluster knows it" in killed.stderr
+    assert "is dead; deregistered" in killed.stderr
 
     terminal = subprocess.Popen(
         wrap_command(sys.executable, "-c", IN_A_TERMINAL, *command),

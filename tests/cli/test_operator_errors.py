@@ -54,32 +54,32 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
     (("status", "--tls-ca-file=nowhere.pem"), "cannot read the certificate authority file nowhere.pem"),
     (("status", f"--tls-ca-file={__file__}"), "holds no PEM certificate"),
     (("status", "--output=yaml"), "'yaml' is not one of 'table', 'json'"),
-    (("lookup", "Cart", ""), "'' is no name"),
+    (("lookup", "Cart", ""), "'' is not a valid name"),
     (("lookup", "Cart"), "Missing argument 'ID'"),
-    (("lookup", "Cart", "alice", "--namespace="), "'' is no name"),
-    (("cordon", ""), "'' is no name"),
-    (("drain", "--wait"), "give either HOST or --label KEY=VALUE"),
+    (("lookup", "Cart", "alice", "--namespace="), "'' is not a valid name"),
+    (("cordon", ""), "'' is not a valid name"),
+    (("drain", "--wait"), "specify either HOST or --label KEY=VALUE"),
     (("drain", "h1", "--wait-timeout=-1s"), "'-1s' is not a duration"),
     (("namespace", "create", "n", "--drain=0"), "0 is out of range: 1ms to 1000h is allowed"),
     (("lookup", "Cart", "\udcff"), "is not UTF-8"),
     (("namespace", "create", "n", "--max-isolation=1m"), "--max-isolation is for --policy eventual"),
     (("namespace", "create", "n", "--max-isolation=2000h"), "2000h is out of range"),
-    (("drain", "--label=zone"), "zone is no KEY=VALUE"),
+    (("drain", "--label=zone"), "zone is not of the form KEY=VALUE"),
     (("cordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
     (("uncordon", "--label=zone=a", "--label=zone=b"), "no host has both zone=a and zone=b"),
-    (("cordon", "h1", "--label=a=b"), "give either HOST or --label KEY=VALUE"),
+    (("cordon", "h1", "--label=a=b"), "specify either HOST or --label KEY=VALUE"),
     (("namespace", "create", "n", "--policy=nonsense"), "'nonsense' is not one of"),
     (("weight", "h1"), "Missing argument 'WEIGHT'"),
     (("weight", "h1", "10001"), "10001 is not in the range 0<=x<=10000"),
     (("doctor", "--retired=Cart"), "'Cart' is not NAMESPACE/TYPE"),
-    (("remove", " "), "' ' is no name"),
+    (("remove", " "), "' ' is not a valid name"),
     (("restore", "nowhere.backup"), "cannot read nowhere.backup"),
-    (("resize", "/dev/null", "--to=127.0.0.1:1", "--yes"), "/dev/null is no file: it could not keep the last state"),
-    (("resize", "-", "--to=127.0.0.1:1", "--yes"), "- is no file: it could not keep the last state"),
+    (("resize", "/dev/null", "--to=127.0.0.1:1", "--yes"), "/dev/null is not a regular file, so it cannot store"),
+    (("resize", "-", "--to=127.0.0.1:1", "--yes"), "- is not a regular file, so it cannot store"),
     (("replica", "ticket", "--data-dir=x", "--id=../x"), "replica id '../x' is not 1 to 253 letters, digits"),
     (("serve", "--id=../x", "--initial-cluster=../x=127.0.0.1:8201"), "replica id '../x' is not"),
-    (("serve", "--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:1,c=127.0.0.1:2"), "'a' and 'b' have one address"),
-    (("serve", "--listen-address=127.0.0.1:7"), "127.0.0.1:7 has a port: give 127.0.0.1 here, and 7 by the flag for"),
+    (("serve", "--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:1,c=127.0.0.1:2"), "'a' and 'b' have the same address"),
+    (("serve", "--listen-address=127.0.0.1:7"), "127.0.0.1:7 has a port: pass 127.0.0.1 here and 7 to the matching"),
     (("serve", "--healthz-listen-address=[::1]:7"), "[::1]:7 has a port"),
     (("drian", "h1"), "No such command 'drian'"),
 ]
@@ -116,8 +116,8 @@ async def test_a_change_that_nobody_answered_can_be_repeated_under_its_id(code: 
         unanswered = await asyncio.to_thread(CliRunner().invoke, main, ["status", address])
     assert (given.exit_code, generated.exit_code, rejected.exit_code, unanswered.exit_code) == (3, 3, 3, 3)
     start = r"start the server there \(`callboard serve`, or `callboard dev` to develop\)"
-    assert re.fullmatch(rf"Error: no replica could answer: [\d.:]+: Connection refused: {start}\n", unanswered.stderr)
-    assert "if it is callboard's console, programs use another port" in for_browsers.output
+    assert re.fullmatch(rf"Error: no replica is available: [\d.:]+: Connection refused: {start}\n", unanswered.stderr)
+    assert "if it is callboard's console, use the gRPC port" in for_browsers.output
     assert "The change may have been made: repeat it with --request-id one" in given.output
     assert re.search(r"repeat it with --request-id [0-9a-f]{32}$", generated.output, re.MULTILINE)
     assert "may have been made" not in rejected.output, "there was no connection"
@@ -225,7 +225,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("weight", "h11", "7", CARTS), 1, "", "If it starts later, add --before-start"),
     (("weight", "h11", "5", "--before-start", CARTS), 0, "h11 has weight 5", ""),
     (("weight", "h11", "7", CARTS), 0, "h11 has weight 7", "Warning: no host h11 is a member of namespace carts now"),
-    (("members", CARTS), 0, "marked, but no member of namespace carts: h11 (weight)", ""),
+    (("members", CARTS), 0, "marked, but not a member of namespace carts: h11 (weight)", ""),
     (("cordon", "--label=zone=x", CARTS), 1, "", "no member of namespace carts has labels zone=x"),
     (("cordon", "h1", CARTS), 0, "h1 is cordoned\n", ""),
     (("uncordon", "h1", CARTS), 0, "h1 may get slots again\n", ""),
@@ -233,7 +233,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("lookup", "Crat", "alice", CARTS), 1, "", "no host of namespace carts hosts actor type Crat"),
     (("lookup", "Cart", "alice"), 1, "", "no namespace default; there are carts, empty"),
     (("members", "--namespace=shpo"), 1, "", "no namespace shpo; there are carts, empty"),
-    (("members", "--namespace=empty"), 0, "no host is a member\n", ""),
+    (("members", "--namespace=empty"), 0, "no hosts are registered\n", ""),
     (("handoff", "--namespace=shpo"), 1, "", "no namespace shpo; there are carts, empty"),
     (("handoff", "--namespace=empty"), 0, "nothing is served in namespace empty: it has no hosts\n", ""),
     (("handoff",), 0, "carts      h1           1024   ", ""),
@@ -246,7 +246,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     ),
     (("namespace", "create", "carts", "--slot-bits=4"), 1, "", "exists with slot_bits 10, which cannot change to 4"),
     (("namespace", "create", "n", "--policy=barrier", "--lease=9s"), 1, "", "policy barrier has no slots and no times"),
-    (("namespace", "create", "carts"), 0, "namespace carts has policy exclusive (it was so already)\n", ""),
+    (("namespace", "create", "carts"), 0, "namespace carts has policy exclusive (unchanged)\n", ""),
     (
         ("namespace", "create", "n", "--lease=1s", "--drain=1s", "--margin=500ms"),
         1,
@@ -262,8 +262,8 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "create", "lamps", "--policy=eventual", "--lease=4s"), 0, "lamps has policy eventual\n", ""),
     (("namespace", "create", "lamps", "--policy=eventual", "--lease=5s"), 1, "", "exists with lease_ms 4000, which"),
     (("namespace", "list"), 0, "lamps", ""),
-    (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "takes the state store of its first host"),
-    (("namespace", "delete", "lamps"), 0, "deleted before", "takes the state store"),
+    (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "adopts the state store of its first host"),
+    (("namespace", "delete", "lamps"), 0, "deleted before", "adopts the state store"),
     (("namespace", "delete", "carts"), 1, "", "namespace carts still has 2 members"),
     (("namespace", "delete", "shpo"), 1, "", "no namespace shpo"),
     (("namespace", "take-store", "shpo"), 1, "", "no native namespace shpo"),
@@ -274,8 +274,8 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("drain", "h2", CARTS), 0, "h2 is draining\n", f"Warning: {NOBODY}"),
     (("handoff", CARTS), 0, NOBODY, ""),
     (("doctor",), 1, NOBODY.partition(" (")[0], ""),
-    (("namespace", "take-store", "carts"), 0, "carts takes its store as its hosts join", ""),
-    (("members", CARTS), 0, "no host is a member\n", ""),
+    (("namespace", "take-store", "carts"), 0, "carts will adopt the store of the next host", ""),
+    (("members", CARTS), 0, "no hosts are registered\n", ""),
 ]
 
 
@@ -379,7 +379,7 @@ async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tm
                 assert "is damaged" in damaged.stderr
             restored = await callboard(replica, "restore", "-", "-o", "json", stdin=file.read_bytes())
             assert facts.items() <= json.loads(restored.stdout).items()
-            assert "does not miss a host that never joins again" in restored.stderr
+            assert "will not report hosts that fail to rejoin" in restored.stderr
             assert (await callboard(replica, "restore", str(file))).stdout.startswith("nothing changed")
             assert (
                 replica.metrics.registry.get_sample_value("callboard_last_backup_timestamp_seconds") == made_ms / 1000

@@ -74,7 +74,7 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
                 peer.last_error, peer.changed_replica = problem, f"r{empty}"
                 peer.code = LinkCode.STALE_TICKET if "." in directory else LinkCode.DIRECTORY_CHANGED
         reports.append(ReplicaReport(f"h:{own}", reply))
-    findings = [each for each in diagnose(DiagnosticReport(reports)) if "another data directory" in str(each)]
+    findings = [each for each in diagnose(DiagnosticReport(reports)) if "different data directory" in str(each)]
     assert [each.command for each in findings] == [f"callboard {command}"] * len(lost)
     assert ("an earlier ticket" in findings[0].what) is ("." in directory)
 
@@ -153,18 +153,18 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         left.engine.compact_now()
         await until(lambda: any(directory.glob("snapshot-*")), "a snapshot is below the log")
         await join(next(each for each in replicas if each.leads()), "h2", namespace="shop")
-        assert "answered, a follower: only the leader knows" in (await callboard(follower, "members")).output
+        assert ": only the leader knows" in (await callboard(follower, "members")).output
         assert (await callboard(follower, "cordon", "h1", "--before-start", "--namespace=shop")).exit_code == 0
         await until(lambda: "shop" in left.state.native and bool(left.state.native["shop"].marks), "the mark arrives")
         assert "used by another process" in (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
     before = {path: path.read_bytes() for path in directory.iterdir()}
     warnings = (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
-    assert ("the newest changes may be lost" in warnings, "breaks off" in warnings) == (True, False)
+    assert ("the newest changes may be lost" in warnings, "is truncated" in warnings) == (True, False)
     assert decode_state(file.read_bytes()).native == left.state.native
     assert before == {path: path.read_bytes() for path in directory.iterdir()}
     (directory / "journal").write_bytes(before[directory / "journal"][:-1])
     file.unlink()
-    assert "the journal breaks off after" in (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
+    assert "the journal is truncated after" in (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
 
     again = [Replica(each.settings) for each in replicas]
     lost = [each for each in again if each.settings.replica_id != survivor]
@@ -192,4 +192,4 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         rejection = await said("replace", first, "ticket", everybody, f"--timeout={DEADLINE_S}s", code=1)
         assert f"{second} started with an empty directory" in rejection
         early = await asyncio.to_thread(CliRunner().invoke, main, ["restore", str(file), everybody])
-        assert "`callboard doctor` says why" in early.stderr, "the command has all addresses already"
+        assert "run `callboard doctor`" in early.stderr, "the command has all addresses already"

@@ -61,7 +61,7 @@ async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path,
                 assert not replica.state.native[NAMESPACE].tombstones
                 ended = await (dies.stop() if goes_on else dies.wait_exit())
                 assert ended == 128 + (signal.SIGTERM if goes_on else signal.SIGKILL)
-                assert "host dies of namespace shop is dead, and the cluster knows it" in dies.log_tail()
+                assert "host dies of namespace shop is dead; deregistered" in dies.log_tail()
             finally:
                 dies.kill()
                 lease.release()
@@ -121,7 +121,7 @@ def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_en
 
 def test_processes_that_end_by_themselves_are_not_reported() -> None:
     """As the resource tracker of Python's multiprocessing does, which each web server with workers leaves behind."""
-    patient = "from callboard.cli import main, run; run.ENDING_S = 60; main.main()"
+    patient = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
     command = [sys.executable, "-c", patient, "run", "--", "sh", "-c", "sleep 0.5 & exit 3"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, "left running" in result.stderr) == (3, False)

@@ -43,7 +43,7 @@ async def test_a_second_signal_stops_at_once(server: ServerProcess) -> None:
     server.terminate(signal.SIGTERM)
     server.resume()
     assert await server.wait_exit() == 1
-    assert "second signal: stopping at once" in server.log_path.read_text()
+    assert "second signal: stopping immediately" in server.log_path.read_text()
 
 
 async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server: ServerProcess) -> None:

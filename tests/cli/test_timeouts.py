@@ -52,7 +52,7 @@ def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_en
     ended = admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited=format_redirect(("b:1",)))
     monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
     monkeypatch.setattr(time, "sleep", Mock())
-    with pytest.raises(query.RejectedError, match="the group at a:1 has ended"):
+    with pytest.raises(query.RejectedError, match="the group at a:1 was retired"):
         resize._wait_for_successor({"timeout_ms": 1000, "addresses": ("a:1",)})
     assert capsys.readouterr().out == f"Waiting for the new group at a:1: {said}\n"
 
@@ -74,7 +74,7 @@ async def test_a_command_takes_all_replies_of_a_stream() -> None:
 
 
 @pytest.mark.parametrize("command", [["config", "check"], ["replica", "accept", "--data-dir=."]])
-@pytest.mark.parametrize(("content", "words"), [(None, "cannot read"), (b"\xff\xfe\x00", "is no ")])
+@pytest.mark.parametrize(("content", "words"), [(None, "cannot read"), (b"\xff\xfe\x00", "is not ")])
 def test_a_file_that_is_missing_or_no_text_is_named_in_one_line(
     command: list[str], content: bytes | None, words: str, tmp_path: Path
 ) -> None:

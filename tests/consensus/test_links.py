@@ -276,12 +276,12 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
     a = await secure.start("a", lambda options: evolve(options, tls=CertificateReloader(files), silence_ms=2000))
     await secure.start("b", lambda options: evolve(options, silence_ms=2000))
     await eventually(
-        lambda: "speaks for replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text, "b refuses"
+        lambda: "identifies replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text, "b refuses"
     )
     secure.ca.write(files.ca.parent, replica_identity("a"))
     await eventually(lambda: a.events.up == ["b"], "the renewed certificate is accepted")
     files.certificate.write_bytes(secure.ca.issue(replica_identity("a"))[0])  # without its key
-    await eventually(lambda: "renewed TLS files are not used" in caplog.text, "it is reported")
+    await eventually(lambda: "cannot use the renewed TLS files" in caplog.text, "it is reported")
     caller = await secure.greet(client_context(secure, replica_identity("b")))
     assert await caller.frame(), "the certificate from before is still in force"
 

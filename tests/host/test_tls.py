@@ -41,7 +41,7 @@ def test_a_program_without_its_certificate_ends_with_one_line() -> None:
         ),
         (HostIdentity("elsewhere", "h1"), "speaks for host elsewhere/h1"),
         (ClientIdentity("default", "h1"), "speaks for client default/h1"),
-        ("127.0.0.1", "speaks for nobody: it names 127.0.0.1: make another one with `callboard certificates`"),
+        ("127.0.0.1", "has no valid identity: it names 127.0.0.1: issue a new one with `callboard certificates`"),
     ],
 )
 async def test_a_host_starts_only_with_its_own_certificate(
@@ -86,5 +86,5 @@ async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
             assert first.client.stats.remote + second.client.stats.remote > 0
         monkeypatch.setattr("callboard.host.service.check_certificate", lambda *_: None)  # as an attacker would
         for name in ("billing", "billing/1", "billing/web", "web2/1", "web-1", "/web"):
-            with pytest.raises(HostRefusedError, match="the certificate speaks for host default/web, not for"):
+            with pytest.raises(HostRefusedError, match="the certificate identifies host default/web, not"):
                 await worker(name=name).start()

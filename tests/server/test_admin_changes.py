@@ -62,10 +62,10 @@ async def test_marks_move_slots_and_are_seen(replica: Replica) -> None:
     assert members["h2"]["awaited_slots"] > 0, "others wait for what it has not let go"
     waited = await callboard(replica, "drain", "h2", "--namespace=carts", "--wait", "--wait-timeout=1ms")
     assert waited.exit_code == 1
-    assert "h2 still owns 0 slots and has not let go of" in waited.output
+    assert "h2 still owns 0 slots and has not released" in waited.output
     await done(replica, "uncordon", "h2", "--namespace=carts")
     assert "h2" not in replica.state.native["carts"].marks
-    assert "h2 has the weight from its own settings" in await done(replica, "weight", "h2", "0", "--namespace=carts")
+    assert "h2 has its configured weight" in await done(replica, "weight", "h2", "0", "--namespace=carts")
 
 
 async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:

@@ -71,7 +71,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             member = former.state.native["default"].members["h1"]
             assert await resized(former, new, tmp_path / "state") == (
                 0,
-                f"The new group serves. Look: callboard doctor --address 127.0.0.1:{new.grpc_port}",
+                f"The new group is serving. To verify: callboard doctor --address 127.0.0.1:{new.grpc_port}",
             )
             address = f"127.0.0.1:{new.grpc_port}"
             await until(lambda: host.runner.connection.address == address and host.runner.connected, "the host follows")
@@ -86,13 +86,13 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             rejected = await callboard(former, "namespace", "create", "other")
             assert (rejected.exit_code, moved in rejected.output) == (3, True)
             examined = await callboard(former, "doctor")
-            assert "This group of replicas has ended" in examined.output
+            assert "This replica group is retired" in examined.output
             stale = await callboard(former, "backup", str(tmp_path / "hourly"))
             assert (stale.exit_code, f"use --address {address}" in stale.output) == (1, True)
             assert (await callboard(new, "backup", str(tmp_path / "next"))).exit_code == 0
             code, text = await resized(former, new, tmp_path / "state")
             assert code == 1
-            assert "is in use. If this command has moved the cluster there before, all is done" in text
+            assert "is in use. If an earlier run moved the cluster there, the move is complete" in text
 
 
 async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
@@ -118,7 +118,7 @@ async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
             code, text = await resized(former, new, tmp_path / "state")
         assert (code, "No space left" in text, former.state.successor) == (1, True, None)
         code, text = await resized(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
-        assert (code, "The former group has ended" in text) == (3, True), text
+        assert (code, "The old group is retired" in text) == (3, True), text
         assert (await resized(former, new, tmp_path / "state"))[0] == 0
 
 
@@ -179,7 +179,7 @@ async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:
         new.start()
         async with serving(memory_settings()) as former:
             result = await callboard(former, "resize", str(tmp_path / "last"), "--yes", f"--to={new.addresses[0]}")
-            assert "--to leaves out replica-2, replica-3" in result.output
+            assert "--to omits replica-2, replica-3" in result.output
             assert former.state.successor is None
     finally:
         await new.close()

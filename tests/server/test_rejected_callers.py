@@ -33,15 +33,15 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
     ada = ca.write(tmp_path / "ada", OperatorIdentity("ada"))
     flags = f"--tls-ca-file={ada.ca}", f"--tls-cert-file={ada.certificate}", f"--tls-key-file={ada.key}"
     expired = ca.write(tmp_path / "h1", H1, valid=-DAY / 2)
-    rejection = "its certificate is refused: certificate has expired (it names 'host default/h1', valid until 20"
+    rejection = "its certificate is rejected: certificate has expired (it names 'host default/h1', valid until 20"
     async with serving(settings) as replica:
         host = host_of(replica, "h1", Cart, store=MemoryStore(), tls=expired)
         starting = asyncio.ensure_future(host.start())
         await until(lambda: sum(each.count for each in replica.rejected.list_recent()) >= 3, "three refusals")
-        assert f"refused 127.0.0.1: {rejection}" in caplog.text
+        assert f"rejected 127.0.0.1: {rejection}" in caplog.text
         assert f"the certificate of host default/h1, {expired.certificate}, expired on" in caplog.text
         said = " ".join((await callboard(replica, "doctor", *flags)).output.split())
-        assert "A caller keeps trying in vain: r1 refused 127.0.0.1" in said
+        assert "A caller is repeatedly rejected: r1 rejected 127.0.0.1" in said
         assert rejection in said
 
         ca.write(tmp_path / "h1", H1)
@@ -49,8 +49,8 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
         rejected = [each.count for each in replica.rejected.list_recent()]
         caplog.clear()
         said = " ".join((await callboard(replica, "doctor", *flags)).output.split())
-        assert "1 of 1 hosts answered" in said
-        assert "keeps trying" not in said
+        assert "1 of 1 hosts responded" in said
+        assert "repeatedly rejected" not in said
         with capture_logs() as lines:
             await callboard(replica, "cordon", "h1", *flags)
         assert [each["operator"] for each in lines if each["event"] == "operator's change"] == ["ada"]

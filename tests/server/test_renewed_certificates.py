@@ -62,15 +62,15 @@ async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog
         assert [await replies(port, old_context) for port in ports] == [True, True]
 
         files.certificate.write_bytes(files.certificate.read_bytes()[:300])  # as a writer leaves it that is not done
-        await until(lambda: _looked(replica, "are not used" in caplog.text), "the half-written file is reported")
+        await until(lambda: _looked(replica, "cannot use" in caplog.text), "the half-written file is reported")
         assert await serves(replica, old_operator)
         assert [await replies(port, old_context) for port in ports] == [True, True]
-        reports = [record.message for record in caplog.records if "are not used" in record.message]
+        reports = [record.message for record in caplog.records if "cannot use" in record.message]
         assert len(reports) == 1
         assert str(files.certificate) in reports[0]
 
         former.write(tmp_path, replica_identity("r2"))
-        await until(lambda: _looked(replica, "not for replica r1" in caplog.text), "the wrong name is reported")
+        await until(lambda: _looked(replica, "not replica r1" in caplog.text), "the wrong name is reported")
 
         certificate, key = newer.issue(*REPLICA)  # without the authority that vouches for it
         files.certificate.write_bytes(certificate)

@@ -86,7 +86,7 @@ async def test_a_replica_waits_for_its_certificate(tmp_path: Path) -> None:
     files = CertificateAuthority().write(tmp_path, "a", "localhost")
     key = files.key.read_bytes()
     files.key.write_bytes(key[:100])
-    async with waits(evolve(memory_settings(), tls=files), "no matching PEM pair"):
+    async with waits(evolve(memory_settings(), tls=files), "not a matching PEM pair"):
         files.key.write_bytes(key)
 
 

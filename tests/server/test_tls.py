@@ -99,9 +99,7 @@ def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path:
     assert check_own_certificate(files, time.time(), identity)[1] == []
     _, problems = check_own_certificate(files, time.time() + 0.9 * DAY.total_seconds(), identity)
     assert len(problems) == 1 + intermediate
-    assert all(
-        re.match("needs a renewed or new authority first: CN=authority .* expires on", each) for each in problems
-    )
+    assert all(re.match("needs a renewed or new CA first: CN=authority .* expires on", each) for each in problems)
     if intermediate:  # peers that trust the intermediate authority do not look at the root
         files.ca.write_bytes(issuer.own_pem + root.own_pem)
         assert len(check_own_certificate(files, time.time() + 0.9 * DAY.total_seconds(), identity)[1]) == 1
@@ -138,7 +136,7 @@ def test_a_server_refuses_a_key_that_grpc_cannot_use(
 def test_a_key_that_does_not_fit_is_named(tmp_path: Path, ca: CertificateAuthority) -> None:
     other = tmp_path / "other.pem"
     other.write_bytes(ca.issue("localhost")[1])
-    with pytest.raises(TlsFileError, match=r"no matching PEM pair"):
+    with pytest.raises(TlsFileError, match=r"not a matching PEM pair"):
         CertificateReloader(evolve(ca.write(tmp_path, "x"), key=other))
 
 

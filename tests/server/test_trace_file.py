@@ -22,7 +22,9 @@ def test_a_full_disk_ends_the_trace_and_nothing_else(caplog: pytest.LogCaptureFi
         payload = encode_request(Request(command))
         assert state_machine.apply(index, payload) == told.apply(index, payload)
     assert state_machine.snapshot() == told.snapshot()
-    assert [record.message for record in caplog.records] == ["trace file /dev/full ends here: No space left on device"]
+    assert [record.message for record in caplog.records] == [
+        "stopped writing trace file /dev/full: No space left on device"
+    ]
 
 
 def test_a_file_ends_at_its_bound_and_says_so(tmp_path: Path) -> None:

@@ -74,8 +74,8 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
                     lambda: others[0].upgrade.find_pending() == (PRESENT + 1, [name]), "only the last is awaited"
                 )
                 found = await examined(replicas)
-                assert any(each.what.endswith(f"know it, and waits for {name}.") for each in diagnose(found))
-                assert "3 of 3 replicas answered" in summarize(found)
+                assert any(each.what.endswith(f"support it, and is waiting for {name}.") for each in diagnose(found))
+                assert "3 of 3 replicas responded" in summarize(found)
                 with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
                     await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
                 assert {each.state.feature_level for each in replicas} == {PRESENT}

@@ -412,7 +412,7 @@ async def test_a_server_that_has_not_started_lets_callers_wait(world: World, mon
 
     server = world.server.bind("127.0.0.1", 0, [Service("S", {"Echo": echo}, {"Greet": greet})], LIMITS, flag="--port")
     channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
-    with pytest.raises(StatusError, match="the server accepts no connection") as failed:
+    with pytest.raises(StatusError, match="timed out connecting") as failed:
         await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
     assert (failed.value.code, failed.value.sent) == (Code.UNAVAILABLE, False)
     stream = channel.stream("/S/Greet")
@@ -648,7 +648,7 @@ async def identities_are_checked(world: World, tmp_path: Path) -> None:
         address, client = await world.address(server), world.certified("client", host)
         channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=served_host)
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
-        with pytest.raises(StatusError, match="speaks for host shop/b; this is for: replica") as rejected:
+        with pytest.raises(StatusError, match="identifies host shop/b; required role: replica") as rejected:
             await channel.unary("/S/Else", b"", timeout_ms=LONG_TIMEOUT_MS)
         assert rejected.value.code == Code.PERMISSION_DENIED
         await channel.close()
@@ -708,7 +708,7 @@ async def test_servers_that_cannot_be_looked_at_are_not_called(tmp_path: Path) -
     async with served(Service("S", {"Who": who}), certificates=certificates) as server:
         for address, reason in (
             (f"127.0.0.1:{server.port}", "its certificate has an extension that cannot be read"),
-            ("a..b:1", "no host can have this name"),
+            ("a..b:1", "invalid host name"),
         ):
             channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES, certificates=certificates)
             with pytest.raises(StatusError, match=reason):

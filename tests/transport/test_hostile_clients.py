@@ -170,7 +170,7 @@ async def test_a_flood_takes_half_of_the_files_at_most_and_keeps_no_other_comput
                     connection.shutdown(socket.SHUT_WR)
             await wait_until(partial(at_most_open, 0, flood), what=f"{port} closes connections")
     assert "Too many open files" not in besieged.log()
-    assert "serves only 37 clients at once: let the process open more files" in besieged.log()
+    assert "can serve only 37 concurrent clients: raise the open file limit" in besieged.log()
 
 
 async def test_a_stranger_that_stops_talking_is_cut_off(besieged: Besieged) -> None:

@@ -44,26 +44,26 @@ def test_two_identities_in_one_certificate_speak_for_nobody(one: HostIdentity, o
     """So no two identities have the same name, however their names are written. Replicas may share a certificate."""
     if one == other or (isinstance(one, ReplicaIdentity) and isinstance(other, ReplicaIdentity)):
         return
-    with pytest.raises(CertificateError, match="speaks for 2 at once, and so for nobody: it names "):
+    with pytest.raises(CertificateError, match="has 2 identities instead of one: it names "):
         _identity(*one.names, *other.names)
 
 
 @pytest.mark.parametrize(
     ("names", "reason"),
     [
-        (("ops", "10.0.0.1"), "speaks for nobody: it names 10.0.0.1, ops"),
-        (("spiffe://mesh/ns/shop/sa/account",), "speaks for nobody: it names spiffe"),
-        (("spiffe://mesh/ns/shop",), "speaks for nobody"),
-        (("spiffe://mesh/ns//cart",), "speaks for nobody"),
-        (("spiffe://mesh/sa/shop/cart",), "speaks for nobody"),
-        (("https://mesh/ns/shop/cart",), "speaks for nobody"),
+        (("ops", "10.0.0.1"), "has no valid identity: it names 10.0.0.1, ops"),
+        (("spiffe://mesh/ns/shop/sa/account",), "has no valid identity: it names spiffe"),
+        (("spiffe://mesh/ns/shop",), "has no valid identity"),
+        (("spiffe://mesh/ns//cart",), "has no valid identity"),
+        (("spiffe://mesh/sa/shop/cart",), "has no valid identity"),
+        (("https://mesh/ns/shop/cart",), "has no valid identity"),
         (("replica.callboard",), "a replica needs the names"),
         (("r1.replica.callboard",), "a replica needs the names"),
-        (("*.shop.host.callboard",), r"\*.shop.host.callboard is no name that callboard gives"),
-        (("a.b.shop.host.callboard",), "a.b.shop.host.callboard is no name"),
-        (("a_2.shop.host.callboard",), "a_2.shop.host.callboard is no name"),
-        (("_61.shop.host.callboard",), "_61.shop.host.callboard is no name"),
-        (("a.shop.host.callboard", "spiffe://public/ns/shop/cart"), "speaks for 2 at once"),
+        (("*.shop.host.callboard",), r"\*.shop.host.callboard is not a valid callboard name"),
+        (("a.b.shop.host.callboard",), "a.b.shop.host.callboard is not a valid"),
+        (("a_2.shop.host.callboard",), "a_2.shop.host.callboard is not a valid"),
+        (("_61.shop.host.callboard",), "_61.shop.host.callboard is not a valid"),
+        (("a.shop.host.callboard", "spiffe://public/ns/shop/cart"), "has 2 identities"),
     ],
 )
 def test_other_names_speak_for_nobody(names: tuple[str, ...], reason: str) -> None:
@@ -75,7 +75,7 @@ def test_other_names_speak_for_nobody(names: tuple[str, ...], reason: str) -> No
 def test_a_certificate_that_may_issue_others_speaks_for_nobody() -> None:
     """Its owner could make one for any identity."""
     ca = CertificateAuthority()
-    with pytest.raises(CertificateError, match="may issue others"):
+    with pytest.raises(CertificateError, match="is a CA certificate"):
         read_certificate(ca.certificate_pem).identity()
     assert read_certificate(ca.issue("ops.operator.callboard")[0]).identity() == OperatorIdentity("ops")
 

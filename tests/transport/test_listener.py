@@ -64,7 +64,7 @@ async def test_the_oldest_caller_makes_room_and_trusted_ones_stay() -> None:
         listener.listen("--port", "192.0.2.1", 0)
     with pytest.raises(AddressError, match=r"--port: cannot resolve address 'nowhere\.invalid'"):
         listener.listen("--port", "nowhere.invalid", 0)
-    with pytest.raises(AddressError, match=r"--port: no host can have the name 'a\.\.b'"):
+    with pytest.raises(AddressError, match=r"--port: invalid host name 'a\.\.b'"):
         listener.listen("--port", "a..b", 0)
 
 

@@ -188,7 +188,7 @@ async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, ca
             assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"operator h1"
         with pytest.raises(StatusError):
             await third.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
-        assert "a client has to go, 2 are connected already" in caplog.text
+        assert "dropped a client because 2 are already connected" in caplog.text
         await first.close()
         await answered(third)
         await second.close()
@@ -214,7 +214,7 @@ async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is
             async with dialled(tmp_path / "later", ca, "ECDSA", server.port) as channel:
                 with pytest.raises(StatusError):
                     await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
-    assert "does not lead to the gRPC server: [Errno 2] No such file or directory" in caplog.text
+    assert "is unreachable: [Errno 2] No such file or directory" in caplog.text
     fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a server that has stopped keeps no file open
     os.close(cleaner)
 

@@ -58,13 +58,17 @@ def _make_data_dir_option(text: str = "Data directory of a stopped replica.") ->
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path),
-    help="Read this directory of a stopped replica instead of asking the cluster, if its quorum is lost for good.",
+    help="Read a stopped replica's directory instead of the cluster. Use after permanent quorum loss.",
 )
 @query_options
 def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> None:
-    """Write the replicated state to a new FILE. `callboard restore` reads it into a cluster of any engine.
+    """Save the replicated state to a new FILE.
 
-    `-` stands for standard output.
+    Use `-` for standard output. `callboard restore` can load the backup into a cluster on any engine.
+    \f
+
+    Raises:
+        RejectedError: There is nothing to back up, or the cluster has moved.
     """
     if file != STANDARD_STREAM:
         require_unused(file)
@@ -79,7 +83,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
         sys.stdout.flush()
     else:
         write_durably(file, content)
-        if not is_standard_output(file):  # the facts would become a part of the backup
+        if not is_standard_output(file):  # the summary would corrupt the backup
             print_facts(f"backup in {file}", {"bytes": len(content), **_describe_backup(state)}, output)
     if data_dir is not None:
         warn(
@@ -88,15 +92,15 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
             "of those the one with the highest applied index."
         )
     elif state.successor:
-        # A job that still has the former addresses has to fail, or it replaces all useful backups by this state.
+        # Fail a job that still uses the old addresses, or it would rotate out every useful backup.
         moved = f"The cluster has moved: use --address {','.join(state.successor.addresses)}"
-        raise RejectedError(f"{file} has only the last state of a group that has ended. {moved}")
+        raise RejectedError(f"{file} contains only the final state of a retired group. {moved}")
     else:
         _record(state, options)
 
 
 def _salvage(data_dir: Path) -> tuple[bytes, ReplicatedState]:
-    """Return the backup of a stopped replica, as bytes and decoded. Raises RejectedError."""
+    """Build a backup from a stopped replica's directory, and return it both encoded and decoded."""
     replayed = ReplicatedStateMachine()
     try:
         written_ms, is_cut = salvage(data_dir, replayed)
@@ -105,33 +109,31 @@ def _salvage(data_dir: Path) -> tuple[bytes, ReplicatedState]:
     if replayed.halted is not None:
         raise RejectedError(f"nothing was written: {replayed.halted}")
     if replayed.state.restoring:
-        raise RejectedError(
-            f"nothing was written: {data_dir} has only a part of a backup, whose restore was interrupted"
-        )
+        raise RejectedError(f"nothing was written: {data_dir} contains partial data from an interrupted restore")
     if is_cut:
         warn(
-            f"the journal breaks off after index {replayed.state.applied_index}.\n"
-            "A crash explains that, and loses nothing that was acknowledged. But if the file\n"
-            "was cut, as by an interrupted copy, any number of later changes is missing:\n"
-            "use the original, or compare with your last backup (callboard inspect FILE)."
+            f"the journal is truncated after index {replayed.state.applied_index}.\n"
+            "If a crash caused this, no acknowledged change is lost. If an incomplete copy\n"
+            "caused it, any number of later changes may be missing: use the original, or\n"
+            "compare with your last backup (callboard inspect FILE)."
         )
     state = evolve(replayed.state, last_backup_ms=written_ms)
     return encode_state(state), state
 
 
 def _record(state: ReplicatedState, options: dict[str, Any]) -> None:
-    """Report a stored backup to the cluster. Not before it is stored: a job that fails has to set off the alert."""
+    """Record a backup in the cluster. Call this only once it is stored, so that a failing job triggers the alert."""
     request = admin_pb2.RecordBackupRequest(made_ms=state.last_backup_ms)
     try:
         call_cluster(make_unary_call("RecordBackup", request, admin_pb2.ChangeReply, options), options)
     except (RejectedError, UnknownError) as error:
-        warn(f"the backup is complete, but the cluster may not count it as its last one: {error.message}")
+        warn(f"the backup is complete, but the cluster may not have recorded it: {error.message}")
 
 
 def fetch_backup(
     options: dict[str, Any], request: admin_pb2.BackupRequest | None = None
 ) -> tuple[bytes, ReplicatedState]:
-    """Return a backup, as bytes and decoded. Raises what `call_cluster` does."""
+    """Fetch a backup with `call_cluster`, and return it both encoded and decoded."""
     chunks = call_cluster(
         make_stream_call("Backup", [request or admin_pb2.BackupRequest()], options["timeout_ms"]), options
     )
@@ -143,7 +145,7 @@ def fetch_backup(
 
 
 def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
-    """Return a backup, as bytes and decoded. Raises click.UsageError without a file, else RejectedError."""
+    """Read a backup file, and return it both encoded and decoded."""
     try:
         content = sys.stdin.buffer.read() if file == STANDARD_STREAM else file.read_bytes()
         return content, decode_state(content)
@@ -154,7 +156,7 @@ def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
 
 
 def _describe_backup(state: ReplicatedState) -> dict[str, int | str]:
-    """Describe a backup. Native hosts are counted apart: a restore does not bring them back, they join again."""
+    """Summarize a backup. Python hosts are counted separately because they must rejoin after a restore."""
     python_hosts = sum(len(host_namespace.members) for host_namespace in state.native.values())
     return {
         "made": format_timestamp(state.last_backup_ms),
@@ -179,9 +181,10 @@ def _format_mark(mark: HostMark) -> str:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @output_option
 def inspect(file: Path, output: str) -> None:
-    """Check a backup FILE. Says when it was made and what it holds; needs no cluster.
+    """Verify a backup FILE and show its contents.
 
-    `-` stands for standard input. Exit code 1 if the file is damaged, or needs a newer callboard.
+    Works without a cluster. Use `-` for standard input. Exits with code 1 if the file is corrupt or requires a newer
+    callboard.
     """
     content, state = _read_backup(file)
     facts = {"bytes": len(content), **_describe_backup(state)}
@@ -197,7 +200,7 @@ def inspect(file: Path, output: str) -> None:
     if output == "json":
         click.echo(json.dumps({**to_json_keys(facts), "by_namespace": namespaces}))
         return
-    print_facts(f"{file} is whole", facts, output)
+    print_facts(f"{file} is intact", facts, output)
     if namespaces:
         rows = [
             {key: format_names(it) if isinstance(it, list) else str(it) for key, it in row.items()}
@@ -212,18 +215,19 @@ def inspect(file: Path, output: str) -> None:
     "--at-least-generation",
     type=click.IntRange(0, MAX_GENERATION),
     default=0,
-    help="Begin in this generation or a later one. By default the generation comes from the clock.",
+    help="Minimum generation of the restored cluster.  [default: derived from the clock]",
 )
 @click.option(
     "--take-store",
     is_flag=True,
-    help="Let each namespace take its state store from the former cluster. Leave it out for a trial restore.",
+    help="Take over each namespace's state store from the old cluster. Omit for a test restore.",
 )
 @query_options
 def restore(file: Path, at_least_generation: int, take_store: bool, output: str, **options: Any) -> None:
-    """Restore FILE into an empty cluster, in a new generation. Repeat it if it was interrupted.
+    """Restore a backup FILE into an empty cluster.
 
-    `-` stands for standard input. If hosts still run, start the new replicas with `callboard serve --await-restore`.
+    The cluster starts a new generation. If hosts are still running, start the new replicas with `callboard serve
+    --await-restore`. Use `-` for standard input. If this command is interrupted, run it again.
     """
     require_one_cluster(options)
     state, reply = restore_from(file, options, at_least_generation, take_store=take_store)
@@ -235,15 +239,15 @@ def restore(file: Path, at_least_generation: int, take_store: bool, output: str,
         f"{name}/{host}" for name, host_namespace in state.native.items() for host in host_namespace.members
     ]:
         warn(
-            "the cluster does not miss a host that never joins again.\n"
+            "the cluster will not report hosts that fail to rejoin.\n"
             f"The backup had {format_names(hosts)}.\n"
             "Compare `callboard members` with `callboard inspect FILE -o json`."
         )
     with_store = [name for name, host_namespace in state.native.items() if host_namespace.store_id]
     if with_store and (reply.restored_before or not take_store):
         warn(
-            "this command took over no state store. Hosts are rejected while the\n"
-            "former cluster owns theirs. To take it, run\n"
+            "no state store was taken over. Hosts are rejected while the old\n"
+            "cluster owns their store. To take it over, run\n"
             f"`callboard namespace take-store NAME` for {format_names(with_store)}."
         )
 
@@ -251,8 +255,22 @@ def restore(file: Path, at_least_generation: int, take_store: bool, output: str,
 def restore_from(
     file: Path, options: dict[str, Any], at_least_generation: int = 0, successor: str = "", *, take_store: bool = False
 ) -> tuple[ReplicatedState, admin_pb2.RestoreReply]:
-    """Restore a backup. Return its state, and the reply of the leader. `successor`: the only group that may
-    take the backup. Raises what `call_cluster` does."""
+    """Restore a backup into the cluster.
+
+    Args:
+        file: The backup, or `-` for standard input.
+        options: The command's connection options.
+        at_least_generation: Minimum generation of the restored cluster.
+        successor: If set, only the group with this name accepts the backup.
+        take_store: Whether namespaces take over their state stores.
+
+    Returns:
+        The restored state and the leader's reply.
+
+    Raises:
+        RejectedError: The backup is empty or corrupt, or the cluster rejected it.
+        UnknownError: The leader did not respond.
+    """
     content, state = _read_backup(file)
     if not state.namespaces and not state.native and not successor:
         raise RejectedError(f"{file} has no namespaces: there is nothing to restore")
@@ -269,16 +287,16 @@ def restore_from(
 
 @click.group()
 def replica() -> None:
-    """Replace a replica of the embedded engine that lost its disk.
+    """Replace a replica that lost its disk (embedded engine).
 
-    `replace` does it while the others serve. If all replicas are stopped instead, run these commands, each on the
-    computer of the replica named before it, and as the user who runs that replica:
+    Use `replace` while the other replicas are serving. If all replicas are stopped, run these commands instead, each on
+    the indicated replica's machine and as the user that runs it:
 
     \b
-    1. one other:    callboard replica ticket --data-dir ITS --id LOST > ticket
-    2. each other:   callboard replica accept --data-dir ITS ticket
-    3. LOST:         callboard replica create --data-dir NEW ticket
-    4. Start all replicas. LOST votes again when it has caught up.
+    1. One survivor:   callboard replica ticket --data-dir DIR --id LOST > ticket
+    2. Every survivor: callboard replica accept --data-dir DIR ticket
+    3. LOST:           callboard replica create --data-dir NEW ticket
+    4. Start all replicas. LOST votes again once it has caught up.
 
     If LOST was the only replica, or most disks are lost, restore a backup instead: `callboard restore --help`.
     """
@@ -298,14 +316,14 @@ def _read_ticket(file: Path) -> replace.Ticket:
     except OSError as error:
         raise click.UsageError(f"cannot read the ticket {file}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise click.UsageError(f"{file} is no ticket") from None
+        raise click.UsageError(f"{file} is not a ticket") from None
 
 
 @replica.command("ticket")
 @_make_data_dir_option()
 @click.option("--id", "replica_id", type=ReplicaId(), required=True, help="The replica whose directory was lost.")
 def replica_ticket(data_dir: Path, replica_id: str) -> None:
-    """Print the ticket that all replicas have to agree on. Changes nothing."""
+    """Print a replacement ticket without changing anything."""
     with _translate_errors():
         click.echo(replace.encode_ticket(replace.make_ticket(data_dir, replica_id)))
 
@@ -314,20 +332,21 @@ def replica_ticket(data_dir: Path, replica_id: str) -> None:
 @_make_data_dir_option()
 @click.argument("ticket", type=click.Path(path_type=Path))
 def replica_accept(data_dir: Path, ticket: Path) -> None:
-    """Let a stopped replica refuse the lost directory from now on."""
+    """Make a stopped replica reject the lost directory."""
     with _translate_errors():
         decided = _read_ticket(ticket)
         changed = replace.accept(data_dir, decided)
-    click.echo(f"{data_dir}: {'accepted' if changed else 'had accepted before'} peer set {decided.peer_set}")
+    click.echo(f"{data_dir}: {'accepted' if changed else 'already accepted'} peer set {decided.peer_set}")
 
 
 @replica.command("create")
-@_make_data_dir_option("The new data directory: missing, empty, or one that the replica has made by itself.")
+@_make_data_dir_option("The new data directory. It must be missing, empty, or auto-created by the replica.")
 @click.argument("ticket", type=click.Path(path_type=Path))
 def replica_create(data_dir: Path, ticket: Path) -> None:
-    """Create the new directory of the replica that the ticket names.
+    """Create the replacement's data directory from a ticket.
 
-    The other replicas admit only the first directory of a ticket that they meet. Another lost disk needs a new ticket.
+    A ticket is single-use: the other replicas admit only the first directory that presents it. Create a new ticket for
+    each lost disk.
     """
     with _translate_errors():
         decided = _read_ticket(ticket)

@@ -1,4 +1,4 @@
-"""`callboard certificates`: makes an authority for a trial, and certificates of it."""
+"""`callboard certificates`: create a CA for test clusters and issue certificates from it."""
 
 from __future__ import annotations
 
@@ -48,13 +48,17 @@ Owner: TypeAlias = ReplicaIdentity | HostIdentity | ClientIdentity | OperatorIde
 
 @frozen
 class CertificateAuthority:
-    """Issues certificates for processes of callboard."""
+    """A CA that issues certificates to callboard processes."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     def issue(self, stem: Path, owner: Owner, names: Iterable[str], days: int) -> None:
-        """Write STEM.key and STEM.pem. Raises OSError, also if one of them is there."""
+        """Issue a certificate to `owner`, and write STEM.key and STEM.pem.
+
+        Raises:
+            OSError: A file already exists or cannot be written.
+        """
         key = ec.generate_private_key(ec.SECP256R1())
         end = min(dt.datetime.now(dt.UTC) + dt.timedelta(days), self.certificate.not_valid_after_utc)
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -72,16 +76,18 @@ class CertificateAuthority:
 
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--replica", "replicas", multiple=True, type=ReplicaId(), help="For a replica.")
-@click.option("--host", "hosts", multiple=True, metavar="NAMESPACE/NAME", help="For a host.")
-@click.option("--client", "clients", multiple=True, metavar="NAMESPACE/NAME", help="For a router, or for monitoring.")
-@click.option("--operator", "operators", multiple=True, type=Name(), help="For somebody who may change the cluster.")
+@click.option("--replica", "replicas", multiple=True, type=ReplicaId(), help="Issue a replica certificate.")
+@click.option("--host", "hosts", multiple=True, metavar="Issue a host certificate.", help="For a host.")
+@click.option(
+    "--client", "clients", multiple=True, metavar="NAMESPACE/NAME", help="Issue a router or monitoring certificate."
+)
+@click.option("--operator", "operators", multiple=True, type=Name(), help="Issue a certificate with admin rights.")
 @click.option(
     "--address",
     "addresses",
     multiple=True,
     metavar="OWNER=ADDRESS",
-    help="Where browsers and Prometheus look for a replica or host: r1=10.0.0.1, shop/h1=h1.example.",
+    help="Add an address that browsers and Prometheus use for a replica or host: r1=10.0.0.1, shop/h1=h1.example.",
 )
 @click.option("--days", type=click.IntRange(1, CA_DAYS), default=365, show_default=True, help="Days of validity.")
 def certificates(  # noqa: PLR0917 - one parameter per option
@@ -93,10 +99,15 @@ def certificates(  # noqa: PLR0917 - one parameter per option
     addresses: Sequence[str],
     days: int,
 ) -> None:
-    """Make certificates for a trial. Prints how each process gets its own.
+    """Create TLS certificates for a test cluster.
 
-    The first run makes an authority in DIRECTORY; later ones add certificates of that authority. Files that are there
-    stay as they are. All options but --days can be repeated.
+    The first run creates a CA in DIRECTORY, and later runs reuse it. Existing files are never overwritten. The output
+    shows how to configure each process. All options except --days can be repeated.
+    \f
+
+    Raises:
+        click.UsageError: A name or address is invalid.
+        click.ClickException: The directory or an existing file is unusable.
     """
     owners: dict[str, Owner] = {title: ReplicaIdentity(frozenset({title})) for title in replicas}
     owners |= {title: HostIdentity(*_split_name("--host", title)) for title in hosts}
@@ -112,7 +123,7 @@ def certificates(  # noqa: PLR0917 - one parameter per option
     others = [ClientIdentity(*_split_name("--client", title)) for title in clients], map(OperatorIdentity, operators)
     wanted |= {owner: set(owner.names) for kind in others for owner in _validate_owners(kind)}
     if not wanted:
-        raise click.UsageError("name at least one --replica, --host, --client or --operator")
+        raise click.UsageError("specify at least one --replica, --host, --client or --operator")
     try:
         directory.mkdir(parents=True, exist_ok=True)
         ca = _ensure_ca(directory / "ca")
@@ -124,11 +135,11 @@ def certificates(  # noqa: PLR0917 - one parameter per option
         usages = [_format_usage(directory, owner) for owner in wanted]
     except OSError as error:
         raise click.ClickException(f"cannot use {error.filename or directory}: {error.strerror}") from None
-    click.echo(f"Who has {directory / 'ca.key'} can become an operator. No process needs it.")
+    click.echo(f"Anyone with {directory / 'ca.key'} can become an operator. No process needs it.")
     for usage in usages:
         click.echo(f"\n{usage}")
     if replicas:
-        click.echo("\nGive each `callboard serve` also --initial-cluster, with the addresses of all replicas.")
+        click.echo("\nAlso pass --initial-cluster, listing all replicas, to each `callboard serve`.")
 
 
 def _split_name(flag: str, title: str) -> tuple[str, str]:
@@ -142,7 +153,7 @@ def _split_name(flag: str, title: str) -> tuple[str, str]:
 
 
 def _validate_owners(owners: Iterable[Owner]) -> list[Owner]:
-    """Check that all names fit a certificate. Raises click.UsageError."""
+    """Return the owners, raising click.UsageError if a name is too long for a certificate."""
     found = list(owners)
     try:
         for owner in found:
@@ -158,25 +169,25 @@ def _build_stem(directory: Path, owner: Owner) -> Path:
 
 
 def _exists(stem: Path, names: set[str]) -> bool:
-    """Whether the certificate exists. Raises click.ClickException if it lacks a name, or one of its files."""
+    """Return whether the certificate exists, raising click.ClickException if a name or one of its files is missing."""
     file, key = Path(f"{stem}.pem"), Path(f"{stem}.key")
     for there, missing in ((file, key), (key, file)):
         if there.exists() and not missing.exists():
-            raise click.ClickException(f"{there} is there without {missing}: remove it to have both made anew")
+            raise click.ClickException(f"{there} exists without {missing}: remove it to regenerate both")
     if not file.exists():
         return False
     try:
         problem = "" if names <= (facts := read_certificate(file.read_bytes())).names else facts.describe_names()
     except ValueError:
-        problem = "it is no certificate"
+        problem = "it is not a certificate"
     if problem:
-        text = f"{file} is there, but {problem}, not {', '.join(sorted(names))}"
-        raise click.ClickException(f"{text}: remove it and {stem}.key to have them made anew")
+        text = f"{file} exists, but {problem}, not {', '.join(sorted(names))}"
+        raise click.ClickException(f"{text}: remove it and {stem}.key to regenerate them")
     return True
 
 
 def _ensure_ca(stem: Path) -> CertificateAuthority:
-    """Read the authority, or make it if there is none. Raises OSError and click.ClickException."""
+    """Load the CA, creating it if it does not exist."""
     files = Path(f"{stem}.pem"), Path(f"{stem}.key")
     if any(file.exists() for file in files):
         certificate_pem, key_pem = (file.read_bytes() for file in files)
@@ -185,7 +196,9 @@ def _ensure_ca(stem: Path) -> CertificateAuthority:
         except (ValueError, TypeError):
             found = None
         if not isinstance(found, ec.EllipticCurvePrivateKey) or found.public_key() != certificate.public_key():
-            raise click.ClickException(f"{files[0]} and {files[1]} are not the files that this command makes")
+            raise click.ClickException(
+                f"{files[0]} and {files[1]} are not a CA created by this command: use another directory"
+            )
         return CertificateAuthority(certificate, found)
     key = ec.generate_private_key(ec.SECP256R1())
     end = dt.datetime.now(dt.UTC) + dt.timedelta(CA_DAYS)
@@ -206,7 +219,7 @@ def _make_builder(
         .subject_name(_make_common_name(name))
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        # Some processes have slow clocks.
+        # Backdate to tolerate clock skew.
         .not_valid_before(dt.datetime.now(dt.UTC) - dt.timedelta(hours=1))
         .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=may_issue, path_length=0 if may_issue else None), critical=True)
@@ -220,7 +233,7 @@ def _make_common_name(text: str) -> x509.Name:
 
 
 def _parse_general_name(name: str) -> x509.GeneralName:
-    """Convert an IP address or a DNS name. Raises click.UsageError for anything else."""
+    """Parse an IP address or DNS name, raising click.UsageError for anything else."""
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
@@ -230,7 +243,7 @@ def _parse_general_name(name: str) -> x509.GeneralName:
 
 
 def _write(stem: Path, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-    """Write STEM.key, which only this user can read, and STEM.pem. Raises OSError, also if one of them is there."""
+    """Write STEM.key (mode 0600) and STEM.pem, failing if either exists."""
     key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     for ending, mode, content in ("key", 0o600, key_pem), ("pem", 0o644, certificate.public_bytes(Encoding.PEM)):
         with os.fdopen(os.open(f"{stem}.{ending}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:

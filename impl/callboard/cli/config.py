@@ -1,4 +1,4 @@
-"""Reads the flags of `callboard serve` from a TOML file, and checks such a file: `callboard config check`."""
+"""TOML configuration for `callboard serve`, and `callboard config check`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,16 @@ from callboard.cli.query import RejectedError
 
 
 def read_config(context: click.Context, _parameter: click.Parameter, file: Path | None) -> Path | None:
-    """Make the values in `file` the defaults of the flags.
+    """Load `file` as the default values of the command's flags.
 
-    A key is a flag without its dashes. A list becomes a value with commas, a table becomes name=value,...
-    Raises click.UsageError naming file, key and value.
+    Keys are flag names without the leading dashes. Lists become comma-separated values, and tables become
+    name=value,...
+
+    Returns:
+        `file`, as click requires of an option callback.
+
+    Raises:
+        click.UsageError: The file is unreadable, or a key or value is invalid.
     """
     if file is None:
         return None
@@ -25,8 +31,8 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
         content = tomllib.loads(file.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise click.UsageError(f"cannot read {file}: {error.strerror}") from None
-    except ValueError as error:  # also of text that is not UTF-8
-        raise click.UsageError(f"{file} is no TOML: {error}") from None
+    except ValueError as error:  # includes invalid UTF-8
+        raise click.UsageError(f"{file} is not valid TOML: {error}") from None
     flags = {
         option.lstrip("-"): parameter
         for parameter in context.command.params
@@ -45,7 +51,7 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
             raise click.UsageError(f"{file}: {key} is given twice, under two names")
         text = _format_value(value)
         if isinstance(parameter.type, click.Path) and text.startswith("~"):
-            raise click.UsageError(f"{file}: {key} = {text!r}: only a shell expands ~, so write the whole path")
+            raise click.UsageError(f"{file}: {key} = {text!r}: ~ is not expanded; use the full path")
         try:
             parameter.type.convert(text, parameter, context)
         except click.BadParameter as error:
@@ -58,7 +64,7 @@ def read_config(context: click.Context, _parameter: click.Parameter, file: Path 
 
 
 def _format_value(value: object) -> str:
-    """Convert a value of TOML to the text of a flag."""
+    """Convert a TOML value to command-line syntax."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, list):
@@ -79,19 +85,26 @@ CONFIG_FLAG = click.option(
 
 @click.group()
 def config() -> None:
-    """Check configuration files of `callboard serve`."""
+    """Check configuration files for `callboard serve`."""
 
 
 @config.command("check")
 @click.argument("file", type=click.Path(path_type=Path))
 def check(file: Path) -> None:
-    """Check FILE for `callboard serve --config FILE`, and start nothing.
+    """Validate FILE without starting a replica.
 
-    Flags from the environment count too. Ports, the data directory, and etcd's authority, key and password are not
-    tried. Exit codes: 0 the settings are valid, 1 a certificate is unusable or expires soon, 2 the settings are wrong.
+    Environment variables apply as they would for `callboard serve --config FILE`. Ports, the data directory, and the
+    etcd CA, key and password are not checked.
+
+    Exit codes: 0 valid, 1 a certificate is unusable or expires soon, 2 invalid settings.
+    \f
+
+    Raises:
+        click.UsageError: The settings are invalid.
+        RejectedError: A certificate has a problem.
     """
     from callboard.cli.main import load_command
-    from callboard.cli.serve import build_settings  # it needs this module for its own flag
+    from callboard.cli.serve import build_settings  # avoids an import cycle
     from callboard.server.health import list_certificate_problems
     from callboard.system import SystemClock
 
@@ -99,7 +112,7 @@ def check(file: Path) -> None:
     try:
         with load_command("serve").make_context("callboard serve", arguments) as context:
             settings = build_settings(context, context.params)
-    except click.UsageError as error:  # with the usage of this command, not that of `serve`
+    except click.UsageError as error:  # re-raise to show this command's usage instead of `serve`'s
         raise click.UsageError(error.format_message()) from None
     problems = list_certificate_problems(settings, SystemClock())
     if problems:

@@ -1,4 +1,4 @@
-"""Flags of `callboard serve` for Dapr. Dapr's own placement process has most of them too."""
+"""Dapr-related flags for `callboard serve`, most of which mirror Dapr's placement service."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEFAULTS = SidecarSettings()
 
 
 def _make_duration_option(name: str, *, default_ms: int, text: str, minimum: str = "0", maximum: str) -> Decorator:
-    """A flag whose value is a duration; the program sees milliseconds."""
+    """Build a duration flag whose value is converted to milliseconds."""
     kind = DurationMs(minimum, maximum)
     return click.option(name, default=format_duration_ms(default_ms), type=kind, help=text, show_default=True)
 
@@ -37,21 +37,21 @@ SIDECAR_FLAGS = stack_decorators(
     _make_duration_option(
         "--disseminate-timeout",
         default_ms=DEFAULTS.round_timeout_ms,
-        text="How long a round waits before silent streams are cut.",
+        text="How long a dissemination round waits before disconnecting unresponsive sidecars.",
         minimum="100ms",
         maximum="10m",
     ),
     _make_duration_option(
         "--disseminate-coalesce-window",
         default_ms=DEFAULTS.coalesce_ms,
-        text="How long changes are gathered after a round.",
+        text="How long to batch changes after a round.",
         maximum="1m",
     ),
     _make_duration_option(
         "--member-grace-period",
         default_ms=DEFAULTS.member_grace_ms,
-        text="How long members that have not come back are kept after a change of leader. It ends early when none has "
-        "come back for a tenth of it.",
+        text="How long sidecars have to reconnect after a leader change. Ends early if none reconnects for a "
+        "tenth of this period.",
         maximum="1h",
     ),
     click.option("--max-api-level", default=10, type=int, hidden=True),
@@ -62,7 +62,7 @@ SENTRY_FLAGS = stack_decorators(
     click.option(
         "--sentry-address",
         type=HostPort(),
-        help="host:port of Dapr's Sentry, which certifies this replica if --tls-cert-file is not given.",
+        help="Address of Dapr Sentry, which issues this replica's certificate unless --tls-cert-file is set.",
     ),
     click.option(
         "--trust-domain",
@@ -75,17 +75,17 @@ SENTRY_FLAGS = stack_decorators(
         type=click.Choice(["standalone", "kubernetes"]),
         default="standalone",
         show_default=True,
-        help="How this replica proves to Sentry who it is: in Kubernetes by the token of its service account, else by "
-        "the token in the file that DAPR_SENTRY_TOKEN_FILE names, if it is set.",
+        help="How to authenticate to Sentry: kubernetes uses the service account token; standalone uses the "
+        "token in DAPR_SENTRY_TOKEN_FILE, if set.",
     ),
 )
 
 
 def build_sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
-    """Read the settings of the service for sidecars."""
+    """Build the sidecar service settings from the flags."""
     for name, default in (("max_api_level", 10), ("min_api_level", 0)):
-        if flags[name] != default:  # Dapr's chart always gives them
-            reason = "sidecars are not refused by API level"
+        if flags[name] != default:  # Dapr's Helm chart always passes these flags
+            reason = "sidecar API levels are not checked"
             log.warning("flag has no effect", flag="--" + name.replace("_", "-"), because=reason)
     return SidecarSettings(
         replication_factor=flags["replication_factor"],
@@ -96,7 +96,7 @@ def build_sidecar_settings(flags: dict[str, Any]) -> SidecarSettings:
 
 
 def build_sentry_settings(flags: dict[str, Any]) -> SentrySettings:
-    """Read how to reach Sentry, and how to prove to it who this replica is."""
+    """Build the Sentry address and authentication settings from the flags."""
     kubernetes = flags["mode"] == "kubernetes"
     host, port = flags["sentry_address"]
     return SentrySettings(

@@ -1,7 +1,9 @@
-"""Runs a program that ends with its parent: python -I -S dependent.py PARENT SIGNAL PROGRAM ARGUMENTS...
+"""Run a program that exits with its parent.
 
-The kernel sends SIGNAL to the program when the thread that started it is gone, also after `kill -9` of the process
-PARENT. This file imports nothing that costs time.
+Usage: python -I -S dependent.py PARENT SIGNAL PROGRAM ARGUMENTS...
+
+The kernel sends SIGNAL to the program when the thread that started it exits, even after `kill -9` of PARENT. Imports
+are kept minimal for fast startup.
 """
 
 from __future__ import annotations
@@ -14,11 +16,11 @@ import sys
 
 PR_SET_PDEATHSIG = 1
 CANNOT_RUN = (126, 127)
-"""Exit codes for a program that cannot run or does not exist, as shells have them."""
+"""Shell exit codes for "not executable" and "not found"."""
 
 
 def exit_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
-    """Have the kernel send this process a signal when its parent is dead. Exits if that is so already."""
+    """Request signal `number` when the parent dies, or exit now if it is already dead."""
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(number)) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
@@ -26,12 +28,12 @@ def exit_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
 
 
 def wrap_command(*command: str, number: int = signal.SIGKILL) -> list[str]:
-    """Return the command line of a process that runs `command`, and gets the signal when this process is dead."""
+    """Wrap `command` so that it receives signal `number` when this process dies."""
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(int(number)), *command]
 
 
 def main() -> None:
-    """Entry point; does not return."""
+    """Set the parent-death signal and exec the program."""
     parent, number, *command = sys.argv[1:]
     exit_with_parent(int(parent), int(number))
     for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):

@@ -1,5 +1,7 @@
-"""`callboard dev`: the command, which says at once what it starts. The server is in `callboard.cli.dev_server`, whose
-imports take a second."""
+"""The `callboard dev` command.
+
+The server lives in `callboard.cli.dev_server` and is imported late, so that the first output appears immediately.
+"""
 
 from __future__ import annotations
 
@@ -28,46 +30,49 @@ CONSOLE_PORT = 8080
     help=f"Port of the console.  [default: {CONSOLE_PORT}, or a free one if that is taken]",
 )
 @click.option(
-    "--data-dir",
-    type=click.Path(path_type=Path),
-    help="Directory of the server's data.  [default: ~/.local/state/callboard/dev]",
+    "--data-dir", type=click.Path(path_type=Path), help="Data directory.  [default: ~/.local/state/callboard/dev]"
 )
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
 def dev(
     context: click.Context, port: int, console_port: int | None, data_dir: Path | None, command: tuple[str, ...]
 ) -> None:
-    """Run a server for development. It is one replica without TLS, for programs on this computer.
+    """Run a local development server.
 
-    A host may stop in a debugger for a minute without losing its actors. With another --data-dir, the server is
-    another cluster, and so is `callboard serve`. To use a state store that another cluster owns, run
-    `callboard dev -- callboard namespace take-store default`. Its actors then wait until this server has run for two
-    minutes.
+    The server is a single replica without TLS. A host can pause in a debugger for a minute without losing its actors.
 
-    With a COMMAND, the server runs beside it, ends with it, and exits as COMMAND did. COMMAND finds the server by the
-    variable CALLBOARD_ADDRESS.
+    If COMMAND is given, it runs with CALLBOARD_ADDRESS set. The server stops when COMMAND exits and returns its exit
+    status.
+
+    Each --data-dir is a separate cluster, as is `callboard serve`. To use a state store that another cluster owns, run
+    `callboard dev -- callboard namespace take-store default`. Its actors become available once this server has run for
+    two minutes.
 
     Example: callboard dev -- python app.py
+    \f
+
+    Raises:
+        click.ClickException: A port is unavailable.
     """
     queue_stderr()
     try:
         check_can_bind("--port", LOOPBACK, port)
         check_can_bind("--console-port", LOOPBACK, console_port or 0)
     except AddressError as error:
-        hint = "If a callboard server runs there, start your program without callboard dev. Else choose another port."
+        hint = "If a callboard server runs there, start your program without callboard dev. Otherwise use another port."
         raise click.ClickException(f"{error}. {hint}") from None
     console_port = _find_free_console_port() if console_port is None else console_port
     data_dir = data_dir or _find_state_home() / "callboard" / "dev"
     where = f"at {LOOPBACK}:{port}" if port else "at a free port"
     then = f", then {shlex.join(command)}" if command else ""
-    click.echo(f"callboard {__version__} starts a server {where}{then}", err=bool(command))
+    click.echo(f"callboard {__version__} is starting a server {where}{then}", err=bool(command))
     from callboard.cli.dev_server import serve
 
     context.exit(serve(port, console_port, data_dir, command))
 
 
 def _find_state_home() -> Path:
-    """Where programs keep a user's data that other computers do not need (XDG Base Directory Specification)."""
+    """Return the user's state directory, per the XDG Base Directory Specification."""
     named = Path(os.environ.get("XDG_STATE_HOME", ""))
     return named if named.is_absolute() else Path("~/.local/state").expanduser()
 

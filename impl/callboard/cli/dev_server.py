@@ -1,11 +1,10 @@
-"""The server of `callboard dev`, for one developer's computer, by itself or together with one program.
+"""The single-machine server behind `callboard dev`.
 
-Leases last for minutes there, so that a debugger may stop a host. Actors of a host that is dead do not wait for the end
-of its lease: all hosts are on this computer, so the server finds out that nobody listens at a dead host's address.
-Before that, the server knows it of its own COMMAND, as whose parent it runs (`callboard run`).
+Leases last minutes so that a host can pause in a debugger. Failover is still fast: all hosts are local, so the server
+can deregister a host as soon as its port is closed. It also supervises COMMAND, as `callboard run` does.
 
-All servers that a user starts, at any port and in any directory, have the same data. So they are one placement cluster,
-and state stores never change their cluster, which would cost a wait for leases.
+By default, all of a user's development servers share one data directory, whatever their port or working directory. They
+are therefore the same cluster, which avoids the lease wait that follows a change of store ownership.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ from callboard.server.settings import HostServiceSettings, ServerSettings
 from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, parse_host_port
 
 STREAMS_MAX = 500
-"""Few enough for the usual limit of open files."""
+"""Low enough for the default open file limit."""
 DEV_HANDOFF = HandoffSettings(lease_ms=120_000, failure_timeout_ms=150_000)
-"""Another cluster that gets the same state store waits for such a lease, so it is not longer."""
+"""Kept to two minutes because a cluster that takes over the state store must wait out this lease."""
 POLL_INTERVAL_S = 0.5
-"""Pause between two looks for dead hosts."""
+"""Interval between checks for dead hosts."""
 AFTER_ALL_CONNECTIONS = 1 << 32
-"""A leader refuses a connection that is older than the host's last one. Nobody knows the number of that one here."""
+"""A connection number above any real one. The leader rejects numbers below the host's latest, which is unknown here."""
 
 BANNER = """\
-The server runs until {end}, for programs on this computer:
+The server runs until {end}, for programs on this machine:
 
   data                {data_dir}
   hosts and routers   {address}
@@ -51,33 +50,33 @@ NEXT = """\
 
 Next, in another terminal:
 
-  callboard new shop        writes a small application into the directory shop
+  callboard new shop        creates a sample application in ./shop
 """
 WAIT_NOTICE = """\
-Actors of namespace {namespace} wait about {wait_s:g} s: a state store that a host has
-brought to this namespace, now or in an earlier run of any project, was used
-with another server, whose hosts may still run them. That happens after
-`callboard serve`, or `callboard dev` with another --data-dir.
-The wait begins anew with each start of this server. If your program ends
-sooner, run this command without the program until the wait is over.
+Actors of namespace {namespace} wait about {wait_s:g} s: a state store used in this
+namespace, now or in an earlier run of any project, belonged to another server
+whose hosts may still be running them. This happens after `callboard serve`,
+or `callboard dev` with a different --data-dir.
+Restarting this server restarts the wait. If your program exits sooner, run
+this command without the program until the wait is over.
 """
 ADDRESS_HINT = """\
 
-Programs and commands find the server at this port with:
+To point programs and commands at this port:
 
   export CALLBOARD_ADDRESS={address}
 """
 
 
 def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]) -> int:
-    """Serve until a signal, or until the command has ended, if there is one. Returns the exit code."""
+    """Serve until a signal arrives or the command exits, and return the exit code."""
     configure_logging("warn", as_json=False)
     _require_unlocked(data_dir)
     settings = ServerSettings(
         replica_id="dev",
         port=port,
         healthz_port=console_port,
-        metrics_enabled=False,  # the console's port has them too
+        metrics_enabled=False,  # the console port already serves /metrics
         sidecars=SidecarSettings(streams_max=STREAMS_MAX),
         host_service=HostServiceSettings(streams_max=STREAMS_MAX, handoff=DEV_HANDOFF, for_development=True),
         engine=PysyncobjSettings(peers=(Peer("dev", LOOPBACK, 0),), data_dir=data_dir, listen_port=0),
@@ -103,14 +102,14 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
 
 
 def _require_unlocked(data_dir: Path) -> None:
-    """Raise click.ClickException if another server has the directory. The engine would refuse it without advice."""
+    """Fail if another server has locked the directory, with a more helpful error than the engine's."""
     lock = DirectoryLock(data_dir)
     try:
         if os.access(data_dir, os.W_OK):
             lock.acquire()
     except EngineStartError as error:
         raise click.ClickException(
-            f"{error}. If callboard dev runs already, start your program without it. "
+            f"{error}. If callboard dev is already running, start your program without it. "
             "A second server needs its own --data-dir, and its programs need their own state stores."
         ) from None
     lock.release()
@@ -125,8 +124,11 @@ async def _watch_dead_hosts(replica: Replica, address: str, seen: dict[int, Hell
 
 
 def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
-    """Print when a namespace begins and ceases to wait for the leases of its store's former cluster. Returns the
-    namespaces that wait, which are `announced` in the next call."""
+    """Print a notice when a namespace starts or stops waiting for the leases of its store's previous owner.
+
+    Returns:
+        The waiting namespaces, to be passed as `announced` in the next call.
+    """
     waits_ms = {
         name: wait_ms
         for name, namespace in state.native.items()
@@ -135,14 +137,21 @@ def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
     for name in waits_ms.keys() - announced:
         click.echo(WAIT_NOTICE.format(namespace=name, wait_s=waits_ms[name] / 1000), err=True)
     for name in announced - waits_ms.keys():
-        click.echo(f"The wait of namespace {name} is over.", err=True)
+        click.echo(f"Namespace {name} is no longer waiting.", err=True)
     return set(waits_ms)
 
 
 async def deregister_all(replica: Replica, address: str, seen: dict[int, Hello]) -> None:
-    """Say farewell for each host that is dead: it has no stream, and nobody listens at its address, or its successor
-    does. (A host that stops listens until it has saved all state.) `seen`: by incarnation, the hosts that were members
-    when this was called before."""
+    """Deregister every dead host.
+
+    A host is dead if it has no stream and its port is either closed or used by another connected host. A host that is
+    shutting down keeps its port open until it has saved all state.
+
+    Args:
+        replica: The development server.
+        address: Its gRPC address.
+        seen: Members seen by earlier calls, keyed by incarnation. Updated in place.
+    """
     if replica.leader_epoch is None:
         return
     awaited, connected = set[int](), set[int]()
@@ -153,7 +162,7 @@ async def deregister_all(replica: Replica, address: str, seen: dict[int, Hello])
             awaited.add(member.incarnation)
         awaited |= namespace.tombstones.keys()
         if (runner := replica.leader_epoch.leader_runners.get(name)) is None:
-            return  # the namespace is new: its runner comes in a moment
+            return  # a new namespace whose runner has not started yet
         connected |= {lease.incarnation for lease in runner.leases() if lease.connected}
     for incarnation in seen.keys() - awaited:
         del seen[incarnation]
@@ -165,7 +174,7 @@ async def deregister_all(replica: Replica, address: str, seen: dict[int, Hello])
 
 
 async def is_listening(address: str) -> bool:
-    """Return whether a process has the address, though it may stand still."""
+    """Return whether a process, even a paused one, may be listening on `address`."""
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(*parse_host_port(address)), 1)
     except ConnectionRefusedError:
@@ -177,9 +186,9 @@ async def is_listening(address: str) -> bool:
 
 
 def _print_banner(replica: Replica, address: str, data_dir: Path, command: tuple[str, ...]) -> None:
-    """Print where the server is; to standard error if standard output is the program's."""
+    """Print the server's addresses, using standard error if a command owns standard output."""
     console = f"{LOOPBACK}:{replica.healthz_port}"
-    end = f"{command[0]} ends" if command else "Ctrl-C"
+    end = f"{command[0]} exits" if command else "Ctrl-C"
     text = BANNER.format(data_dir=data_dir, address=address, console=console, end=end)
     text += "" if command else NEXT
     if address != REPLICA_DEFAULT:

@@ -1,4 +1,4 @@
-"""Writes files whole or not at all."""
+"""Atomic, durable file writes."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ import click
 
 
 def keeps_content(file: Path) -> bool:
-    """Whether `file` keeps what is written to it. Devices and pipes do not."""
+    """Return whether `file` is or would be a regular file, as opposed to a device or pipe."""
     try:
         return file.is_file() or not file.exists()
     except OSError:
-        return True  # writing fails, and says why
+        return True  # let the write report the error
 
 
 def is_standard_output(file: Path) -> bool:
-    """Whether `file` also gets what this process prints, as /dev/stdout does."""
+    """Return whether `file` refers to this process's standard output."""
     try:
         return os.path.samestat(file.stat(), os.fstat(1))
     except OSError:
@@ -29,23 +29,23 @@ def is_standard_output(file: Path) -> bool:
 
 
 def require_unused(file: Path) -> None:
-    """Raise click.ClickException if writing `file` would destroy its content, which may be the last good backup."""
-    with contextlib.suppress(OSError):  # `write_durably` reports a file that cannot be reached
+    """Raise click.ClickException if `file` is not empty, since it may be the last good backup."""
+    with contextlib.suppress(OSError):  # `write_durably` reports inaccessible files
         if file.is_file() and file.stat().st_size:
             raise click.ClickException(f"nothing was changed: {file} exists. Choose another name, or move that file")
 
 
 def write_durably(file: Path, content: bytes) -> None:
-    """Replace `file`, so that after a crash it has its old or its new content, complete.
+    """Replace `file` atomically, so that a crash leaves either the old or the new content.
 
-    A symbolic link stays, and the file that it names is replaced. Devices and pipes get the content.
+    Symbolic links are followed. Devices and pipes are written directly.
 
     Raises:
-        click.ClickException: the file cannot be written.
+        click.ClickException: The file cannot be written.
     """
     try:
         if keeps_content(file):
-            # `Path.resolve` would raise RuntimeError for a loop of links.
+            # `Path.resolve` would raise RuntimeError on a symlink loop.
             _replace(Path(os.path.realpath(file)), content)
         else:
             file.write_bytes(content)
@@ -70,7 +70,7 @@ def _replace(file: Path, content: bytes) -> None:
 
 
 def _sync_directory(directory: Path) -> None:
-    """Write the folder's entries to disk, so that a loss of power cannot undo a rename. Raises OSError."""
+    """Sync a directory so that a rename survives power loss."""
     try:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
@@ -78,6 +78,6 @@ def _sync_directory(directory: Path) -> None:
         finally:
             os.close(descriptor)
     except OSError as error:
-        # A user may write into a folder without being allowed to read it, and some file systems sync no folders.
+        # The directory may be writable but not readable, and some file systems cannot sync directories.
         if error.errno not in {errno.EACCES, errno.EINVAL, errno.ENOTSUP}:
             raise

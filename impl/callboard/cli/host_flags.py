@@ -1,4 +1,4 @@
-"""Flags of `callboard serve` for native hosts, and the flags for times that `callboard namespace create` has too."""
+"""Host-related flags for `callboard serve`, including the timing flags shared with `callboard namespace create`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from callboard.util.addresses import join_host_port
 
 TIMES = {
     "lease": "How long a host may serve after its last renewal.",
-    "drain": "How long running turns may go on when a lease runs out, before they are cancelled.",
-    "margin": "How long these turns then have to end. Drain and margin are the last part of the lease.",
-    "tick": "How long the leader collects renewals before it answers them.",
+    "drain": "How long running turns may continue before an expiring lease cancels them.",
+    "margin": "How long cancelled turns have to exit. Drain and margin form the last part of the lease.",
+    "tick": "How long the leader batches renewals before replying.",
     "failure-timeout": "How long a host may be silent before the leader removes it.",
 }
-"""The times of a namespace, with their help. The flag --lease sets `HandoffSettings.lease_ms`, and so on."""
+"""Help text for each timing flag. --lease sets `HandoffSettings.lease_ms`, and so on."""
 
 
 def make_time_flags(defaults: HandoffSettings | None = None) -> Decorator:
-    """One flag for each of `TIMES`. Without `defaults` a flag that is not given is 0."""
+    """Build one flag per entry of `TIMES`. Without `defaults`, an omitted flag is 0."""
     flags = []
     for name, text in TIMES.items():
         field = f"{name.replace('-', '_')}_ms"
@@ -44,37 +44,41 @@ HOST_FLAGS = stack_decorators(
         type=click.IntRange(0, 500_000),
         default=HandoffSettings().rate_error_ppm,
         show_default=True,
-        help="Bound of each clock's rate error, in parts per million. Only for new namespaces.",
+        help="Maximum clock drift, in parts per million. Only for new namespaces.",
     ),
     click.option(
         "--slot-bits",
         type=click.IntRange(SLOT_BITS_MIN, SLOT_BITS_MAX),
         default=SLOT_BITS_DEFAULT,
         show_default=True,
-        help="2^bits slots for each actor type of a namespace that its first host creates by joining.",
+        help="Use 2^bits slots per actor type in automatically created namespaces.",
     ),
     click.option(
         "--auto-drain/--no-auto-drain",
         default=True,
         show_default=True,
-        help="Move the actors of a host that runs but cannot serve to other hosts. The leader's setting applies.",
+        help="Move actors off hosts that are running but cannot serve. The leader's setting applies.",
     ),
     click.option(
         "--dial",
         type=NamedAddresses(),
         default=(),
-        help="Dial the gRPC services of these replicas here, not at the addresses that they announce (for proxies).",
+        help="Override the advertised gRPC addresses of these replicas (for proxies).",
     ),
 )
 
 
 def build_host_service_settings(flags: dict[str, Any]) -> HostServiceSettings:
-    """Check the flags against each other. Raises click.UsageError with the arithmetic."""
+    """Return the host service settings for the given flags.
+
+    Raises:
+        click.UsageError: The timing flags are inconsistent.
+    """
     times = {name: flags[name] for name in (f"{each.replace('-', '_')}_ms" for each in TIMES)}
     handoff = HandoffSettings(**times, rate_error_ppm=flags["rate_error_ppm"])
     problem = handoff.find_problem()
     if problem is not None:
-        raise click.UsageError(f"--{', --'.join(TIMES)} do not fit: {problem}")
+        raise click.UsageError(f"--{', --'.join(TIMES)} are inconsistent: {problem}")
     return HostServiceSettings(
         slot_bits=flags["slot_bits"],
         handoff=handoff,

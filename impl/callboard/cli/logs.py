@@ -1,4 +1,4 @@
-"""Logging to standard error: for people by default, one JSON object per line on request."""
+"""Logging to standard error, as human-readable text or JSON lines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TextIO
 import structlog
 
 LEVELS = ("debug", "info", "warn", "error", "fatal")
-"""Names as Dapr's flag has them."""
+"""The level names accepted by Dapr's --log-level."""
 
 _NUMBERS = {
     "debug": logging.DEBUG,
@@ -23,16 +23,16 @@ _NUMBERS = {
 
 
 def _escape(text: str) -> str:
-    """`text` with line ends and other control characters written as Python writes them."""
+    """Replace newlines and other control characters with Python escape sequences."""
     return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def _escape_control_characters(
     _logger: object, _level: str, fields: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    """Keep an entry in one line that cannot steer a terminal, whoever chose its texts.
+    """Return the log entry with control characters escaped, to prevent log and terminal injection.
 
-    structlog escapes a `str` only if it has spaces, quotes or line ends, but shows all other values by their `repr`.
+    structlog escapes a `str` only if it contains spaces, quotes or newlines, but uses `repr` for all other types.
     """
     shown = {
         name: UserString(value) for name, value in fields.items() if isinstance(value, str) and not value.isprintable()
@@ -41,7 +41,7 @@ def _escape_control_characters(
 
 
 def _write_traceback(output: TextIO, error: structlog.typing.ExcInfo) -> None:
-    """Write a traceback with each line indented, so that no text of an exception looks like an entry of the log."""
+    """Write an indented traceback, so that an exception message cannot pose as a log entry."""
     lines = "".join(traceback.format_exception(*error)).rstrip("\n").split("\n")
     output.writelines(f"\n  {_escape(line)}" for line in lines)
 

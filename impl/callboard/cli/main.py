@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import Any
 
 import click
+from typing_extensions import override
 
 MODULES = {
     "new": "new",
@@ -37,18 +38,21 @@ MODULES = {
     "replica": "backup",
     "resize": "resize",
 }
-"""The module of each command, which has its name there, in the order in which people need them."""
+"""The module that defines each command, in the order shown by --help."""
 
 
 class Commands(click.Group):
-    """Imports the module of a command when the command runs, and reports a full disk in one line."""
+    """A command group that imports commands lazily and reports a full disk without a traceback."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+    @override
+    def list_commands(self, ctx: click.Context) -> list[str]:
         return list(MODULES)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
+    @override
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         return load_command(cmd_name) if cmd_name in MODULES else None
 
+    @override
     def main(self, *args: Any, **options: Any) -> Any:
         try:
             return super().main(*args, **options)
@@ -56,14 +60,14 @@ class Commands(click.Group):
             if error.errno not in {errno.ENOSPC, errno.EDQUOT} or error.filename is not None:
                 raise
             click.echo(f"Error: cannot write the output: {error.strerror}", err=True)
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # else Python tries again when it ends, and exits with 120
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python retries the flush and exits with 120
             sys.exit(1)
 
 
 def _print_version(context: click.Context, _option: click.Parameter, is_given: bool) -> None:
     if not is_given:
         return
-    from callboard.version import VERSION  # asks git, which other commands can do without
+    from callboard.version import VERSION  # imported late because it runs git
 
     click.echo(f"callboard {VERSION}")
     context.exit()
@@ -76,10 +80,11 @@ def _print_version(context: click.Context, _option: click.Parameter, is_given: b
 def main() -> None:
     """A placement service for virtual actors.
 
-    Every option can also be a variable, CALLBOARD_<COMMAND>_<OPTION>. All commands that ask replicas also
-    read CALLBOARD_ADDRESS, CALLBOARD_TLS_CA_FILE, CALLBOARD_TLS_CERT_FILE and CALLBOARD_TLS_KEY_FILE.
+    Every option can be set through the environment as CALLBOARD_<COMMAND>_<OPTION>. Commands that connect to replicas
+    also read CALLBOARD_ADDRESS, CALLBOARD_TLS_CA_FILE, CALLBOARD_TLS_CERT_FILE and CALLBOARD_TLS_KEY_FILE.
 
-    Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unknown: no replica answered, or no quorum confirmed the answer.
+    Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome (no replica responded, or no quorum confirmed
+    the response).
     """
     if isinstance(sys.stdout, io.TextIOWrapper):  # names may have characters that a terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -87,14 +92,14 @@ def main() -> None:
 
 @cache
 def load_command(name: str) -> click.Command:
-    """Import a command of MODULES, and name the variables of its options."""
+    """Import a command listed in MODULES and bind its options to environment variables."""
     command: click.Command = getattr(import_module(f"callboard.cli.{MODULES[name]}"), name)
     _assign_envvars(command, f"CALLBOARD_{name.upper()}")
     return command
 
 
 def _assign_envvars(command: click.Command, prefix: str) -> None:
-    """Give each option a variable that is named as the option."""
+    """Bind each option, including those of subcommands, to the environment variable PREFIX_OPTION."""
     for option in command.params:
         if isinstance(option, click.Option):
             others = [option.envvar] if isinstance(option.envvar, str) else option.envvar or []

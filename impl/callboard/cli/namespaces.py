@@ -1,5 +1,4 @@
-"""Commands for native namespaces and their hosts: `callboard namespace`, `cordon`, `uncordon`, `drain`, `weight`,
-`remove`, `handoff`, `cancel`."""
+"""Commands that manage namespaces and their Python hosts."""
 
 from __future__ import annotations
 
@@ -33,9 +32,9 @@ from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server.admin.service import NO_QUORUM
 
-_NAMESPACE = click.option("--namespace", default="default", show_default=True, type=Name())
+_NAMESPACE = click.option("--namespace", default="default", show_default=True, type=Name(), help="Namespace to act on.")
 _REQUEST_ID = click.option(
-    "--request-id", help="Repeat the change with this id, whose outcome is unknown.  [default: a new id]"
+    "--request-id", help="Idempotency key for retrying a change whose outcome is unknown.  [default: a new id]"
 )
 
 
@@ -69,7 +68,11 @@ def namespace() -> None:
 @namespace.command("create")
 @click.argument("name", type=Name())
 @click.option(
-    "--policy", type=click.Choice([policy.value for policy in Policy]), default="exclusive", show_default=True
+    "--policy",
+    type=click.Choice([policy.value for policy in Policy]),
+    default="exclusive",
+    show_default=True,
+    help="Placement policy.",
 )
 @click.option(
     "--slot-bits",
@@ -80,14 +83,14 @@ def namespace() -> None:
     "--clock-rate-error-ppm",
     "rate_error_ppm",
     type=click.IntRange(1, 500_000),
-    help="Bound of each clock's rate error.",
+    help="Maximum clock drift, in parts per million.",
 )
 @click.option(
     "--max-isolation",
     "max_isolation_ms",
     type=DurationMs(),
     default=0,
-    help="Policy eventual: how long a host without contact serves.  [default: for ever]",
+    help="With --policy eventual, how long a disconnected host keeps serving.  [default: unlimited]",
 )
 @make_time_flags()
 @_REQUEST_ID
@@ -95,7 +98,11 @@ def namespace() -> None:
 def create(name: str, policy: str, slot_bits: int | None, request_id: str | None, output: str, **options: Any) -> None:
     """Create namespace NAME. Its settings cannot be changed later.
 
-    Times that are not given, and the clocks' rate error, are those of the leader's `callboard serve`.
+    Timing and clock drift options default to the leader's `callboard serve` settings.
+    \f
+
+    Raises:
+        click.UsageError: --max-isolation is used without --policy eventual.
     """
     if options["max_isolation_ms"] and policy != Policy.EVENTUAL:
         raise click.UsageError(f"--max-isolation is for --policy eventual, not {policy}")
@@ -109,7 +116,7 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
     )
     reply = _change("CreateNamespace", request, options)
     done = f"namespace {name} has policy {policy}"
-    _print_change(reply, done if reply.changed else f"{done} (it was so already)", output)
+    _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
 
 
 @namespace.command("list")
@@ -140,11 +147,11 @@ def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
 def delete(name: str, request_id: str | None, output: str, **options: Any) -> None:
     """Delete namespace NAME. It must have no hosts.
 
-    Its state store stays as it is. A new namespace of this name takes the store of its first host, whichever that is.
+    The state store is left untouched. If the namespace is recreated, it adopts whichever store its first host uses.
     """
     request = admin_pb2.DeleteNamespaceRequest(name=name, request_id=_ensure_request_id(request_id))
     _print_change(_change("DeleteNamespace", request, options), f"namespace {name} is deleted", output)
-    warn("a new namespace of this name takes the state store of its first host.")
+    warn("if recreated, the namespace adopts the state store of its first host.")
 
 
 @namespace.command("take-store")
@@ -152,14 +159,18 @@ def delete(name: str, request_id: str | None, output: str, **options: Any) -> No
 @_REQUEST_ID
 @query_options
 def take_store(name: str, request_id: str | None, output: str, **options: Any) -> None:
-    """Let a namespace take a new state store, or another cluster's.
+    """Adopt a new state store, or take over another cluster's.
 
-    Namespace NAME takes the store of the next host that joins. No state is copied. For another store, first stop the
-    hosts with the former one. If another cluster owns the store, first stop the hosts of that cluster: the hosts
-    of NAME join again, and serve when the other hosts' leases have run out.
+    Namespace NAME adopts the store of the next host that joins. No state is copied. When switching stores, first stop
+    the hosts that use the old one. If another cluster owns the store, first stop that cluster's hosts; the hosts of
+    NAME then rejoin, and start serving once the other cluster's leases have expired.
     """
     request = admin_pb2.TakeStoreRequest(namespace=name, request_id=_ensure_request_id(request_id))
-    _print_change(_change("TakeStore", request, options), f"namespace {name} takes its store as its hosts join", output)
+    _print_change(
+        _change("TakeStore", request, options),
+        f"namespace {name} will adopt the store of the next host that joins",
+        output,
+    )
 
 
 _HOST = click.argument("host", required=False, type=Name())
@@ -168,18 +179,18 @@ _LABELS = click.option(
     "labels",
     type=Label(),
     multiple=True,
-    help="Instead of HOST: all present hosts with this label. If repeated: those with all of the labels.",
+    help="Select all current hosts with this label instead of HOST. If repeated, hosts must match every label.",
 )
 
 
-_BEFORE_START = click.option("--before-start", is_flag=True, help="HOST is no member yet, and starts later.")
+_BEFORE_START = click.option("--before-start", is_flag=True, help="Allow a HOST that has not joined yet.")
 
 
 def _build_mark_request(
     host: str | None, labels: Sequence[tuple[str, str]], **fields: Any
 ) -> admin_pb2.MarkHostRequest:
     if bool(host) is bool(labels):
-        raise click.UsageError("give either HOST or --label KEY=VALUE")
+        raise click.UsageError("specify either HOST or --label KEY=VALUE")
     wanted = dict(labels)
     for key, value in labels:
         if value != wanted[key]:
@@ -229,13 +240,13 @@ def _make_mark_command(name: str, help_text: str, done: str, **mark: bool) -> cl
 
 cordon = _make_mark_command(
     "cordon",
-    "Give HOST no further slots, until `uncordon`. This outlives restarts of the host.",
+    "Stop assigning new slots to HOST. This lasts until `uncordon`, even if the host restarts.",
     "{host} is cordoned",
     cordoned=True,
 )
 uncordon = _make_mark_command(
     "uncordon",
-    "Let HOST get slots again after `cordon` or `drain`.",
+    "Undo `cordon` or `drain`, so that HOST gets slots again.",
     "{host} may get slots again",
     cordoned=False,
     draining=False,
@@ -246,14 +257,14 @@ uncordon = _make_mark_command(
 @_HOST
 @_LABELS
 @_NAMESPACE
-@click.option("--wait", "wait", is_flag=True, help="Return when HOST serves nothing any more.")
+@click.option("--wait", "wait", is_flag=True, help="Wait until HOST is fully drained.")
 @click.option(
     "--wait-timeout",
     "wait_timeout_ms",
     type=DurationMs(),
     default="5m",
     show_default=True,
-    help="How long --wait waits; then exit code 1, with the reason.",
+    help="Time limit for --wait. On timeout, print the reason and exit with code 1.",
 )
 @_REQUEST_ID
 @query_options
@@ -270,7 +281,7 @@ def drain(
 ) -> None:
     """Move all actors from HOST to other hosts.
 
-    HOST keeps its actors while no other host can take them. It gets no slots until `uncordon`, also after a restart.
+    HOST keeps any actors that no other host can take. It gets no new slots until `uncordon`, even if it restarts.
     """
     request = _build_mark_request(
         host, labels, namespace=namespace, draining=True, request_id=_ensure_request_id(request_id)
@@ -293,9 +304,9 @@ def drain(
         if time.monotonic() > deadline:
             raise problem
         time.sleep(0.2)
-    known = "serves nothing any more"
+    known = "is fully drained"
     if _fetch_policy(namespace, options) == Policy.EVENTUAL:
-        known = "owns no slots any more; when its last turns there end is not known under policy eventual"
+        known = "no longer owns slots; under policy eventual, its last turns may still be running"
     _print_change(reply, f"{_describe_target(host, labels)} {known}", output)
 
 
@@ -309,7 +320,7 @@ def _fetch_policy(namespace: str, options: dict[str, Any]) -> str:
 def _select_members(
     namespace: str, host: str | None, labels: Sequence[tuple[str, str]], options: dict[str, Any]
 ) -> list[admin_pb2.Member]:
-    """Return the member HOST, or all members with the labels. Raises RejectedError if there are none."""
+    """Return the members matching `host` or `labels`, raising RejectedError if there are none."""
     members = _list_members(namespace, options).members
     wanted = set(labels)
     found = [each for each in members if (each.name == host if host else wanted <= set(each.host.labels.items()))]
@@ -328,7 +339,7 @@ def _list_members(namespace: str, options: dict[str, Any]) -> admin_pb2.ListMemb
 
 
 def _format_names(members: Sequence[admin_pb2.Member]) -> str:
-    """Name the members, for an error about a host that is none."""
+    """List the members for an unknown-host error."""
     if not members:
         return "it has no members"
     return f"its members are {format_names([each.name for each in members])}"
@@ -338,7 +349,7 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
     """Raise RejectedError unless `host` is a member, has a mark or was a member within the last day."""
     reply = _list_members(namespace, options)
     if any(not each.host.address for each in reply.members):
-        return  # they are sidecars, and the leader refuses the change for that reason
+        return  # a sidecar namespace: let the leader reject the change
     known = {each.name for each in (*reply.members, *reply.marked)} | {each.name for each in reply.departed}
     if host not in known:
         text = (
@@ -350,11 +361,11 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
 
 
 def _warn_of_absent_marks(namespace: str, options: dict[str, Any]) -> None:
-    """Warn of drained or cordoned hosts that are no members now: the cluster does not know their labels."""
+    """Warn about absent hosts that remain drained or cordoned because the cluster does not know their labels."""
     try:
         reply = _list_members(namespace, options)
     except click.ClickException as error:
-        warn(f"whether absent hosts stay marked is not known: {error.message}")
+        warn(f"cannot check whether absent hosts stay marked: {error.message}")
         return
     marked = {each.name for each in reply.marked if each.cordoned or each.draining}
     if absent := sorted(marked - {each.name for each in reply.members}):
@@ -366,15 +377,17 @@ def _warn_without_receiver(namespace: str, options: dict[str, Any]) -> None:
     try:
         members = _list_members(namespace, options).members
     except click.ClickException as error:
-        warn(f"whether other hosts take over is not known: {error.message}")
+        warn(f"cannot check whether other hosts can take over: {error.message}")
         return
     for each in find_types_without_receiver(members):
         warn(str(each))
 
 
 def _list_still_serving(namespace: str, names: set[str], options: dict[str, Any]) -> list[str]:
-    """Return one line for each of these hosts that owns slots, or has not released slots that it lost. A host that left
-    may still serve until its lease ends."""
+    """Return one line for each named host that still owns slots or has yet to release reassigned ones.
+
+    This includes departed hosts, which may serve until their leases expire.
+    """
     owned = {each.name: each.slots for each in _list_members(namespace, options).members if each.name in names}
     request = admin_pb2.HandoffRequest(namespace=namespace)
     reply: admin_pb2.HandoffReply = call_cluster(
@@ -385,8 +398,8 @@ def _list_still_serving(namespace: str, names: set[str], options: dict[str, Any]
         awaited.update({giver.host: item.count for giver in item.givers})
     return [
         f"{name} still owns {owned.get(name, 0)} slots"
-        + (f" and has not let go of {awaited[name]} that it lost" if awaited[name] else "")
-        + (f": it finishes turns{turns}" if (turns := _describe_turns(reply.waiting, name)) else "")
+        + (f" and has not released {awaited[name]} reassigned slots" if awaited[name] else "")
+        + (f": it is finishing turns{turns}" if (turns := _describe_turns(reply.waiting, name)) else "")
         for name in sorted(names)
         if owned.get(name) or awaited[name]
     ]
@@ -402,13 +415,16 @@ def _list_still_serving(namespace: str, names: set[str], options: dict[str, Any]
 def weight(
     host: str, weight: int, *, before_start: bool, namespace: str, request_id: str | None, output: str, **options: Any
 ) -> None:
-    """Give HOST a share of slots in proportion to WEIGHT. 0: the weight from the host's own settings."""
+    """Give HOST a share of slots proportional to WEIGHT.
+
+    A WEIGHT of 0 restores the host's configured weight.
+    """
     request = admin_pb2.MarkHostRequest(
         namespace=namespace, host=host, weight=weight, request_id=_ensure_request_id(request_id)
     )
     if not before_start:
         _require_known(namespace, host, options)
-    text = f"weight {weight}" if weight else "the weight from its own settings; `callboard drain` takes all its slots"
+    text = f"weight {weight}" if weight else "its configured weight; use `callboard drain` to remove all its slots"
     _print_change(_change("MarkHost", request, options), f"{host} has {text}", output)
 
 
@@ -418,9 +434,14 @@ def weight(
 @_REQUEST_ID
 @query_options
 def remove(host: str, namespace: str, request_id: str | None, output: str, **options: Any) -> None:
-    """Remove HOST from its namespace. If it still runs, it stops its actors and joins again as a new host.
+    """Remove HOST from its namespace.
 
-    For a host that has vanished: acknowledge its loss, so that `doctor` and the alerts report it no more.
+    A host that is still running stops its actors and rejoins as a new host. For a vanished host, this acknowledges the
+    loss so that `doctor` and the alerts stop reporting it.
+    \f
+
+    Raises:
+        RejectedError: No host was removed.
     """
     request = admin_pb2.RemoveHostRequest(namespace=namespace, host=host, request_id=_ensure_request_id(request_id))
     reply = _change("RemoveHost", request, options)
@@ -435,11 +456,11 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
 @_NAMESPACE
 @query_options
 def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:
-    """Cancel the turn that an actor finishes at its former host.
+    """Cancel a turn still running on an actor's previous host.
 
-    `callboard handoff` shows such turns, with TYPE and ID of the actor. The former host gets the request when it next
-    renews its lease. The new host serves the actor when the turn has ended. The turn's caller gets an error, and cannot
-    know how much of the turn was done.
+    `callboard handoff` lists these turns with the actor's TYPE and ID. The previous host receives the request at its
+    next lease renewal, and the new host serves the actor once the turn has ended. The turn's caller gets an error and
+    cannot tell how much of the turn was executed.
     """
     request = admin_pb2.CancelTurnRequest(namespace=namespace, actor_type=actor_type, actor_id=actor_id)
     require_one_cluster(options)
@@ -452,15 +473,18 @@ def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **option
 
 
 @click.command()
-@click.option("--namespace", default="", help="Only this namespace.")
+@click.option("--namespace", default="", help="Show only this namespace.")
 @add_watch_option
 @query_options
 def handoff(namespace: str, output: str, **options: Any) -> None:
-    """Show which slots wait for their handoff, and for whom.
+    """Show pending slot handoffs and what blocks them.
 
-    The tables show silent hosts, slots that wait for their former host, and turns that still run there. `callboard
-    cancel` cancels such a turn; the other actors of its slot are served meanwhile. `callboard doctor` names
-    actor types that have no host.
+    Lists silent hosts, slots waiting for their previous host, and turns still running there. Such a turn blocks only
+    its own actor; use `callboard cancel` to cancel it. Use `callboard doctor` to find actor types that have no host.
+    \f
+
+    Raises:
+        UnknownError: The leader is unreachable or there is no quorum.
     """
     request = admin_pb2.HandoffRequest(namespace=namespace)
     try:
@@ -470,7 +494,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
     except UnknownError as error:
         if NO_QUORUM not in error.message:
             raise
-        text = "no majority of the replicas runs and is connected, so nobody can say. callboard doctor says why"
+        text = "cannot list handoffs: no majority of the replicas is running and connected. Run `callboard doctor`"
         raise UnknownError(text) from None
     stuck = find_types_without_receiver(_list_members(namespace, options).members)
 
@@ -482,7 +506,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
         if reply.silent:
             console.print(build_table([_format_silent(each) for each in reply.silent]))
         for fences in describe_fence_waits(reply.waiting):
-            console.print(f"{fences}: callboard doctor says what keeps the leader")
+            console.print(f"{fences}: run `callboard doctor` for the cause")
         former_owners = [item for item in reply.waiting if not waits_for_leader(item)]
         if former_owners:
             console.print(build_table(_format_waiting(former_owners)))
@@ -491,11 +515,11 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
             console.print("", build_table(turns), sep="\n")
         if reply.waiting:
             if reply.left_out:
-                console.print(f"and {reply.left_out} more, which do not fit into one answer")
+                console.print(f"and {reply.left_out} more (response truncated)")
         elif not reply.members and not reply.empty_namespaces:
-            console.print("there is no namespace of hosts in Python, and Dapr sidecars have no slots")
+            console.print("no namespace has Python hosts, and Dapr sidecars have no slots")
         elif reply.members and not reply.silent and not stuck:
-            console.print("no slot waits for a handoff")
+            console.print("no handoffs are pending")
 
     print_reply(reply, output, show)
 
@@ -506,12 +530,12 @@ def _format_silent(member: admin_pb2.Member) -> dict[str, str]:
         "silent host": member.name,
         "slots": str(member.slots),
         "last renewal": f"{format_duration(member.heard_ago_ms)} ago",
-        "others get them": f"in {format_duration(member.removed_in_ms)}",
+        "reassigned": f"in {format_duration(member.removed_in_ms)}",
     }
 
 
 def _format_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, str]]:
-    """Return one row for all slots of a type that have the same owner and wait for the same hosts."""
+    """Group waiting slots into one row per actor type, owner and set of blocking hosts."""
     rows: dict[tuple[str, ...], list[admin_pb2.WaitingSlots]] = {}
     for item in items:
         givers = [
@@ -532,7 +556,7 @@ def _format_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, s
             "owner": owner,
             "waited": format_duration(max(item.waited_ms for item in same)),
             "for": hosts,
-            "which": why,
+            "reason": why,
             "at most": left,
         }
         for (namespace, actor_type, owner, hosts, why, left), same in rows.items()
@@ -540,20 +564,20 @@ def _format_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[dict[str, s
 
 
 def _format_last_turns(item: admin_pb2.WaitingSlots, giver: admin_pb2.SlotGiver) -> Iterable[dict[str, str]]:
-    """Return one row for each actor that still finishes a turn at a former host of its slot."""
+    """Yield one row for each actor that is still running a turn on its previous host."""
     turns = {turn.actor_id: turn for turn in giver.turns}
     for actor_id in giver.retained:
         turn = turns.get(actor_id)
         yield {
             "actor": f"{item.actor_type}/{escape_unprintable(actor_id)}",
             "method": turn.method if turn else "",
-            "runs for": format_duration(turn.runs_ms) if turn else "",
-            "at": giver.host,
+            "running for": format_duration(turn.runs_ms) if turn else "",
+            "host": giver.host,
         }
 
 
 def _describe_turns(items: Iterable[admin_pb2.WaitingSlots], host: str) -> str:
-    """Name the actors that still finish a turn at a former host of their slots; empty if there are none."""
+    """List the moved actors that are still running a turn on `host`, or return an empty string."""
     actors = sorted(
         f"{item.actor_type}/{escape_unprintable(actor_id)}{turns.get(actor_id, '')}"
         for item in items
@@ -566,5 +590,5 @@ def _describe_turns(items: Iterable[admin_pb2.WaitingSlots], host: str) -> str:
 
 
 def _describe_method(turn: host_pb2.MovedTurn) -> str:
-    """Name the method of a turn, and how long the turn has run."""
+    """Format a turn's method name and running time."""
     return f".{turn.method} (for {format_duration(turn.runs_ms)})"

@@ -1,4 +1,4 @@
-"""`callboard new`: writes a small application."""
+"""`callboard new`: create a sample application."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NAME = "NAME"
 """The placeholder for the application's name in the files."""
 
 NEXT = """\
-{directory} has a small application. Start it, together with a server:
+Created a sample application in {directory}. Start it with a local server:
 
   cd {directory}
   callboard dev -- python app.py
@@ -32,9 +32,9 @@ Its test needs no server:
 @click.command()
 @click.argument("directory", metavar="NAME", type=click.Path(path_type=Path))
 def new(directory: Path) -> None:
-    """Write a small application into a new directory. It has a host, a program that calls it, and a test."""
+    """Create a sample application in a new directory. It includes a host, a client and a test."""
     if not re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?", directory.name):
-        raise click.UsageError(f"NAME {directory.name!r} is not made of letters, digits, dots, dashes and underscores")
+        raise click.UsageError(f"NAME {directory.name!r} must consist of letters, digits, dots, dashes and underscores")
     try:
         directory.mkdir(parents=True)
         for name in ("app.py", "call.py", "test_app.py", "pyproject.toml"):

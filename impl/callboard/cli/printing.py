@@ -1,4 +1,4 @@
-"""Prints replies as tables, which are never cut, or as JSON for programs."""
+"""Table and JSON output for CLI commands."""
 
 from __future__ import annotations
 
@@ -21,38 +21,38 @@ NAMES_SHOWN_MAX = 10
 
 
 def build_table(rows: Sequence[Mapping[str, str]]) -> Table:
-    """Make a table of rows, which have their values by column. It leaves out columns without any value."""
+    """Build a table from rows keyed by column name, omitting empty columns."""
     columns = [name for name in rows[0] if any(row[name] for row in rows)]
     return _make_table(columns, ([row[name] or "-" for name in columns] for row in rows), box.SIMPLE_HEAD)
 
 
 def build_facts_table(title: str, value: str, facts: Mapping[str, str]) -> Table:
-    """Make a table of names and values, below a title and its value."""
+    """Build a two-column table of names and values, headed by `title` and `value`."""
     return _make_table((title, value), facts.items(), None)
 
 
 def _make_table(heading: Iterable[str], rows: Iterable[Iterable[str]], lines: box.Box | None) -> Table:
     table = Table(box=lines, padding=(0, 1, 0, 0), pad_edge=False, show_edge=False)
     for column in heading:
-        table.add_column(column, overflow="fold")  # long cells are folded, not cut
+        table.add_column(column, overflow="fold")  # never truncate a cell
     for row in rows:
         table.add_row(*row)
     return table
 
 
 def format_duration(milliseconds: int) -> str:
-    """Return a measured time as people read it: 3.2s, 1m30s."""
+    """Format a measured duration, rounded down: 3.2s, 1m30s."""
     step = 100 if milliseconds < 10_000 else 1000
     return format_duration_ms(milliseconds // step * step)
 
 
 def format_timestamp(wall_ms: int) -> str:
-    """Return milliseconds since 1970 as people and programs read them: 2026-12-25T18:30:08Z."""
+    """Format Unix time in milliseconds as ISO 8601: 2026-12-25T18:30:08Z."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(wall_ms // 1000))
 
 
 def format_age(seconds: int) -> str:
-    """Return a past time as people read it: 45s ago, 3h20m ago."""
+    """Format the age of an event: 45s ago, 3h20m ago."""
     return f"{format_duration(1000 * (max(1, seconds) if seconds < 600 else seconds // 60 * 60))} ago"
 
 
@@ -62,14 +62,14 @@ def format_times(count: int) -> str:
 
 
 def make_console() -> Console:
-    """Return standard output without markup: names of hosts may look like it."""
-    # In a pipe or file nothing is cut or folded.
+    """Return a console for standard output. Markup is disabled because host names may resemble it."""
+    # Do not wrap output that goes to a pipe or file.
     width = None if sys.stdout.isatty() else 100_000
     return Console(width=width, markup=False, emoji=False, highlight=False)
 
 
 def escape_unprintable(text: str) -> str:
-    """Escape control characters, which may stand in ids of actors, and which a terminal would obey."""
+    """Escape control characters so that untrusted text, such as an actor id, cannot control the terminal."""
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
@@ -89,9 +89,9 @@ def print_reply(reply: Message, output: str, show: Callable[[Console], None]) ->
 
 
 def _unquote_numbers(printed: Any, value: Any) -> Any:
-    """Return `printed`, protobuf's JSON for `value`, with numbers where protobuf quotes integers of 64 bits.
+    """Return `printed`, the protobuf JSON form of `value`, with 64-bit integers as numbers instead of strings.
 
-    Protobuf's own option still quotes those above 2**53, and the versions of tables are that large after a restore.
+    Protobuf's own option still quotes integers above 2**53, which table versions exceed after a restore.
     """
     if isinstance(value, Message):
         return {name: _unquote_numbers(each, getattr(value, name)) for name, each in printed.items()}
@@ -101,12 +101,12 @@ def _unquote_numbers(printed: Any, value: Any) -> Any:
 
 
 def to_json_keys(facts: Mapping[str, int | str]) -> dict[str, int | str]:
-    """Return the facts under names without spaces, and without explanations in parentheses."""
-    return {name.partition(" (")[0].replace(" ", "_"): value for name, value in facts.items()}
+    """Convert display labels to JSON keys."""
+    return {name.replace(" ", "_"): value for name, value in facts.items()}
 
 
 def print_facts(title: str, facts: Mapping[str, int | str], output: str) -> None:
-    """Print names and values, one pair a line."""
+    """Print name-value pairs as a table or as JSON."""
     if output == "json":
         click.echo(json.dumps(to_json_keys(facts)))
         return
@@ -114,5 +114,5 @@ def print_facts(title: str, facts: Mapping[str, int | str], output: str) -> None
 
 
 def warn(text: str) -> None:
-    """Print a warning on standard error, where it does not mix with JSON."""
+    """Print a warning to standard error, keeping it out of JSON output."""
     click.echo(f"Warning: {text}", err=True)

@@ -1,4 +1,4 @@
-"""`callboard status`, `members` and `lookup`; and how every command sends requests to replicas."""
+"""`callboard status`, `members` and `lookup`, and the admin client that all commands share."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from callboard.server.admin.service import SERVICE
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import explain_fault
 from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
-from callboard.transport.grpc_transport import NO_CONNECTION, GrpcTransport
+from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles
 from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice, parse_redirect
@@ -44,24 +44,25 @@ from callboard.util.futures import TimeLimit
 _WAIT = DurationMs("1ms", "1h")
 
 _NOT_DONE = (ONLY_THE_LEADER, NOTHING_CHANGED)
-"""An error with one of these texts means that surely nothing was changed."""
+"""Markers, shared with the server, of errors after which the request definitely had no effect."""
 
 Reply = TypeVar("Reply")
 ReplyMessage = TypeVar("ReplyMessage", bound=Message)
 Call = Callable[[Channel], Awaitable[Reply]]
-"""A call of the admin service over a channel."""
+"""An admin RPC, ready to run on a channel."""
 
 
 class RejectedError(click.ClickException):
-    """A replica refused the request. Exit code 1."""
+    """The request was rejected (exit code 1)."""
 
     exit_code = 1
 
 
 class UnknownError(click.ClickException):
-    """No replica could answer, or no quorum confirmed the answer. Exit code 3 (2 is for wrong usage).
+    """No replica responded, or no quorum confirmed the response (exit code 3).
 
-    `may_be_done`: a replica may have carried out the request.
+    Attributes:
+        may_be_done: Whether a replica may have executed the request.
     """
 
     exit_code = 3
@@ -79,7 +80,7 @@ connection_options = stack_decorators(
         default=REPLICA_DEFAULT,
         show_default=True,
         envvar=REPLICAS_VARIABLE,
-        help="Replicas to ask, in this order, until one can answer.",
+        help="Replica addresses, tried in order.",
     ),
     *(
         click.option(
@@ -88,22 +89,22 @@ connection_options = stack_decorators(
             envvar=f"CALLBOARD_TLS_{kind.upper()}_FILE",
             help=text,
         )
-        for kind, text in (("ca", "Authorities; turns TLS on."), ("cert", "Client certificate."), ("key", "Its key."))
+        for kind, text in (("ca", "CA bundle; enables TLS."), ("cert", "Client certificate."), ("key", "Client key."))
     ),
-    click.option(
-        "--timeout", "timeout_ms", type=_WAIT, default="5s", show_default=True, help="How long to wait for an answer."
-    ),
+    click.option("--timeout", "timeout_ms", type=_WAIT, default="5s", show_default=True, help="Request timeout."),
 )
-"""Options of all commands that ask replicas."""
-output_option = click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True)
+"""Options shared by all commands that connect to replicas."""
+output_option = click.option(
+    "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="Output format."
+)
 query_options = stack_decorators(connection_options, output_option)
-"""Options of commands that print tables or JSON."""
+"""Connection options plus --output."""
 
 
 def add_watch_option(function: Callable[..., None]) -> Callable[..., None]:
-    """Add --watch, which repeats the command until Ctrl-C, also after errors."""
+    """Add --watch, which repeats the command until Ctrl-C, even after errors."""
 
-    @click.option("--watch", "watch_ms", type=_WAIT, help="Ask again after this time, until Ctrl-C.")
+    @click.option("--watch", "watch_ms", type=_WAIT, help="Refresh at this interval until Ctrl-C.")
     @functools.wraps(function)
     def command(*, watch_ms: int | None, **options: Any) -> None:
         if watch_ms is None:
@@ -125,7 +126,11 @@ def add_watch_option(function: Callable[..., None]) -> Callable[..., None]:
 
 
 def open_channel(address: str, options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA) -> Channel:
-    """A channel to a replica or host, with TLS if the options name files. Raises click.UsageError."""
+    """Return a channel to a replica or host, using TLS if --tls-ca-file is set.
+
+    Raises:
+        click.UsageError: The TLS options are incomplete or their files are unusable.
+    """
     if options["tls_ca_file"] is None:
         for name in ("tls_cert_file", "tls_key_file"):
             if options[name] is not None:
@@ -142,7 +147,7 @@ def open_channel(address: str, options: dict[str, Any], expects: ServingIdentity
 def make_unary_call(
     method: str, request: Message, reply_class: type[ReplyMessage], options: dict[str, Any]
 ) -> Call[ReplyMessage]:
-    """Return the call of a method with one request and one reply. A list of members may take several calls."""
+    """Build a unary admin call. A paginated member list is fetched in full."""
 
     async def call(channel: Channel) -> ReplyMessage:
         timeout_ms = options["timeout_ms"]
@@ -159,7 +164,7 @@ def make_unary_call(
 
 
 def make_stream_call(method: str, requests: Sequence[Message], timeout_ms: int) -> Call[list[bytes]]:
-    """Return the call of a method with a stream of requests and replies. The replies come as bytes."""
+    """Build a streaming admin call that returns the encoded replies."""
 
     async def call(channel: Channel) -> list[bytes]:
         stream, replies = channel.stream(f"/{SERVICE}/{method}"), []
@@ -171,7 +176,7 @@ def make_stream_call(method: str, requests: Sequence[Message], timeout_ms: int) 
                 while (reply := await stream.read()) is not None:
                     replies.append(reply)
         except TimeoutError:
-            raise StatusError(Code.DEADLINE_EXCEEDED, f"no answer within {timeout_ms / 1000:g} s") from None
+            raise StatusError(Code.DEADLINE_EXCEEDED, f"no response within {timeout_ms / 1000:g} s") from None
         finally:
             stream.close()
         return replies
@@ -180,10 +185,10 @@ def make_stream_call(method: str, requests: Sequence[Message], timeout_ms: int) 
 
 
 def retry_connect(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
-    """Return a call that waits for its connection as long as --timeout says, and not only one second.
+    """Return a call that retries the one-second connection attempt until --timeout is used up.
 
-    The call has one attempt for each second. Attempts are counted and not timed, since this process may stand still
-    too. An attempt without a connection has sent nothing, so that changes may be repeated too.
+    Attempts are counted rather than timed because this process may itself be stalled. Retrying is safe even for writes,
+    since nothing is sent without a connection.
     """
 
     async def retry(channel: Channel) -> Reply:
@@ -199,17 +204,24 @@ def retry_connect(call: Call[Reply], options: dict[str, Any]) -> Call[Reply]:
 
 
 def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = True) -> Reply:
-    """Send a request to one replica after the other, until one can answer it; last to the leader that they name.
+    """Send a request to each replica in turn until one handles it, falling back to the leader that they report.
 
-    A replica that accepts no connection within a second may be frozen, so the others are asked first. It may also be
-    busy: if they cannot answer, and if `waits`, it is asked again `retry_connect`.
+    A replica that does not accept a connection within a second may be frozen, so the others are tried first.
+
+    Args:
+        call: The request to send.
+        options: The command's connection options.
+        waits: Whether to retry slow replicas with the full timeout if all others fail.
+
+    Returns:
+        The first successful reply.
 
     Raises:
-        RejectedError: a replica refused the request.
-        UnknownError: no replica answered, has a quorum, or leads if only the leader can answer.
-        click.UsageError: files of TLS cannot be read.
+        RejectedError: A replica rejected the request.
+        UnknownError: No replica responded, there is no quorum, or the request needs a leader and none was reached.
+        click.UsageError: The TLS files are unusable.
     """
-    problems: dict[str, list[str]] = {}  # with the addresses that have each
+    problems: dict[str, list[str]] = {}  # error message -> addresses
     may_be_done = False
     followers: list[str] = []
     slow: list[str] = []
@@ -221,11 +233,11 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
             )
         except StatusError as error:
             code, text = error.code, " ".join(error.text.split())
-            if text == NO_CONNECTION and is_first_try and waits:
+            if error.failure is ConnectFailure.TIMEOUT and is_first_try and waits:
                 slow.append(address)
                 continue
             if code is Code.UNIMPLEMENTED:
-                text = "another service than a replica's answers there, or an older version"
+                text = "the server is not a callboard replica, or runs an older version"
             elif ONLY_THE_LEADER not in text and code not in NO_REPLY:
                 raise RejectedError(f"{address}: {code}: {text}") from None
             elif error.sent and not any(words in text for words in _NOT_DONE):
@@ -235,18 +247,20 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
             problems.setdefault(add_advice(text), []).append(address)
     causes = "; ".join(f"{', '.join(addresses)}: {text}" for text, addresses in problems.items())
     if all(ONLY_THE_LEADER in text for text in problems):
-        advice = "Give the addresses of all replicas with --address"
+        advice = "Pass all replica addresses with --address"
         if all(text.endswith(LEADER_NOT_KNOWN) for text in problems):
-            advice = "Repeat the command after an election; if none succeeds, `callboard doctor` says why"
-        raise UnknownError(f"the leader was not reached: {causes}. {advice}")
+            advice = "Retry after the election; if no leader is elected, run `callboard doctor`"
+        raise UnknownError(f"cannot reach the leader: {causes}. {advice}")
     if all(parse_redirect(text) for text in problems):
-        raise UnknownError(f"{causes}. Give the new addresses with --address", may_be_done=may_be_done)
-    raise UnknownError(f"no replica could answer: {causes}", may_be_done=may_be_done)
+        raise UnknownError(f"{causes}. Pass the new addresses with --address", may_be_done=may_be_done)
+    raise UnknownError(f"no replica is available: {causes}", may_be_done=may_be_done)
 
 
 def _find_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[str]:
-    """Yield the address of the leader that the last of the followers names, if it was not asked yet. The replica there
-    has to lead the same group: from this computer, the address may lead to another cluster."""
+    """Yield the leader address reported by the last follower, unless it was already tried.
+
+    The replica at that address is verified first: from this machine, the address may reach a different cluster.
+    """
     if not followers:
         return
     status = retry_connect(
@@ -262,9 +276,17 @@ def _find_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[
 
 
 def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was changed") -> None:
-    """Raise RejectedError if the replicas that answer within a second, and know a leader, belong to several clusters.
+    """Check that all addresses belong to the same cluster.
 
-    Asks nobody if there is only one address. Raises click.UsageError if files of TLS cannot be read.
+    Replicas that know no leader or do not respond within a second are ignored. A single address is not checked.
+
+    Args:
+        options: The command's connection options.
+        outcome: Prefix for the error message.
+
+    Raises:
+        RejectedError: The replicas belong to different clusters.
+        click.UsageError: The TLS files are unusable.
     """
     clusters: dict[str, list[str]] = {}
     status = make_unary_call(
@@ -281,7 +303,7 @@ def require_one_cluster(options: dict[str, Any], outcome: str = "nothing was cha
 
 
 def _get_runner() -> asyncio.Runner:
-    """The event loop of the whole command: gRPC tells a loop also of channels that are closed already."""
+    """Return the event loop shared by the whole command; gRPC posts events to it even after a channel is closed."""
     context = click.get_current_context().find_root()
     if __name__ not in context.meta:
         context.meta[__name__] = context.with_resource(asyncio.Runner())
@@ -300,9 +322,14 @@ async def _call_replica(address: str, call: Call[Reply], options: dict[str, Any]
 def read_linearizable(
     method: str, request: Any, reply_class: type[ReplyMessage], options: dict[str, Any]
 ) -> tuple[ReplyMessage, str]:
-    """Ask as `call_cluster` does, and have a quorum confirm the reply. Raises the same errors.
+    """Perform a linearizable read, falling back to a possibly stale read if there is no quorum.
 
-    Without a quorum, return what one replica knows, which may be old, and one line that says so; else an empty line.
+    Returns:
+        The reply and a staleness warning, which is empty if a quorum confirmed the read.
+
+    Raises:
+        RejectedError: A replica rejected the linearizable read.
+        UnknownError: The fallback failed too.
     """
     request.linearizable = True
     try:
@@ -313,12 +340,12 @@ def read_linearizable(
     try:
         reply = call_cluster(make_unary_call(method, request, reply_class, options), options)
     except RejectedError as error:
-        raise UnknownError(f"{unconfirmed}. What one replica knows may be old: {error.message}") from None
-    return reply, f"no quorum confirms this, it may be old: {unconfirmed}"
+        raise UnknownError(f"{unconfirmed}. One replica's possibly stale response: {error.message}") from None
+    return reply, f"not confirmed by a quorum and may be stale: {unconfirmed}"
 
 
 def print_read_result(reply: Message, unconfirmed: str, output: str, show: Callable[[Console], None]) -> None:
-    """Print what `read_linearizable` returned. If no quorum confirmed it: with a warning, and exit code 3."""
+    """Print the result of `read_linearizable`. If it is unconfirmed, warn and exit with code 3."""
     if unconfirmed:
         warn(unconfirmed)
     print_reply(reply, output, show)
@@ -330,7 +357,7 @@ def print_read_result(reply: Message, unconfirmed: str, output: str, show: Calla
 @add_watch_option
 @query_options
 def status(output: str, **options: Any) -> None:
-    """Show role, leader, engine and namespaces of a replica."""
+    """Show a replica's role, leader, engine and namespaces."""
     request = admin_pb2.StatusRequest(health=True)
     reply, unconfirmed = read_linearizable("Status", request, admin_pb2.StatusReply, options)
     for certificate in reply.health.certificates:
@@ -355,7 +382,7 @@ def status(output: str, **options: Any) -> None:
             if peer.last_error and not peer.connected:
                 facts[f"no link to {peer.replica_id}"] = peer.last_error
         if reply.restore_awaited:
-            facts["admits nobody"] = reply.restore_awaited
+            facts["not accepting hosts"] = reply.restore_awaited
         console.print(build_facts_table("replica", reply.replica_id, facts))
         if reply.namespaces:
             console.print(
@@ -366,7 +393,7 @@ def status(output: str, **options: Any) -> None:
 
 
 def describe_namespace(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
-    """Return the columns that each table of namespaces begins with."""
+    """Return the leading columns common to all namespace tables."""
     return {
         "namespace": item.name,
         "policy": item.policy,
@@ -385,11 +412,11 @@ def _format_namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[s
 
 
 @click.command()
-@click.option("--namespace", default="", help="Only this namespace.")
+@click.option("--namespace", default="", help="Show only this namespace.")
 @add_watch_option
 @query_options
 def members(output: str, namespace: str, **options: Any) -> None:
-    """Show the hosts, and those that were lost in the last day."""
+    """List hosts, including those lost in the last day."""
     request = admin_pb2.ListMembersRequest(namespace=namespace)
     reply, unconfirmed = read_linearizable("ListMembers", request, admin_pb2.ListMembersReply, options)
     for address in options["addresses"][1:]:
@@ -400,10 +427,10 @@ def members(output: str, namespace: str, **options: Any) -> None:
 
     def show(console: Console) -> None:
         console.print(
-            build_table([_format_row(each) for each in reply.members]) if reply.members else "no host is a member"
+            build_table([_format_row(each) for each in reply.members]) if reply.members else "no hosts are registered"
         )
         if reply.members and not reply.leading:
-            console.print(f"{reply.replica_id} answered, a follower: only the leader knows which hosts are silent.")
+            console.print(f"Response from follower {reply.replica_id}: only the leader knows which hosts are silent.")
         for line in filter(None, map(_format_losses, reply.departed)):
             console.print(line)
         for each in reply.members:
@@ -411,18 +438,18 @@ def members(output: str, namespace: str, **options: Any) -> None:
                 console.print(f"{each.namespace}/{each.name} is {fault}")
         for each in reply.marked:
             marks = [name for name in ("cordoned", "draining", "weight") if getattr(each, name)]
-            console.print(f"marked, but no member of namespace {each.namespace}: {each.name} ({', '.join(marks)})")
+            console.print(f"marked, but not a member of namespace {each.namespace}: {each.name} ({', '.join(marks)})")
 
     print_read_result(reply, unconfirmed, output, show)
 
 
 def _format_losses(host: admin_pb2.HostDepartures) -> str:
-    """One line about a host that was lost in the last day; empty for one that only left in order."""
+    """Summarize a host's losses in the last day. Return an empty string if it only left gracefully."""
     lost = [each for each in host.departures if each.is_loss]
     if not lost:
         return ""
     now = "has vanished" if host.has_vanished else "is back" if host.is_member else "is gone"
-    now = "comes and goes" if len(list_recent_losses(host)) >= FLAPS else now
+    now = "is flapping" if len(list_recent_losses(host)) >= FLAPS else now
     count = ("at least " if len(host.departures) == DEPARTURES_MAX else "") + format_times(len(lost))
     return (
         f"{host.namespace}/{host.name} {now}: lost {count}, last {format_age(lost[-1].ago_s)}, when {lost[-1].reason}"
@@ -430,7 +457,6 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
 
 
 def _format_row(member: admin_pb2.Member) -> dict[str, str]:
-    """A member's line in the table: each column with its value."""
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
     if member.drained_for:
         marks.append("auto-drained")
@@ -453,7 +479,7 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
-@click.option("--namespace", default="default", show_default=True, type=Name())
+@click.option("--namespace", default="default", show_default=True, type=Name(), help="The actor's namespace.")
 @query_options
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
     """Show which host owns the actor or key ID of type TYPE."""

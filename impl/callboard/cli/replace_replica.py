@@ -1,4 +1,4 @@
-"""`callboard replica replace`: gives a replica that lost its data directory a new one, while the others serve."""
+"""`callboard replica replace`: online replacement of a replica that lost its data directory."""
 
 from __future__ import annotations
 
@@ -22,17 +22,21 @@ from callboard.protos.generated import admin_pb2
 @click.argument("ticket", type=click.Path(path_type=Path, dir_okay=False))
 @connection_options
 def replace(replica_id: str, ticket: Path, **options: Any) -> None:
-    """Replace replica ID, which lost its disk, while the others serve.
+    """Replace replica ID while the others keep serving.
 
-    All other replicas have to run, and --address names them all. They refuse the lost directory from now on, and elect
-    a leader once more; hosts keep their leases. Move the file TICKET, which this command writes, to the computer of
-    replica ID, and run there:
+    All other replicas must be running and listed in --address. They permanently reject the lost directory and hold a
+    new election; hosts keep their leases. Move the TICKET file that this command writes to the machine of replica ID
+    and run there:
 
     \b
     callboard replica create --data-dir NEW TICKET
     callboard serve --data-dir NEW ...             with the same flags as before
 
-    The replica catches up, and then votes again. Repeat this command if it was interrupted.
+    The replica votes again once it has caught up. If this command is interrupted, run it again.
+    \f
+
+    Raises:
+        UnknownError: A replica did not accept the ticket, or the quorum did not recover.
     """
     if not _is_ticket(ticket):
         require_unused(ticket)
@@ -52,14 +56,15 @@ def replace(replica_id: str, ticket: Path, **options: Any) -> None:
     _await_quorum(tuple(survivors.values()), options, started)
     pause_s = time.monotonic() - started
     click.echo(
-        f"{', '.join(survivors)} refuse the former directory of {replica_id}; a quorum was back in {pause_s:.1f} s.\n"
-        f"Move {ticket} to the computer of {replica_id}. Stop {replica_id} if it runs, and run there:\n"
-        f"callboard replica create --data-dir NEW {ticket}\nThen start {replica_id} with NEW."
+        f"{', '.join(survivors)} now reject the old directory of {replica_id}; a quorum was back in {pause_s:.1f} s.\n"
+        f"Move {ticket} to the machine of {replica_id}. Stop {replica_id} if it is running, and run there:\n"
+        f"callboard replica create --data-dir NEW {ticket}\n"
+        f"Then start {replica_id} with NEW."
     )
 
 
 def _is_ticket(file: Path) -> bool:
-    """Whether `file` has a ticket, such as an interrupted run of the command leaves."""
+    """Return whether `file` contains a ticket, for example from an interrupted run."""
     try:
         return file.is_file() and bool(decode_ticket(file.read_text()))
     except (OSError, UnicodeDecodeError, EngineError):
@@ -67,8 +72,12 @@ def _is_ticket(file: Path) -> bool:
 
 
 def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
-    """Return the addresses of all other replicas by id. Raises RejectedError if one does not answer, or has a link to
-    the lost replica."""
+    """Return the addresses of all other replicas, keyed by id.
+
+    Raises:
+        RejectedError: `replica_id` is unknown or still connected, or another replica is missing or empty.
+        UnknownError: No other replica responded.
+    """
     found: dict[str, admin_pb2.StatusReply] = {}
     addresses: dict[str, str] = {}
     for address in options["addresses"]:
@@ -78,27 +87,25 @@ def _find_survivors(replica_id: str, options: dict[str, Any]) -> dict[str, str]:
                 make_unary_call("Status", request, admin_pb2.StatusReply, options), {**options, "addresses": (address,)}
             )
         except UnknownError:
-            continue  # probably the lost one; the others that are missing are named below
+            continue  # probably the lost replica; other missing ones are reported below
         if reply.replica_id != replica_id:
             found[reply.replica_id], addresses[reply.replica_id] = reply, address
     if not found:
-        raise UnknownError("no replica answered: name the others with --address")
+        raise UnknownError("no replica responded: list the other replicas in --address")
     peers = {peer.replica_id for reply in found.values() for peer in reply.health.peers}
     if replica_id not in peers:
         raise RejectedError(f"{replica_id} is not one of {', '.join(sorted(peers | found.keys()))}")
     for name, reply in found.items():
         if replica_id in {peer.replica_id for peer in reply.health.peers if peer.connected}:
-            raise RejectedError(
-                f"{replica_id} runs, and {name} is connected with it. Stop it first if it is to be replaced"
-            )
+            raise RejectedError(f"{replica_id} is still running and connected to {name}. Stop it before replacing it")
     empty = sorted(name for name, reply in found.items() if reply.health.never_met)
     missing = sorted(peers - found.keys() - {replica_id})
     if empty or missing:
-        how = "started with an empty directory" if empty else "did not answer, or is missing from --address"
+        how = "started with an empty directory" if empty else "did not respond or is missing from --address"
         cause = f"{', '.join(empty or missing)} {how}"
         raise RejectedError(
-            f"all other replicas have to accept the change, and {cause}. If several disks are lost, "
-            "`callboard resize` moves a cluster that has a quorum; `callboard doctor` says how to save one without"
+            f"all other replicas must accept the change, but {cause}. If several disks are lost, use `callboard "
+            "resize` if the cluster has a quorum; otherwise see `callboard doctor` for recovery steps"
         )
     return dict(sorted(addresses.items()))
 
@@ -121,7 +128,9 @@ def _await_quorum(addresses: tuple[str, ...], options: dict[str, Any], started: 
             )
         except UnknownError as error:
             if time.monotonic() - started > 30:
-                raise UnknownError(f"all accepted, but they find no quorum: {error.message}") from None
+                raise UnknownError(
+                    f"all replicas accepted the ticket, but there is still no quorum: {error.message}"
+                ) from None
             time.sleep(0.1)
         else:
             return

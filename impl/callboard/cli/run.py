@@ -1,9 +1,8 @@
-"""`callboard run -- COMMAND`: a parent process that reports the death of its host to the cluster.
+"""`callboard run -- COMMAND`: a supervisor that reports its host's death to the cluster.
 
-The leader grants the slots of a silent host to other hosts only when its lease has run out, because the host might
-still run. The kernel reports the death of a process at once. The parent is also the subreaper of all its descendants:
-it inherits the children of each process that ends. So when a host's process is dead and the parent has no child but
-COMMAND, no process that the host started runs any more.
+The leader cannot reassign a silent host's slots until the lease expires, because the host might still be running. A
+parent process learns of the death immediately. It also acts as a subreaper and adopts all orphaned descendants, so once
+the host is dead and the parent has no child other than COMMAND, nothing that the host started is still running.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from callboard.util.stderr import queue_stderr
 
 PR_SET_CHILD_SUBREAPER = 36
 SI_KERNEL = 0x80
-"""`si_code` of a signal that the terminal sent, to the command as well as to this process."""
+"""`si_code` of a terminal-generated signal, which the command receives directly."""
 EXIT_GRACE_S = 0.3
-"""The time in which processes that the command left running may end by themselves."""
+"""Grace period before processes left behind by the command are killed."""
 FORWARDED = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
 
 
@@ -47,17 +46,17 @@ FORWARDED = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signa
     type=DurationMs(maximum="1m"),
     default="200ms",
     show_default=True,
-    help="How long to wait after the host's death, because its last requests may still be on their way to systems "
-    "that check no fences. Use 0 if actors write only to the state store.",
+    help="Delay before reporting the host's death, so that its in-flight requests reach systems that do not "
+    "check fencing tokens. Use 0 if actors write only to the state store.",
 )
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(settle_ms: int, command: tuple[str, ...]) -> None:
-    """Run a host, and tell the cluster when it is dead.
+    """Run a host and report its exit to the cluster.
 
-    After a crash, other hosts then get its actors without waiting for the end of its lease.
+    After a crash, other hosts can then take over its actors without waiting for its lease to expire.
 
-    When COMMAND has ended, `callboard run` kills what COMMAND left running, tells the cluster that the host is dead,
-    and exits as COMMAND did (128 + N for signal N). It does not start COMMAND again.
+    When COMMAND exits, `callboard run` kills any processes it left behind, deregisters the host, and exits with
+    COMMAND's status (128 + N for signal N). It does not restart COMMAND.
 
     Example: callboard run -- python app.py
     """
@@ -66,10 +65,9 @@ def run(settle_ms: int, command: tuple[str, ...]) -> None:
 
 
 class Parent:
-    """Runs one command; see the module's description.
+    """Supervisor for one command.
 
-    Make it before this process has other threads, which inherit its signal mask: it blocks the signals that the command
-    gets.
+    Create it before starting any threads: it blocks the signals that it forwards, and threads must inherit that mask.
     """
 
     def __init__(self, settle_ms: int) -> None:
@@ -77,21 +75,27 @@ class Parent:
         self._child = 0
         """The process id of the command."""
         self._hosts = list[asyncio.Task[None]]()
-        """One for each process that had a host."""
+        """One supervising task per process that registered a host."""
         self._former_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {*FORWARDED, signal.SIGCHLD})
 
     async def run(self, command: tuple[str, ...]) -> int:
-        """Run the command, report the deaths of its hosts, and return its exit status. If this task is cancelled, the
-        command gets SIGTERM."""
+        """Run the command and report the deaths of its hosts.
+
+        Returns:
+            The command's exit status.
+
+        Raises:
+            asyncio.CancelledError: The task was cancelled. The command is sent SIGTERM.
+        """
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
-            server.bind("")  # the kernel chooses an address, which is no file
+            server.bind("")  # autobind to an abstract address
             server.listen()
             server.setblocking(False)
             accepting = asyncio.ensure_future(self._accept(server))
             try:
                 status = await asyncio.to_thread(self._run_until_dead, command, server.getsockname())
             except asyncio.CancelledError:
-                os.kill(os.getpid(), signal.SIGTERM)  # `_wait_for` passes it on
+                os.kill(os.getpid(), signal.SIGTERM)  # `_wait_for` forwards it
                 raise
             finally:
                 accepting.cancel()
@@ -101,8 +105,7 @@ class Parent:
         return status
 
     def _run_until_dead(self, command: tuple[str, ...], address: bytes) -> int:
-        """Run the command until no process of it is left, and return its exit status. If this process is killed, the
-        command gets SIGTERM."""
+        """Run the command, kill its leftover processes, and return its exit status."""
         if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
             raise click.ClickException(f"prctl(PR_SET_CHILD_SUBREAPER): {os.strerror(ctypes.get_errno())}")
         environment = {**os.environ, VARIABLE: f"{os.getpid()}:{address[1:].decode()}"}
@@ -124,7 +127,7 @@ class Parent:
                 connection.close()
 
     async def _supervise(self, process: int, connection: socket.socket) -> None:
-        """Hear of the hosts in a process, and say their farewells when nothing is left of it."""
+        """Track the hosts in a process, and deregister them once it and its descendants are dead."""
         hosts: dict[tuple[str, str], HostRegistration] = {}
         with connection:
             while message := await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES_MAX):
@@ -143,25 +146,25 @@ class Parent:
 
 
 async def _report_death(dead: HostRegistration, died: float) -> None:
-    """Say farewell for one host, and print whether a leader heard it."""
+    """Deregister a dead host and print the outcome."""
     try:
         hello = convert.decode_hello(host_pb2.Hello.FromString(dead.hello))
         certificates = CertificateReloader(TlsFiles(*map(Path, dead.tls))) if dead.tls else None
-        # Leases are rarely longer than 10 s, and decide then.
+        # Most leases expire within 10 s, after which deregistering gains nothing.
         heard = await deregister(hello, cluster=dead.cluster, certificates=certificates, timeout_ms=10_000)
-        problem = "" if heard else "no leader answered the farewell"
+        problem = "" if heard else "no leader acknowledged the deregistration"
     except ValueError as error:
         problem = str(error)
     name = f"host {dead.name} of namespace {dead.namespace}"
     if problem:
-        text = f"callboard: {name} is dead. Its actors wait for the end of its lease: {problem}"
+        text = f"callboard: {name} is dead. Its actors must wait for its lease to expire: {problem}"
     else:
-        text = f"callboard: {name} is dead, and the cluster knows it after {time.monotonic() - died:.2f} s"
+        text = f"callboard: {name} is dead; deregistered after {time.monotonic() - died:.2f} s"
     click.echo(text, err=True)
 
 
 def _wait_for(child: int) -> int:
-    """Pass signals on to the child until it is dead, and return its exit status as a shell has it."""
+    """Forward signals to the child until it exits, and return its shell-style exit status."""
     while True:
         caught = signal.sigwaitinfo({*FORWARDED, signal.SIGCHLD})
         if caught.si_signo != signal.SIGCHLD:
@@ -175,9 +178,12 @@ def _wait_for(child: int) -> int:
 
 
 def _kill_descendants() -> int:
-    """Kill all descendants, and return how many there were. A killed child's own children become children here.
+    """Kill all descendants, including the orphans adopted in the process.
 
-    Before that they have a moment to end by themselves, as the resource tracker of Python's multiprocessing does.
+    They first get a short grace period, which lets helpers such as the multiprocessing resource tracker exit cleanly.
+
+    Returns:
+        The number of processes killed.
     """
     killed, ends = set[int](), time.monotonic() + EXIT_GRACE_S
     with suppress(ChildProcessError):
@@ -191,7 +197,7 @@ def _kill_descendants() -> int:
                 killed.add(process)
         try:
             os.waitpid(-1, 0)
-        except ChildProcessError:  # the kernel says that no descendant lives
+        except ChildProcessError:  # no descendants remain
             return len(killed)
 
 
@@ -209,14 +215,14 @@ def _is_descendant(process: int) -> bool:
 
 
 def _is_running(process: int) -> bool:
-    """Return whether a thread of a process is left: the first one may end before others."""
+    """Return whether any thread of the process is alive; the main thread may exit before the others."""
     with suppress(OSError):
         return any(_read_state(thread)[0] not in "XZ" for thread in Path(f"/proc/{process}/task").iterdir())
     return False
 
 
 def _read_state(running: Path) -> tuple[str, int]:
-    """Return the kernel's letter for the state of a process or thread, and its parent; X and 0 if it is gone."""
+    """Return the state letter and parent id from a /proc entry, or ("X", 0) if it is gone."""
     try:
         state, parent = (running / "stat").read_text(errors="replace").rpartition(")")[2].split()[:2]
     except OSError:

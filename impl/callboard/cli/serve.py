@@ -1,4 +1,4 @@
-"""`callboard serve`: one replica. Takes the flags of Dapr's placement process but --log-file, and callboard's own."""
+"""`callboard serve`: run one replica. Accepts all Dapr placement flags except --log-file."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import Any, cast
 import click
 import structlog
 from attrs import Attribute
+from typing_extensions import override
 
 from callboard.cli.config import CONFIG_FLAG
 from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
@@ -54,19 +55,20 @@ log = structlog.get_logger(__name__)
 
 
 class GoStyleCommand(click.Command):
-    """Accepts long flags with one dash too (`-port 50005`), as Go programs do."""
+    """A command that also accepts Go-style long flags with a single dash (`-port 50005`)."""
 
+    @override
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         rewritten = ["-" + arg if re.match(r"-[A-Za-z]{2,}", arg) else arg for arg in args]
         names = [arg.partition("=")[0] for arg in rewritten]
         for flag in (each.opts[0] for each in self.params if isinstance(each.type, NamedAddresses)):
             if names.count(flag) > 1:  # Dapr joins the values, but click would keep only the last one
-                raise click.UsageError(f"{flag} is given {names.count(flag)} times: give it once, with commas", ctx)
+                raise click.UsageError(f"{flag} is given {names.count(flag)} times: pass one comma-separated list", ctx)
         return super().parse_args(ctx, rewritten)
 
 
 def make_boolean_flag(name: str, *, default: bool, text: str, **attributes: Any) -> Decorator:
-    """Make a flag that also takes =true or =false."""
+    """Build a boolean flag that also accepts =true and =false."""
     shown = "true" if default else "false"
     return click.option(
         name,
@@ -97,14 +99,14 @@ IDENTITY_FLAGS = stack_decorators(
         default="dapr-placement-0=127.0.0.1:8201",
         show_default=True,
         type=NamedAddresses(),
-        help="All replicas (1, 3 or 5; on etcd any number) with the addresses of their consensus ports.",
+        help="Ids and consensus addresses of all replicas (1, 3 or 5; any number on etcd).",
     ),
     click.option(
         "--engine",
         type=click.Choice(list(ENGINES)),
         default=next(iter(ENGINES)),
         show_default=True,
-        help="Consensus engine: pysyncobj is embedded; memory is one process, and nothing survives it.",
+        help="Consensus engine. pysyncobj is embedded; memory is single-process and not durable.",
     ),
     click.option(
         "--data-dir",
@@ -114,9 +116,7 @@ IDENTITY_FLAGS = stack_decorators(
         help="Directory of the replicated log.  [default: /var/lib/callboard/ID]",
     ),
     make_boolean_flag(
-        "--inmem-store-enabled",
-        default=False,
-        text="If given as true: --engine memory. (Dapr's placement has no durable store any more.)",
+        "--inmem-store-enabled", default=False, text="Same as --engine memory, for compatibility with Dapr."
     ),
     click.option(
         "--raft-listen-address",
@@ -127,19 +127,23 @@ IDENTITY_FLAGS = stack_decorators(
         "--raft-dial",
         type=NamedAddresses(),
         default=(),
-        help="Dial these replicas at other addresses than --initial-cluster says (proxies, address translation).",
+        help="Override the --initial-cluster addresses used to dial these replicas (for proxies or NAT).",
     ),
-    click.option("--raft-tls-ca-file", type=_FILE, help="Authorities of the replicas.  [default: --tls-ca-file]"),
-    click.option("--raft-tls-cert-file", type=_FILE, help="Certificate of this replica.  [default: --tls-cert-file]"),
-    click.option("--raft-tls-key-file", type=_FILE, help="Its key.  [default: --tls-key-file]"),
+    click.option("--raft-tls-ca-file", type=_FILE, help="CA bundle for consensus traffic.  [default: --tls-ca-file]"),
+    click.option(
+        "--raft-tls-cert-file", type=_FILE, help="Certificate for consensus traffic.  [default: --tls-cert-file]"
+    ),
+    click.option(
+        "--raft-tls-key-file", type=_FILE, help="Private key for consensus traffic.  [default: --tls-key-file]"
+    ),
     make_boolean_flag(
-        "--raft-allow-plaintext", default=False, text="Let consensus traffic leave this computer without TLS."
+        "--raft-allow-plaintext", default=False, text="Allow consensus traffic between machines without TLS."
     ),
 )
 
 
 def _make_engine_flag(engine: type[EngineSettings], setting: Attribute[Any]) -> Decorator:
-    """Make the flag for a setting of an engine."""
+    """Build the flag for an engine setting."""
     flag, text = setting.metadata["flag"], setting.metadata["text"]
     if isinstance(setting.default, bool):
         return make_boolean_flag(flag, default=setting.default, text=text)
@@ -167,32 +171,42 @@ LISTEN_FLAGS = stack_decorators(
     click.option(
         "--advertise-address",
         type=HostPort(),
-        help="Where other replicas reach this one's gRPC services.  [default: --port at --listen-address, if that "
-        "is one address and --initial-cluster has no DNS name for consensus; else at the host in --initial-cluster]",
+        help="gRPC address announced to other replicas.  [default: --port on this replica's host in "
+        "--initial-cluster; a specific --listen-address replaces that host unless consensus uses a DNS name]",
     ),
     click.option(
         "--healthz-port", default=8080, show_default=True, type=_PORT, help="Port of the console, /healthz and /readyz."
     ),
-    click.option("--healthz-listen-address", default="", type=ListenHost(), help="[default: like --listen-address]"),
+    click.option(
+        "--healthz-listen-address",
+        default="",
+        type=ListenHost(),
+        help="Bind address for --healthz-port.  [default: --listen-address]",
+    ),
     click.option(
         "--keepalive-time",
         default="2s",
         show_default=True,
         type=DurationMs("1s", "10s"),
-        help="Silence after which a connection is probed.",
+        help="Idle time before a keepalive ping is sent.",
     ),
     click.option(
         "--keepalive-timeout",
         default="3s",
         show_default=True,
         type=DurationMs("1s", "10s"),
-        help="Silence after a probe that ends a connection.",
+        help="Close a connection if a ping is not acknowledged within this time.",
     ),
     make_boolean_flag(
-        "--enable-metrics", default=True, text="Listen on --metrics-port. --healthz-port serves /metrics anyway."
+        "--enable-metrics", default=True, text="Listen on --metrics-port. --healthz-port always serves /metrics."
     ),
-    click.option("--metrics-port", default=9090, show_default=True, type=_PORT, help="Port of the metrics."),
-    click.option("--metrics-listen-address", default="", type=ListenHost(), help="[default: like --listen-address]"),
+    click.option("--metrics-port", default=9090, show_default=True, type=_PORT, help="Prometheus metrics port."),
+    click.option(
+        "--metrics-listen-address",
+        default="",
+        type=ListenHost(),
+        help="Bind address for --metrics-port.  [default: --listen-address]",
+    ),
     make_boolean_flag(
         "--metadata-enabled",
         default=False,
@@ -202,14 +216,14 @@ LISTEN_FLAGS = stack_decorators(
     click.option(
         "--feature-level",
         type=click.IntRange(1, KNOWN_FEATURE_LEVEL),
-        help="Raise the group to this feature level when leading, once every replica runs a version that knows it. "
-        "[default: the newest in a new group, else unchanged]",
+        help="As leader, upgrade the group to this feature level once all replicas support it.  [default: the "
+        "latest for a new group, otherwise unchanged]",
     ),
     make_boolean_flag(
         "--await-restore",
         default=False,
-        text="If the group has no data, refuse hosts and changes until `callboard restore` is done. "
-        "Keep it set once the first host has joined.",
+        text="If the group has no data, reject hosts and changes until `callboard restore` completes. Keep this "
+        "set once the first host has joined.",
     ),
 )
 
@@ -217,11 +231,11 @@ SECURITY_FLAGS = stack_decorators(
     make_boolean_flag(
         "--tls-enabled",
         default=False,
-        text="TLS with client certificates; on the HTTP ports only with --tls-cert-file.",
+        text="Require mutual TLS. The HTTP ports use TLS only if --tls-cert-file is set.",
     ),
-    click.option("--tls-ca-file", "--trust-anchors-file", type=_FILE, help="PEM file of the trusted authorities."),
-    click.option("--tls-cert-file", type=_FILE, help="PEM file of this replica's certificate chain."),
-    click.option("--tls-key-file", type=_FILE, help="PEM file of its key."),
+    click.option("--tls-ca-file", "--trust-anchors-file", type=_FILE, help="Trusted CA bundle (PEM)."),
+    click.option("--tls-cert-file", type=_FILE, help="This replica's certificate chain (PEM)."),
+    click.option("--tls-key-file", type=_FILE, help="This replica's private key (PEM)."),
 )
 
 LOG_FLAGS = stack_decorators(
@@ -243,7 +257,7 @@ LOG_FLAGS = stack_decorators(
 @stack_decorators(HOST_FLAGS, ENGINE_FLAGS, LOG_FLAGS)
 @click.pass_context
 def serve(context: click.Context, /, **flags: Any) -> None:
-    """Run one replica of the placement server. It ends at SIGINT or SIGTERM."""
+    """Run a placement replica until SIGINT or SIGTERM."""
     queue_stderr()
     configure_logging(flags["log_level"], as_json=flags["log_as_json"])
     settings = build_settings(context, flags)
@@ -251,13 +265,13 @@ def serve(context: click.Context, /, **flags: Any) -> None:
 
 
 def _warn_of_unknown_variables(context: click.Context) -> None:
-    """Warn of variables that belong to no flag: their names may be mistyped."""
+    """Warn about CALLBOARD_SERVE_* variables that match no flag, which are probably typos."""
     known = {name for each in context.command.params for name in each.envvar or ()}
     for name in sorted(os.environ):
         if name.startswith("CALLBOARD_SERVE_") and name not in known:
             near = difflib.get_close_matches(name, known, 1)
             hint = {"did_you_mean": near[0]} if near else {}
-            log.warning("no flag belongs to this variable: it has no effect", variable=name, **hint)
+            log.warning("ignoring unknown environment variable", variable=name, **hint)
 
 
 def _is_given(context: click.Context, name: str) -> bool:
@@ -266,7 +280,11 @@ def _is_given(context: click.Context, name: str) -> bool:
 
 
 def build_settings(context: click.Context, flags: dict[str, Any]) -> ServerSettings:
-    """Check flags against each other. Raises click.UsageError naming flag and value."""
+    """Return the server settings for the given flags.
+
+    Raises:
+        click.UsageError: The flags are inconsistent.
+    """
     _warn_of_unknown_variables(context)
     source = _select_certificate_source(context, flags)
     tls = source if isinstance(source, TlsFiles) else None
@@ -304,7 +322,7 @@ def build_settings(context: click.Context, flags: dict[str, Any]) -> ServerSetti
 
 
 def _reject_shared_port(settings: ServerSettings) -> None:
-    """Refuse two listeners on one port. A replica waits for a port that is in use, so it would wait for itself."""
+    """Reject two listeners on one port. A replica waits for busy ports, so it would otherwise wait forever."""
     listeners = [
         ("--port", settings.listen_address, settings.port),
         ("--healthz-port", settings.healthz_address, settings.healthz_port),
@@ -320,26 +338,36 @@ def _reject_shared_port(settings: ServerSettings) -> None:
 
 
 def _reject_open_plaintext(engine: EngineSettings, replica_id: str) -> None:
-    """Refuse plain text between replicas on several computers. The engine does so too, but only when it starts:
-    `callboard config check` does not start it."""
+    """Reject plaintext consensus traffic between machines.
+
+    The engine checks this at startup too, but `callboard config check` does not start the engine.
+
+    Raises:
+        click.UsageError: An address is not loopback, and neither TLS nor --raft-allow-plaintext is set.
+    """
     others = [peer.host for peer in engine.peers if peer.replica_id != replica_id]
     if not engine.links or not others or engine.tls is not None or engine.allow_plaintext:
         return
     exposed = find_exposed_host((engine.listen_host, *others))
     if exposed is not None:
-        raise click.UsageError(f"replicas would talk over {exposed} without TLS: --raft-allow-plaintext allows that")
+        raise click.UsageError(
+            f"consensus traffic would use {exposed} without TLS: enable TLS or pass --raft-allow-plaintext"
+        )
 
 
 def _find_own_host(engine: EngineSettings, listen_address: str, flags: dict[str, Any]) -> str:
-    """Return this replica's host in --initial-cluster, or an empty string if the replica is to announce the one address
-    that it listens at: if its engine has no links, or if --listen-address differs from its IP address for consensus."""
+    """Return the host to advertise from --initial-cluster, or an empty string to advertise the listen address.
+
+    A specific listen address wins if the engine has no peer links, or if it was set explicitly and the consensus host
+    is an IP address.
+    """
     own = next((host for name, host, _ in flags["initial_cluster"] if name == flags["replica_id"]), "")
     is_apart = not engine.links or (flags["listen_address"] and is_ip_address(own))
     return "" if is_apart and listen_address and not is_unspecified(listen_address) else own
 
 
 def _select_certificate_source(context: click.Context, flags: dict[str, Any]) -> TlsFiles | SentrySettings | None:
-    """Read from the flags where this replica gets its certificate; None without TLS."""
+    """Return the source of this replica's certificate, or None if TLS is disabled."""
     names = {"tls_ca_file": "--tls-ca-file", "tls_cert_file": "--tls-cert-file", "tls_key_file": "--tls-key-file"}
     if flags["tls_enabled"]:
         missing = [flag for name, flag in names.items() if flags[name] is None]
@@ -349,7 +377,7 @@ def _select_certificate_source(context: click.Context, flags: dict[str, Any]) ->
             return TlsFiles(flags["tls_ca_file"], flags["tls_cert_file"], flags["tls_key_file"])
         if missing == ["--tls-cert-file", "--tls-key-file"] and flags["sentry_address"]:
             if flags["await_restore"]:
-                raise click.UsageError("drop --await-restore: a replica with --sentry-address accepts no restore")
+                raise click.UsageError("drop --await-restore: a replica with --sentry-address cannot be restored")
             return build_sentry_settings(flags)
         raise click.UsageError(
             f"--tls-enabled needs {', '.join(missing)}, or --trust-anchors-file and --sentry-address"
@@ -358,20 +386,20 @@ def _select_certificate_source(context: click.Context, flags: dict[str, Any]) ->
         if _is_given(context, name):
             raise click.UsageError(f"{flag} has no effect without --tls-enabled: refusing to start without TLS")
     for name, flag in (("tls_ca_file", "--trust-anchors-file"), ("sentry_address", "--sentry-address")):
-        if _is_given(context, name):  # deployments of Dapr give these with TLS switched off as well
+        if _is_given(context, name):  # Dapr deployments pass these even with TLS disabled
             log.warning("flag has no effect", flag=flag, because="TLS is off")
     return None
 
 
 def _reject_other_engine_flags(context: click.Context, engine: type[EngineSettings]) -> None:
-    """Refuse flags of other engines. They would have no effect, and an operator may rely on them for security."""
+    """Reject flags for other engines rather than ignore them, since an operator may rely on them for security."""
     others = set() if engine.links else {"raft_tls_ca_file", "raft_tls_cert_file", "raft_tls_key_file"}
     for other in ENGINES.values():
         if other is not engine:
             others |= {f"{other.name}_{each.name}" for each in list_engine_flags(other)}
     for each in context.command.params:
         if each.name in others and _is_given(context, each.name):
-            text = f"{each.opts[0]} has no effect with --engine {engine.name}: refusing to start without it"
+            text = f"{each.opts[0]} has no effect with --engine {engine.name}: remove it or change the engine"
             raise click.UsageError(text)
 
 
@@ -394,7 +422,7 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
     if flags["inmem_store_enabled"] and _is_given(context, "inmem_store_enabled"):
         if _is_given(context, "engine") and engine is not MemorySettings:
             raise click.UsageError(f"--inmem-store-enabled=true contradicts --engine {engine.name}")
-        log.warning("--inmem-store-enabled=true selects the memory engine: nothing survives this process")
+        log.warning("--inmem-store-enabled=true selects the memory engine: all state is lost on exit")
         engine = MemorySettings
     _reject_other_engine_flags(context, engine)
     cluster: tuple[tuple[str, str, int], ...] = flags["initial_cluster"]
@@ -403,7 +431,7 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
     if replica_id not in by_id:
         text = f"--id {replica_id} is not in --initial-cluster, which lists {', '.join(by_id)}"
         if not _is_given(context, "initial_cluster"):
-            text += f" by default: name all replicas there, for a single one {replica_id}=127.0.0.1:8201"
+            text += f" by default: list all replicas there. For a single replica, use {replica_id}=127.0.0.1:8201"
         raise click.UsageError(text)
     if engine.links and len(cluster) not in {1, 3, 5}:
         raise click.UsageError(f"--initial-cluster lists {len(cluster)} replicas; 1, 3 or 5 are supported")
@@ -427,21 +455,30 @@ def _build_engine_settings(context: click.Context, flags: dict[str, Any], tls: T
 
 
 async def wait_forever(_replica: Replica) -> int:
-    """Runs beside a replica that serves until a signal or a failure."""
+    """Block until cancelled. This is the default companion task for `run`."""
     return await asyncio.Future[int]()
 
 
 def run(settings: ServerSettings, companion: Callable[[Replica], Awaitable[int]] = wait_forever) -> int:
-    """Serve until a signal, a failure, or the end of `beside`, which runs beside the started replica. Returns the exit
-    code, which may be that of `beside`."""
+    """Serve until a signal arrives, the replica fails, or `companion` returns.
+
+    Args:
+        settings: The replica's settings.
+        companion: Runs concurrently with the replica once it has started.
+
+    Returns:
+        The exit code: 0 after a signal, 1 after a failure, or the result of `companion`.
+    """
     allowed = raise_descriptor_limit()
     files_per_client = FILES_PER_CLIENT if settings.tls or settings.sentry else 1
     streams_max = max(settings.sidecars.streams_max, settings.host_service.streams_max)
     enough_for = max(0, allowed - DESCRIPTORS_RESERVED) // files_per_client
     if enough_for < min(streams_max, 1000):  # few clusters come near `streams_max`
-        log.warning("`ulimit -Hn` leaves room for only so many hosts and sidecars: raise it", allowed=enough_for)
+        log.warning(
+            "the open file limit restricts the number of hosts and sidecars: raise `ulimit -Hn`", allowed=enough_for
+        )
     gc.collect()
-    gc.freeze()  # else each full collection looks at all modules again, while nobody gets an answer
+    gc.freeze()  # otherwise every full collection rescans all modules and stalls the event loop
     try:
         return asyncio.run(_serve(settings, companion))
     except (StartError, EngineError, AddressError) as error:
@@ -454,7 +491,7 @@ async def _serve(settings: ServerSettings, companion: Callable[[Replica], Awaita
 
     def stop(number: signal.Signals) -> None:
         if serving.cancelling():
-            log.warning("second signal: stopping at once", signal=number.name)
+            log.warning("second signal: stopping immediately", signal=number.name)
             drain_stderr()
             os._exit(1)
         log.info("stopping", signal=number.name)
@@ -462,8 +499,8 @@ async def _serve(settings: ServerSettings, companion: Callable[[Replica], Awaita
 
     for number in (signal.SIGINT, signal.SIGTERM):
         on_signal(number, partial(stop, number))
-    if not settings.host_service.for_development:  # `callboard dev` ends with its terminal
-        text = "SIGHUP is ignored: a replica notices renewed certificates by itself, and other settings need a restart"
+    if not settings.host_service.for_development:  # `callboard dev` exits when its terminal closes
+        text = "SIGHUP is ignored: certificates are reloaded automatically, and other settings need a restart"
         on_signal(signal.SIGHUP, partial(log.warning, text))
     try:
         return await serving
@@ -472,7 +509,7 @@ async def _serve(settings: ServerSettings, companion: Callable[[Replica], Awaita
 
 
 async def _serve_until_done(settings: ServerSettings, companion: Callable[[Replica], Awaitable[int]]) -> int:
-    """Serve until `beside` ends or the replica cannot go on, and return the exit code."""
+    """Serve until `companion` returns or the replica fails, and return the exit code."""
     async with AsyncExitStack() as closing:
         sentry = SentryIdentity(settings.sentry, System().transport) if settings.sentry is not None else None
         if sentry is not None:

@@ -1,4 +1,4 @@
-"""Parameter types of the command line; each error names the flag and the value."""
+"""Click parameter types whose errors name the flag and the value."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import click
+from typing_extensions import override
 
 from callboard.core.durations import parse_duration_ms
 from callboard.util.addresses import parse_host_port, parse_host_ports
@@ -14,17 +15,18 @@ from callboard.util.addresses import parse_host_port, parse_host_ports
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 REPLICA_ID_LENGTH_MAX = 253
-"""The limit of DNS names, because certificates name replicas."""
+"""The DNS name length limit, since replica ids appear in certificates."""
 
 _TRUE = {"1", "t", "true"}
 _FALSE = {"0", "f", "false"}
 
 
 class GoBoolean(click.ParamType[bool]):
-    """true/false as Go's flag package reads them, so that `--tls-enabled=false` works."""
+    """A boolean in the syntax of Go's flag package, as in `--tls-enabled=false`."""
 
     name = "true|false"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> bool:
         if isinstance(value, bool):
             return value
@@ -35,15 +37,16 @@ class GoBoolean(click.ParamType[bool]):
 
 
 class DurationMs(click.ParamType[int]):
-    """A duration such as 8s or 500ms, within bounds; its value is in milliseconds."""
+    """A bounded duration such as 8s or 500ms, converted to milliseconds."""
 
     name = "duration"
 
     def __init__(self, minimum: str = "0", maximum: str = "1000h") -> None:
-        """The default `maximum` fits into the 32 bits that messages have for milliseconds."""
+        """Set the bounds. The default `maximum` fits the protocol's 32-bit millisecond fields."""
         self.minimum = minimum
         self.maximum = maximum
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
@@ -57,24 +60,26 @@ class DurationMs(click.ParamType[int]):
 
 
 class Label(click.ParamType[tuple[str, str]]):
-    """KEY=VALUE."""
+    """A KEY=VALUE pair."""
 
     name = "key=value"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, str]:
         if isinstance(value, tuple):
             return value
         key, separator, text = str(value).partition("=")
         if not key or not separator:
-            self.fail(f"{value} is no KEY=VALUE", param, ctx)
+            self.fail(f"{value} is not of the form KEY=VALUE", param, ctx)
         return key, text
 
 
 class HostPort(click.ParamType[tuple[str, int]]):
-    """host:port; IPv6 addresses in brackets."""
+    """A host:port pair, with IPv6 addresses in brackets."""
 
     name = "host:port"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, int]:
         if isinstance(value, tuple):
             return value
@@ -85,14 +90,15 @@ class HostPort(click.ParamType[tuple[str, int]]):
 
 
 class ListenHost(click.ParamType[str]):
-    """A name or IP address to listen at; empty for the default. Its port is a flag of its own."""
+    """A host name or IP address to listen on, without a port. Empty selects the default."""
 
     name = "host"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
         host, colon, port = str(value).rpartition(":")
         if colon and port.isdecimal() and (":" not in host or host.endswith("]")):
-            self.fail(f"{value} has a port: give {host} here, and {port} by the flag for the port", param, ctx)
+            self.fail(f"{value} has a port: pass {host} here and {port} to the matching port flag", param, ctx)
         return str(value)
 
 
@@ -101,6 +107,7 @@ class Addresses(click.ParamType[tuple[str, ...]]):
 
     name = "host:port,..."
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
         if isinstance(value, tuple):
             return value
@@ -111,24 +118,26 @@ class Addresses(click.ParamType[tuple[str, ...]]):
 
 
 class Name(click.ParamType[str]):
-    """A name of a host, namespace, actor type or actor: anything but nothing."""
+    """A non-blank name of a host, namespace, actor type or actor."""
 
     name = "name"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
         text = str(value)
         if not text.strip():
-            self.fail(f"{text!r} is no name", param, ctx)
+            self.fail(f"{text!r} is not a valid name", param, ctx)
         if text.encode(errors="ignore").decode() != text:
             self.fail(f"{text!r} is not UTF-8", param, ctx)
         return text
 
 
 class ReplicaId(click.ParamType[str]):
-    """The id of a replica: it names a directory, and stands in certificates."""
+    """A replica id, which must be usable in directory names and certificates."""
 
     name = "id"
 
+    @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
         problem = find_replica_id_problem(str(value))
         if problem is not None:
@@ -141,6 +150,7 @@ class NamedAddresses(click.ParamType[tuple[tuple[str, str, int], ...]]):
 
     name = "id=host:port,..."
 
+    @override
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[tuple[str, str, int], ...]:
@@ -159,16 +169,16 @@ class NamedAddresses(click.ParamType[tuple[tuple[str, str, int], ...]]):
             if problem is not None:
                 self.fail(problem, param, ctx)
             if name in {known for known, _, _ in entries}:
-                self.fail(f"id {name!r} stands twice in the list", param, ctx)
+                self.fail(f"id {name!r} appears twice in the list", param, ctx)
             for known, *known_address in entries:
                 if known_address == [host, port]:
-                    self.fail(f"{known!r} and {name!r} have one address, {address}", param, ctx)
+                    self.fail(f"{known!r} and {name!r} have the same address, {address}", param, ctx)
             entries.append((name, host, port))
         return tuple(entries)
 
 
 def find_replica_id_problem(text: str) -> str | None:
-    """Return why `text` cannot be the id of a replica, or None if it can."""
+    """Return why `text` is not a valid replica id, or None if it is valid."""
     if len(text) <= REPLICA_ID_LENGTH_MAX and re.fullmatch(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?", text):
         return None
     return f"replica id {text!r} is not 1 to {REPLICA_ID_LENGTH_MAX} letters, digits, dots, dashes and underscores"

@@ -581,7 +581,7 @@ class _ClientCall(_Call):
         if self._connection.server is not None:
             self.begin(self._connection, self._connection.server)
         elif timeout_ms is not None:
-            not_connected = Status(Code.UNAVAILABLE, "the server accepts no connection")
+            not_connected = Status(Code.UNAVAILABLE, "timed out connecting to the server")
             self._timer = loop.call_later(min(CONNECT_MS, timeout_ms) / 1000, self.abort, not_connected)
 
     def begin(self, connection: ClientEnd, server: _Server) -> None:

@@ -1,10 +1,11 @@
-"""How callboard's processes talk to each other: calls that carry messages in both directions and end with a status.
+"""The RPC interface between callboard processes.
 
-A process gets its `Transport` from outside. `callboard.transport.grpc_transport` is the one of production;
-`callboard.testing.network` connects processes of one event loop by a network whose faults a test chooses. Nothing else
-imports grpc, except the client of etcd.
+A call carries byte messages in both directions and ends with a gRPC status code. Clients and servers do their own
+encoding.
 
-Messages are bytes here: servers and clients encode and decode them. Statuses have the codes of gRPC.
+Each process is given a `Transport`. Production uses `callboard.transport.grpc_transport`; tests can use
+`callboard.testing.network`, an in-process network with fault injection. Only the former and the etcd client import
+grpc.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from callboard.transport.identity import ANY_REPLICA, Claim, Identity, ServingId
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
 
-# gRPC's C library reads this when it is imported. It would write several lines a second to standard error while a
-# server cannot be reached; callboard reports the reason itself.
+# gRPC's C library reads this at import time. By default it logs several lines per second while a server is unreachable,
+# which callboard already reports.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
 class Code(StrEnum):
-    """How a call ended, with the names and meanings of gRPC."""
+    """A gRPC status code."""
 
     OK = "OK"
     CANCELLED = "CANCELLED"
@@ -49,20 +50,20 @@ class Code(StrEnum):
 
 @frozen
 class Status:
-    """With which a call ends. `code` may be given by its name."""
+    """The final status of a call. `code` also accepts a code's name."""
 
     code: Code = field(converter=Code)
     text: str = ""
 
     def error(self) -> StatusError:
-        """This status as an exception, for a method of a server that ends its call with it."""
+        """Return this status as an exception for a handler to raise."""
         return StatusError(self.code, self.text)
 
 
 OK = Status(Code.OK)
 
 NO_REPLY = frozenset({Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED})
-"""The codes of calls that a server neither answered nor refused. CANCELLED: the server stopped meanwhile."""
+"""Codes for calls that the server neither completed nor rejected. CANCELLED means that it stopped mid-call."""
 
 
 class ConnectFailure(Enum):
@@ -79,10 +80,12 @@ class ConnectFailure(Enum):
 
 
 class StatusError(Exception):
-    """A call ends with a status that is not OK. Methods of servers raise it, and clients get it.
+    """A non-OK call status, raised by a handler and re-raised in the client.
 
-    `sent`: False if surely nothing of the call has reached the server.
-    `failure`: why the client could not connect, if known. It is not sent over the network.
+    Attributes:
+        status: The code and message.
+        sent: False if the call definitely did not reach the server.
+        failure: Why the client could not connect, if known. Not sent over the network.
     """
 
     def __init__(self, code: str, text: str, *, sent: bool = True, failure: ConnectFailure | None = None) -> None:
@@ -93,10 +96,12 @@ class StatusError(Exception):
 
     @property
     def code(self) -> Code:
+        """The status code."""
         return self.status.code
 
     @property
     def text(self) -> str:
+        """The status message."""
         return self.status.text
 
 
@@ -104,28 +109,36 @@ class StatusError(Exception):
 
 
 class ServerCall(Protocol):
-    """One call, as its server sees it."""
+    """The server side of a call."""
 
     @property
     def peer(self) -> Identity | None:
-        """Whom the client's certificate speaks for; None without TLS."""
+        """The identity in the client's certificate, or None without TLS."""
 
     async def read(self) -> bytes | None:
-        """The next message of the client; None after its last one.
+        """Return the client's next message, or None at the end of the stream.
 
-        None also if the client is gone; then the method is cancelled when it waits again. Whoever cancels a read must
-        not read again: a message may be lost.
+        None is also returned if the client has disconnected; the handler is then cancelled at its next await. Do not
+        read again after cancelling a read, since a message may have been lost.
         """
 
     async def write(self, message: bytes) -> None:
-        """Send a message. Returns when there is room for another one. Raises StatusError if the client is gone."""
+        """Send a message, and wait until there is room for another.
+
+        Raises:
+            StatusError: The client has disconnected.
+        """
 
 
 FIRST_MESSAGE_MS = 10_000
 
 
 async def read_first_message(call: ServerCall) -> bytes | None:
-    """Read as `ServerCall.read` does, for FIRST_MESSAGE_MS at most. Raises StatusError if the client says nothing."""
+    """Return the client's first message, or None if the stream is empty.
+
+    Raises:
+        StatusError: Nothing arrived within FIRST_MESSAGE_MS.
+    """
     try:
         async with TimeLimit(FIRST_MESSAGE_MS / 1000):
             return await call.read()
@@ -134,16 +147,20 @@ async def read_first_message(call: ServerCall) -> bytes | None:
 
 
 UnaryMethod: TypeAlias = Callable[[bytes, ServerCall], Awaitable[bytes]]
-"""Answers one message with one message."""
+"""A handler that maps one request to one response."""
 StreamMethod: TypeAlias = Callable[[ServerCall], Awaitable[Status]]
-"""Reads and writes as it likes, and returns how the call ends."""
+"""A bidirectional streaming handler that returns the call's final status."""
 
 
 @frozen
 class Service:
-    """Methods by name.
+    """A named set of RPC handlers.
 
-    `callers`: the kinds of identities that may call them; servers without TLS do not ask.
+    Attributes:
+        name: The fully qualified service name.
+        unary: Unary handlers by method name.
+        streams: Streaming handlers by method name.
+        callers: The identity types allowed to call the service. Not enforced without TLS.
     """
 
     name: str
@@ -152,21 +169,26 @@ class Service:
     callers: tuple[type[Identity], ...] = ()
 
     def admit(self, peer: Identity | None) -> None:
-        """Raise StatusError if this client may not call the methods. Each implementation of `Transport` asks before a
-        call begins."""
+        """Authorize a client. Every `Transport` calls this before running a handler.
+
+        Raises:
+            StatusError: The client may not call this service.
+        """
         if peer is None or isinstance(peer, self.callers):
             return
         roles = " or ".join(each.role for each in self.callers)
-        raise StatusError(Code.PERMISSION_DENIED, f"the certificate speaks for {peer}; this is for: {roles}")
+        raise StatusError(Code.PERMISSION_DENIED, f"the certificate identifies {peer}; required role: {roles}")
 
 
 @frozen
 class ServerLimits:
-    """A server's limits. `message_bytes`: of one message.
+    """Resource limits for a server.
 
-    For servers that strangers reach: `connections`: how many at once (a quarter of that with TLS, which needs more open
-    files for each); `keepalive_ms` and `keepalive_timeout_ms`: after so much silence the server asks for a sign of
-    life, and closes the connection if none comes in time.
+    Attributes:
+        message_bytes: Maximum size of a received message.
+        connections: Maximum concurrent connections. TLS allows a quarter as many, since each needs more descriptors.
+        keepalive_ms: Idle time before the server pings a client.
+        keepalive_timeout_ms: How long to wait for the ping reply before closing the connection.
     """
 
     message_bytes: int
@@ -176,61 +198,84 @@ class ServerLimits:
 
 
 Rejected: TypeAlias = Callable[[str, str, Claim], None]
-"""Takes note of a refused client, the reason, and who the client claims to be."""
+"""Callback for a rejected client. Receives its name or address, the reason, and its claimed identity."""
 
 
 class Server(Protocol):
-    """Is bound to its address already, and answers from `start` to `stop`."""
+    """A bound server that handles calls between `start` and `stop`."""
 
     @property
     def port(self) -> int:
-        """The port that it listens on."""
+        """The bound port."""
 
     async def start(self) -> None:
-        """Begin to answer."""
+        """Start handling calls."""
 
     def failure(self) -> str | None:
-        """Why the server accepts no new client until its process restarts, as one line; None if it accepts them."""
+        """Return why the server cannot accept clients until the process restarts, or None if it is healthy."""
 
     async def stop(self, grace_ms: int) -> None:
-        """Accept no more calls, and end those that still run after `grace_ms`. Idempotent."""
+        """Stop accepting calls, and cancel those still running after `grace_ms`. Idempotent."""
 
 
 # -- clients -------------------------------------------------------------------------------------------------------
 
 
 class StreamCall(Protocol):
-    """A call with any number of messages in both directions."""
+    """The client side of a bidirectional streaming call."""
 
     async def read(self) -> bytes | None:
-        """The next message of the server; None after its last one. Raises StatusError."""
+        """Return the server's next message, or None at the end of the stream.
+
+        Raises:
+            StatusError: The call failed.
+        """
 
     async def write(self, message: bytes) -> None:
-        """Send a message. Returns when the server has accepted the connection, and there is room for another message.
-        Raises StatusError if the call has ended."""
+        """Send a message, waiting until the call is connected and there is room for another.
+
+        Raises:
+            StatusError: The call has ended.
+        """
 
     async def end_writing(self) -> None:
-        """Tell the server that no more messages come."""
+        """Half-close the stream to signal that no more messages follow."""
 
     def close(self) -> None:
-        """End the call, if it has not ended. Idempotent; each call has to be closed."""
+        """Cancel the call if it is still running, and release it. Required for every call; idempotent."""
 
 
 class Channel(Protocol):
-    """To one server."""
+    """A client channel to one server."""
 
     async def unary(self, method: str, message: bytes, *, timeout_ms: int) -> bytes:
-        """Call a method that answers one message with one. `method`: "/SERVICE/METHOD". Raises StatusError."""
+        """Call a unary method.
+
+        Args:
+            method: The path, "/SERVICE/METHOD".
+            message: The encoded request.
+            timeout_ms: Time limit for the call.
+
+        Returns:
+            The encoded response.
+
+        Raises:
+            StatusError: The call failed or timed out.
+        """
 
     def stream(self, method: str) -> StreamCall:
-        """Call a method that reads and writes. Raises StatusError if too many calls are open."""
+        """Return a new bidirectional stream to `method`.
+
+        Raises:
+            StatusError: Too many calls are open.
+        """
 
     async def close(self, grace_ms: int = 0) -> None:
-        """End all calls; those that still run get `grace_ms` first. Idempotent."""
+        """Close the channel, giving running calls `grace_ms` to finish. Idempotent."""
 
 
 class Transport(Protocol):
-    """The network, as one process sees it."""
+    """A factory for servers and client channels."""
 
     def bind(
         self,
@@ -243,10 +288,22 @@ class Transport(Protocol):
         certificates: CertificateReloader | None = None,
         rejected: Rejected | None = None,
     ) -> Server:
-        """Take an address for these services; port 0 takes any that is free.
+        """Bind a server to an address.
 
-        `certificates`: only clients that show one are served; the server reports the others, and clients that may not
-        call a method, to `rejected`. Raises AddressError, which names `flag`.
+        Args:
+            host: The interface to listen on.
+            port: The port, or 0 for any free port.
+            services: The services to expose.
+            limits: The server's resource limits.
+            flag: The option to name in error messages.
+            certificates: Enables mutual TLS.
+            rejected: Called for each client that fails authentication or authorization.
+
+        Returns:
+            The server, not yet started.
+
+        Raises:
+            AddressError: The address cannot be bound.
         """
 
     def dial(
@@ -257,7 +314,11 @@ class Transport(Protocol):
         certificates: CertificateReloader | None = None,
         expects: ServingIdentity = ANY_REPLICA,
     ) -> Channel:
-        """Connect to host:port as soon as there is a call. `message_bytes`: of the largest message that is accepted.
+        """Return a channel that connects on its first call.
 
-        `expects`: whom the server's certificate has to speak for; by default any replica.
+        Args:
+            address: The server's host:port.
+            message_bytes: Maximum size of a received message.
+            certificates: Enables TLS.
+            expects: The identity that the server's certificate must have.
         """

@@ -1,4 +1,4 @@
-"""`Transport` over gRPC: with the TLS files as they are now, and with a bounded number of streams."""
+"""The gRPC `Transport`, with certificate reloading and bounded stream counts."""
 
 from __future__ import annotations
 
@@ -50,47 +50,47 @@ from callboard.util.permits import Permits
 log = logging.getLogger(__name__)
 
 STREAMS_PER_CONNECTION_MAX = 1000
-"""The streams that a server accepts per connection. gRPC lets a client's further streams wait without an error."""
+"""Server-side stream limit per connection. gRPC silently queues a client's streams beyond it."""
 STREAMS_PER_CONNECTION = 500
-"""The streams that a client opens per connection. The server's bound has room for streams that are ending."""
+"""Client-side stream limit per connection. It is below the server's, to leave room for streams that are closing."""
 CONNECTIONS_MAX = 40
-"""The connections of one client to one server: 20,000 streams."""
+"""Connection limit per channel, which allows 20,000 streams."""
 HANDSHAKE_MS = 10_000
-"""A connection is closed if its handshakes of TLS and HTTP/2 take longer."""
+"""Timeout for the TLS and HTTP/2 handshakes."""
 IDLE_MS = 60_000
-"""gRPC looks for idle connections at about this interval, so it closes one after once or twice this time."""
+"""Interval of gRPC's idle check. An idle connection is closed after one to two intervals."""
 METHODS_END_MS = 1_000
-"""The longest wait of `GrpcServer.stop` for the methods of cancelled calls."""
+"""How long `GrpcServer.stop` waits for cancelled handlers to exit."""
 CONNECT_MS = 1_000
-"""The longest wait of a unary call for a connection to its server."""
-NO_CONNECTION = "the server accepts no connection"
+"""Connection timeout for unary calls."""
+NO_CONNECTION = "timed out connecting to the server"
 NEVER_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed")
-"""The texts of gRPC errors after which a request surely did not leave."""
+"""gRPC error messages that guarantee the request was never sent."""
 _LAST_ATTEMPT = re.compile(
     rf"{NEVER_CONNECTED[0]}; last error: \w+: (ipv[46]:\S+ )?(Failed to connect to remote host: )?"
 )
-"""The text that gRPC puts before the reason of a failed connection."""
+"""The boilerplate that gRPC puts before the cause of a connection failure."""
 _REASONS = {
     r"Failed parsing HTTP/2 .*http1\.x server.*": (
-        "a web server answers there; if it is callboard's console, programs use another port (50005 by default)"
+        "this port belongs to a web server; if it is callboard's console, use the gRPC port (50005 by default)"
     ),
     r"Cannot check peer: missing selected ALPN.*": (
-        "another service with TLS answers there; if it is callboard's console, use the replica's --port"
+        "this port belongs to another TLS service; if it is callboard's console, use the replica's --port"
     ),
-    r"Failed parsing HTTP/2 .*": "another program answers there",
+    r"Failed parsing HTTP/2 .*": "this port belongs to another program",
     rf"{NEVER_CONNECTED[0]}; .*Socket closed": (
-        "the server wants a certificate, is down behind a proxy, or is another program"
+        "the server requires a client certificate, is down behind a proxy, or is another program"
     ),
-    r"Tls handshake failed .*CERTIFICATE_VERIFY_FAILED.*": "another server answers there since a moment ago",
-    r"Unwrap failed \(TSI_DATA_CORRUPTED\)": "the server refuses our certificate, and its log says why",
+    r"Tls handshake failed .*CERTIFICATE_VERIFY_FAILED.*": "the server's certificate changed while connecting",
+    r"Unwrap failed \(TSI_DATA_CORRUPTED\)": "the server rejected our certificate; see its log",
 }
-"""What gRPC says of a failed connection, and what it means."""
+"""Readable replacements for gRPC's connection errors."""
 _CLIENT_REJECTED = re.compile(
     rf"{NEVER_CONNECTED[0]}; .*(Socket closed|certificate)|Unwrap failed \(TSI_DATA_CORRUPTED\)"
 )
 """gRPC's errors when a server rejects the client's certificate. The library has no code for that."""
 METHOD_CANCELLED = Status(Code.CANCELLED, "the method was cancelled")
-"""Sent when a method is cancelled: without it gRPC would never end the client's call."""
+"""Sent when a handler is cancelled, since gRPC would otherwise leave the client's call hanging."""
 CONNECTED = frozenset({grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING})
 CONNECTING = frozenset({grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING})
 
@@ -103,7 +103,7 @@ Returned = TypeVar("Returned")
 
 
 class GrpcServer:
-    """See `callboard.transport.Server`."""
+    """The gRPC implementation of `callboard.transport.Server`."""
 
     def __init__(
         self,
@@ -117,12 +117,12 @@ class GrpcServer:
         rejected: Rejected | None = None,
     ) -> None:
         mark_grpc_used()
-        check_can_bind(flag, host, port)  # gRPC binds with error texts of its own
+        check_can_bind(flag, host, port)  # for a clearer error than gRPC's
         self._started = False
         self._tls = None if certificates is None else TlsTerminator(certificates, limits.connections, rejected)
         self._server = grpc.aio.server(options=_server_options(limits))
         self._running: set[asyncio.Task[Any]] = set()
-        """The tasks in which gRPC runs this server's methods."""
+        """The running handler tasks."""
         self._server.add_generic_rpc_handlers(tuple(_build_handlers(service, self._begin) for service in services))
         if self._tls is not None:
             self._server.add_insecure_port(self._tls.inner_address)
@@ -136,27 +136,30 @@ class GrpcServer:
             raise AddressNotYetError(f"{flag}: cannot listen on {address}: {error}") from None
 
     async def start(self) -> None:
+        """Start handling calls."""
         self._started = True
         await self._server.start()
 
     def failure(self) -> str | None:
+        """Return why the server cannot accept clients, or None if it is healthy."""
         return None if self._tls is None else self._tls.failure()
 
     async def stop(self, grace_ms: int) -> None:
+        """Stop accepting calls, and cancel those still running after `grace_ms`."""
         if self._tls is not None:
             self._tls.stop_listening()
-        if not self._started:  # gRPC gives the port back only after a start
+        if not self._started:  # gRPC releases the port only if the server was started
             await self.start()
         await self._server.stop(grace_ms / 1000)
-        # gRPC cancels the remaining calls, but does not wait for their methods. If the event loop closes while one
-        # still runs, gRPC logs a traceback.
+        # gRPC cancels the remaining calls without waiting for their handlers, and logs a traceback if the event loop
+        # closes while one is still running.
         if self._running:
             await asyncio.wait(self._running, timeout=METHODS_END_MS / 1000)
         if self._tls is not None:
             await self._tls.close()
 
     def _begin(self, context: Context) -> _ServerCall:
-        """Return the call that the running task answers, and remember that task until it ends."""
+        """Wrap `context` in a call, and track the current handler task until it finishes."""
         task = asyncio.current_task()
         assert task is not None
         self._running.add(task)
@@ -165,15 +168,18 @@ class GrpcServer:
 
 
 def _server_options(limits: ServerLimits) -> Options:
-    """Streams that are reset as fast as they are opened count too until their handler has ended, so that most of them
-    are refused before they cost anything."""
+    """Return the gRPC server options for `limits`.
+
+    A reset stream counts against the stream limit until its handler exits, which makes rapid-reset floods cheap to
+    reject.
+    """
     options: Options = [
         ("grpc.so_reuseport", 0),
         ("grpc.max_concurrent_streams", STREAMS_PER_CONNECTION_MAX),
         ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS),
         ("grpc.max_connection_idle_ms", IDLE_MS),
-        # Above 1,000 calls that no handler has begun, gRPC would cancel some at random, and their callers could not
-        # know that they did not run.
+        # By default, gRPC randomly cancels pending calls beyond 1,000, and their callers cannot tell that they never
+        # ran.
         ("grpc.server.max_pending_requests", 20_000),
         ("grpc.server.max_pending_requests_hard_limit", 20_000),
         ("grpc.max_receive_message_length", limits.message_bytes),
@@ -185,7 +191,7 @@ def _server_options(limits: ServerLimits) -> Options:
         options += [
             ("grpc.keepalive_time_ms", limits.keepalive_ms),
             ("grpc.keepalive_timeout_ms", limits.keepalive_timeout_ms),
-            # This decides about a client that is frozen: its kernel still acknowledges what it never reads.
+            # This timeout detects a frozen client, whose kernel still acknowledges TCP segments.
             ("grpc.http2.ping_timeout_ms", limits.keepalive_timeout_ms),
             ("grpc.keepalive_permit_without_calls", 1),
             ("grpc.http2.max_pings_without_data", 0),
@@ -205,12 +211,12 @@ def _build_handlers(service: Service, begin: Callable[[Context], _ServerCall]) -
 
 
 def _make_unary_handler(service: Service, method: UnaryMethod, begin: Callable[[Context], _ServerCall]) -> Any:
-    """gRPC's own unary handlers would wait for the message for ever, also of a client that may not call."""
+    """Wrap a unary method. gRPC's own unary handlers wait forever for the request, even from unauthorized clients."""
 
     async def read_and_reply(call: _ServerCall) -> bytes:
         message = await read_first_message(call)
         if message is None:
-            raise StatusError(Code.INVALID_ARGUMENT, "the call ended before its message")
+            raise StatusError(Code.INVALID_ARGUMENT, "the call ended without a request message")
         return await method(message, call)
 
     async def reply(_messages: object, context: Context) -> bytes:
@@ -232,7 +238,7 @@ def _make_stream_handler(service: Service, method: StreamMethod, begin: Callable
 
 
 async def _run(service: Service, call: _ServerCall, method: Callable[[], Awaitable[Returned]]) -> Returned:
-    """Run a method for a client that may call it. If it raises a status or is cancelled, end the call so."""
+    """Authorize the client and run the handler, converting a StatusError or stray cancellation to a call status."""
     try:
         call.admit(service)
         return await method()
@@ -246,13 +252,13 @@ async def _run(service: Service, call: _ServerCall, method: Callable[[], Awaitab
 
 
 def is_task_cancelled() -> bool:
-    """Whether the running task itself is cancelled, and not only something that it awaits."""
+    """Return whether the current task itself was cancelled, as opposed to something it awaited."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
 
 class _ServerCall:
-    """See `callboard.transport.ServerCall`."""
+    """The gRPC implementation of `callboard.transport.ServerCall`."""
 
     def __init__(self, context: Context, tls: TlsTerminator | None = None) -> None:
         self._context = context
@@ -261,7 +267,7 @@ class _ServerCall:
         self.peer: Identity | None = None
 
     def admit(self, service: Service) -> None:
-        """Find out who calls. Raises StatusError for a client that may not call the service."""
+        """Identify the client, raising StatusError if it may not call the service."""
         if self._tls is not None:
             self.peer = self._tls.admit(self._context.peer(), service)
 
@@ -270,8 +276,8 @@ class _ServerCall:
         return None if message is grpc.aio.EOF else message
 
     async def write(self, message: bytes) -> None:
-        # Headers that leave with a message would be sent again by a status that interrupts its write. gRPC refuses
-        # that, and the call would never end. So they are sent by themselves, and nothing interrupts that.
+        # Send the headers separately and shield them. If they went with a message whose write is interrupted, the final
+        # status would resend them; gRPC rejects that, and the call would hang.
         if self._headers is None:
             self._headers = asyncio.ensure_future(self._send_headers())
         try:
@@ -282,20 +288,20 @@ class _ServerCall:
             raise StatusError(Code.CANCELLED, "the client is gone") from None
 
     async def _send_headers(self) -> None:
-        with suppress(grpc.aio.InternalError):  # the client is gone: the next write says so
+        with suppress(grpc.aio.InternalError):  # the next write reports the disconnect
             await self._context.send_initial_metadata(())
 
     async def wait_headers_sent(self) -> None:
-        """Wait for headers that are on their way. Each status has to, also the OK that gRPC sends by itself."""
+        """Wait for in-flight headers. This must precede any status, including gRPC's implicit OK."""
         if self._headers is not None:
             await asyncio.wait([self._headers])
 
     async def end(self, status: Status) -> NoReturn:
-        """End the call. If the client cannot be told, because it reads nothing or its connection is broken, the call
-        ends as a cancelled one.
+        """End the call with `status`. gRPC treats either exception as the end of the call.
 
         Raises:
-            grpc.aio.AbortError, asyncio.CancelledError: for gRPC, which takes both for the end of a call.
+            grpc.aio.AbortError: The status was sent.
+            asyncio.CancelledError: The client has stopped reading or disconnected.
         """
         await self.wait_headers_sent()
         try:
@@ -310,15 +316,17 @@ class _ServerCall:
 
 @define(eq=False)
 class _Connection:
-    """One of several to a server. `dialled`: the channel of gRPC, once it is known who serves there."""
+    """A pooled connection. `dialled` resolves to the gRPC channel once the server has been verified."""
 
     dialled: asyncio.Future[grpc.aio.Channel]
     certificates: Certificates | None
     streams: Permits = field(factory=lambda: Permits("gRPC streams", STREAMS_PER_CONNECTION))
 
     def can_serve(self, certificates: Certificates | None) -> bool:
-        """Whether it takes another call that needs these certificates. With TLS a lost connection is not made again:
-        somebody else may serve there now."""
+        """Return whether this connection can carry another call with these certificates.
+
+        A lost TLS connection is never redialed, because a different server may now have the address.
+        """
         if self.streams.exhausted or self.certificates is not certificates:
             return False
         if certificates is None or not self.dialled.done():
@@ -330,9 +338,9 @@ class _Connection:
 
 
 class GrpcChannel:
-    """See `callboard.transport.Channel`: as many connections as the calls need, which no other channel shares.
+    """The gRPC implementation of `callboard.transport.Channel`, backed by a private connection pool.
 
-    After a renewal of the TLS files new calls go over new connections, and an old connection ends with its last call.
+    After certificates are renewed, new calls use new connections. An old connection closes with its last call.
     """
 
     def __init__(
@@ -349,7 +357,7 @@ class GrpcChannel:
         self._expects = expects
         self._options: Options = [
             ("grpc.use_local_subchannel_pool", 1),
-            ("grpc.enable_http_proxy", 0),  # a proxy for web pages, named by http_proxy, does not know our addresses
+            ("grpc.enable_http_proxy", 0),  # an http_proxy meant for the web cannot reach cluster addresses
             ("grpc.max_receive_message_length", message_bytes),
             ("grpc.initial_reconnect_backoff_ms", 100),
             ("grpc.max_reconnect_backoff_ms", 1000),
@@ -362,6 +370,7 @@ class GrpcChannel:
         self._closed = False
 
     async def unary(self, method: str, message: bytes, *, timeout_ms: int) -> bytes:
+        """Call a unary method; see `Channel.unary`."""
         loop = asyncio.get_running_loop()
         ends = loop.time() + timeout_ms / 1000
         connection = self.take()
@@ -374,15 +383,19 @@ class GrpcChannel:
         except asyncio.CancelledError:
             if is_task_cancelled():
                 raise
-            raise StatusError(Code.CANCELLED, "the call was given up while it ran") from None
+            raise StatusError(Code.CANCELLED, "the call was cancelled while in flight") from None
         finally:
             self.release(connection)
         return reply
 
     async def _wait_connected(self, connection: _Connection, ends: float) -> grpc.aio.Channel:
-        """Return once there is a connection, or none could be made.
+        """Return the gRPC channel once its connection attempt has succeeded or failed.
 
-        gRPC does not say of a call that ran out of time whether it was ever sent. Raises StatusError.
+        Connecting is a separate step because gRPC does not report whether a timed-out call was ever sent.
+
+        Raises:
+            StatusError: The attempt timed out or the channel was closed. Nothing was sent.
+            asyncio.CancelledError: The calling task was cancelled.
         """
         try:
             async with TimeLimit(min(CONNECT_MS / 1000, max(0.0, ends - asyncio.get_running_loop().time()))):
@@ -397,13 +410,18 @@ class GrpcChannel:
         except asyncio.CancelledError:
             if is_task_cancelled():
                 raise
-        raise StatusError(Code.CANCELLED, "the call was given up before it was sent", sent=False)
+        raise StatusError(Code.CANCELLED, "the call was cancelled before it was sent", sent=False)
 
     def stream(self, method: str) -> StreamCall:
+        """Open a bidirectional stream; see `Channel.stream`."""
         return _StreamCall(self, method)
 
     def take(self) -> _Connection:
-        """A connection for one more call; `release` it when the call is over. Raises StatusError."""
+        """Return a connection with one stream reserved. Call `release` when the call ends.
+
+        Raises:
+            StatusError: The channel is closed or has reached its stream limit.
+        """
         if self._closed:
             raise StatusError(Code.CANCELLED, "the channel is closed", sent=False)
         current = self._certificates.current() if self._certificates is not None else None
@@ -424,18 +442,20 @@ class GrpcChannel:
     def _dial(self, certificates: Certificates | None) -> asyncio.Future[grpc.aio.Channel]:
         if certificates is not None:
             dialling = asyncio.ensure_future(self._dial_securely(certificates))
-            dialling.add_done_callback(lambda done: done.cancelled() or done.exception())  # also if nobody waits for it
+            dialling.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
             return dialling
         dialled: asyncio.Future[grpc.aio.Channel] = asyncio.get_running_loop().create_future()
         dialled.set_result(grpc.aio.insecure_channel(self._address, self._options))
         return dialled
 
     async def _dial_securely(self, certificates: Certificates) -> grpc.aio.Channel:
-        """Raises StatusError if not the expected one serves at the address.
+        """Return a TLS channel after verifying the server's identity.
 
-        gRPC's library compares one name in the server's certificate, and shows the certificate to nobody. So Python's
-        ssl connects first and looks at all of it. Then gRPC trusts this certificate only: nobody without its key can
-        answer.
+        gRPC checks only one name in the server's certificate and does not expose the rest. So Python's ssl connects
+        first to check the whole certificate, and the gRPC channel is then pinned to it.
+
+        Raises:
+            StatusError: The server is unreachable or failed verification.
         """
         failure = None
         try:
@@ -445,23 +465,23 @@ class GrpcChannel:
             unreadable = isinstance(error, UnreadableCertificateError)
             failure = ConnectFailure.SERVER_CERTIFICATE if unreadable else ConnectFailure.WRONG_IDENTITY
         except ssl.SSLCertVerificationError as error:
-            reason = f"its certificate is refused: {error.strerror}"
+            reason = f"its certificate is rejected: {error.strerror}"
             failure = ConnectFailure.SERVER_CERTIFICATE
         except ssl.SSLError as error:
             reason = "the server has no TLS" if error.reason == "WRONG_VERSION_NUMBER" else str(error)
             if "CERTIFICATE" in (error.reason or ""):  # an OpenSSL code, such as SSLV3_ALERT_BAD_CERTIFICATE
                 failure = ConnectFailure.CLIENT_CERTIFICATE
         except TimeoutError:
-            reason, failure = "the server does not answer", ConnectFailure.HANDSHAKE_TIMEOUT
+            reason, failure = "the TLS handshake timed out", ConnectFailure.HANDSHAKE_TIMEOUT
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
             reason = reason or "the connection ended during the TLS handshake"  # asyncio's error has no text
-        except ValueError as error:  # of the address
+        except ValueError as error:  # malformed address
             reason = str(error)
         raise StatusError(Code.UNAVAILABLE, reason, sent=False, failure=failure)
 
     async def _open_verified_channel(self, certificates: Certificates) -> grpc.aio.Channel:
-        """Verify the server, and return a channel to it. Raises OSError, TimeoutError, CertificateError."""
+        """Verify the server's certificate and return a channel pinned to it."""
         host, port = parse_host_port(self._address)
         async with TimeLimit(HANDSHAKE_MS / 1000):
             reader, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
@@ -481,8 +501,11 @@ class GrpcChannel:
             )
 
     def release(self, connection: _Connection) -> None:
-        """The call is over. Of the connections without calls only the newest stays, and only if it can take a call:
-        gRPC would dial a failed one again for ever, with certificates that may have been renewed since."""
+        """Release a stream reserved by `take`.
+
+        An idle connection is kept only if it is the newest and still usable. gRPC would redial a failed one forever,
+        possibly with outdated certificates.
+        """
         if connection not in self._open:
             return
         connection.streams.release()
@@ -507,6 +530,7 @@ class GrpcChannel:
         closing.add_done_callback(self._closing.discard)
 
     async def close(self, grace_ms: int = 0) -> None:
+        """Close the channel, giving running calls `grace_ms` to finish."""
         self._closed = True
         while self._open:
             self._drop(self._open[-1], grace_ms)
@@ -517,7 +541,7 @@ class GrpcChannel:
 
 
 class _StreamCall:
-    """See `callboard.transport.StreamCall`."""
+    """The gRPC implementation of `callboard.transport.StreamCall`."""
 
     def __init__(self, channel: GrpcChannel, method: str) -> None:
         self._channel = channel
@@ -535,7 +559,7 @@ class _StreamCall:
         return self._call
 
     async def _wait_started(self) -> grpc.aio.StreamStreamCall[Any, Any]:
-        """The call of gRPC, once there is a connection. Raises StatusError."""
+        """Wait for the connection, and return the underlying gRPC call."""
         if self._call is not None:
             return self._call
         if self._connection is not None:
@@ -547,12 +571,12 @@ class _StreamCall:
             else:
                 if self._connection is not None:
                     return self._begin(grpc_channel)
-        raise StatusError(Code.CANCELLED, "the call was given up before it was sent", sent=False)
+        raise StatusError(Code.CANCELLED, "the call was cancelled before it was sent", sent=False)
 
     async def read(self) -> bytes | None:
         call = await self._wait_started()
         try:
-            return await anext(aiter(call))  # `call.read` loses what has arrived once a write has failed
+            return await anext(aiter(call))  # `call.read` drops received messages after a failed write
         except StopAsyncIteration:
             if await call.code() is grpc.StatusCode.OK:
                 return None
@@ -580,8 +604,8 @@ class _StreamCall:
 
     def close(self) -> None:
         if self._call is not None and not self._call.cancel():
-            # gRPC takes a call for ended once a write fails, and then does not cancel it. If the server ended the call
-            # and not all of its messages were read, the call and its connection would stay as long as the process.
+            # After a failed write, gRPC considers the call done and ignores `cancel`. If the server ended the call and
+            # messages remain unread, the call and its connection would leak.
             cast("Any", self._call)._cython_call.cancel("")  # noqa: SLF001
         if self._connection is not None:
             self._channel.release(self._connection)
@@ -589,7 +613,7 @@ class _StreamCall:
 
 
 def wake_writers(call: Any) -> None:
-    """Done callback of a client stream. If a call is cancelled while it connects, grpc.aio never wakes its writers."""
+    """Wake a finished stream's writers, which grpc.aio fails to do if the call is cancelled while connecting."""
     call._metadata_sent.set()  # noqa: SLF001
 
 
@@ -607,7 +631,7 @@ def _to_status_error(error: grpc.aio.AioRpcError) -> StatusError:
 
 
 class GrpcTransport:
-    """See `callboard.transport.Transport`."""
+    """The gRPC implementation of `callboard.transport.Transport`."""
 
     bind = GrpcServer
     dial = GrpcChannel

@@ -1,4 +1,4 @@
-"""Serves HTTP for replicas and hosts, so that a stranger costs a bounded number of files, seconds and lines of log."""
+"""An HTTP server for replicas and hosts that bounds the descriptors, time and logging an untrusted client can cause."""
 
 from __future__ import annotations
 
@@ -22,19 +22,22 @@ from callboard.util.log_throttle import RejectionThrottle
 logger = logging.getLogger(__name__)
 
 CONNECTION_S = 30.0
-"""The longest time for a connection, which serves one request."""
+"""Maximum lifetime of a connection. Each connection serves one request."""
 REQUEST_BYTES_MAX = 16 * 1024
 PROBES = frozenset({"/healthz", "/readyz"})
-"""The paths that orchestrators ask. Their probes have no certificate."""
+"""Health check paths, which orchestrators request without a client certificate."""
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class HttpPort:
-    """One HTTP port. Add routes to `router`, then `start` it.
+    """An HTTP server on one port. Add routes to `router`, then call `start`.
 
-    `certificates`: with them, clients have to show one too. `connections_max`: one more connection ends the oldest.
-    `own_names`: see `check_name`. `probes`: whether the port answers PROBES to everybody.
+    Args:
+        certificates: Enables mutual TLS.
+        connections_max: Connection limit. At the limit, a new connection evicts an old one.
+        own_names: Additional accepted Host header values; see `check_name`.
+        probes: Whether the PROBES paths are exempt from access checks.
     """
 
     def __init__(
@@ -57,11 +60,18 @@ class HttpPort:
 
     @property
     def port(self) -> int:
-        """The port that is listened on; 0 before `start` and after `stop`."""
+        """The bound port, or 0 before `start` and after `stop`."""
         return 0 if self._listener is None else self._listener.port
 
     async def start(self, flag: str, host: str, port: int) -> int:
-        """Listen; returns the port. Raises AddressError, which names `flag`."""
+        """Start listening.
+
+        Returns:
+            The bound port.
+
+        Raises:
+            AddressError: The address cannot be bound. The message names `flag`.
+        """
         self._on_loopback = is_loopback(host)
         failures = _FailedRequests(self)
         self._runner = web.AppRunner(self._application, access_log=None, shutdown_timeout=1.0, logger=failures)
@@ -78,7 +88,7 @@ class HttpPort:
         return self.port
 
     async def stop(self) -> None:
-        """Idempotent."""
+        """Stop listening and close all connections. Idempotent."""
         if self._listener is not None:
             self._listener.close()
         runner, self._runner = self._runner, None
@@ -98,9 +108,12 @@ class HttpPort:
         return response
 
     def _admit(self, request: web.Request) -> None:
-        """Raises HTTPForbidden.
+        """Check the client's certificate or, on a plaintext loopback port, the Host header.
 
-        A port that other computers reach answers under any name: Prometheus dials it by names that only DNS knows.
+        Other ports accept any Host header, since Prometheus may use DNS names that this process does not know.
+
+        Raises:
+            web.HTTPForbidden: The check failed.
         """
         if self._certificates is not None:
             try:
@@ -112,10 +125,13 @@ class HttpPort:
 
 
 def check_name(request: web.Request, own_names: Collection[str]) -> None:
-    """Raise HTTPForbidden unless the client dialled an address, localhost, or one of `own_names`.
+    """Check the Host header to prevent DNS rebinding.
 
-    Another site can let its own name point to this port's address, and browsers would then let its pages read the
-    answers. Without TLS nothing but the name tells such a request apart.
+    A malicious site can point its own name at this port, and browsers would then let it read the responses. Without
+    TLS, only the Host header distinguishes such requests.
+
+    Raises:
+        web.HTTPForbidden: The host is not an IP address, localhost, or one of `own_names`.
     """
     name = split_url(f"//{request.host}").hostname or ""
     if name in own_names or name == "localhost":
@@ -124,12 +140,12 @@ def check_name(request: web.Request, own_names: Collection[str]) -> None:
         ipaddress.ip_address(name)
     except ValueError:
         known = ", ".join(sorted(own_names)) or "no other name"
-        text = f"this port does not know the name {name!r}; it answers to its address, localhost and {known}\n"
+        text = f"unknown host name {name!r}; this port accepts its IP address, localhost and {known}\n"
         raise web.HTTPForbidden(text=text) from None
 
 
 def split_url(url: str) -> SplitResult:
-    """The parts of an address that a browser sent; none of one that is no address."""
+    """Split an untrusted URL, returning empty parts if it is malformed."""
     try:
         return urlsplit(url)
     except ValueError:
@@ -137,8 +153,7 @@ def split_url(url: str) -> SplitResult:
 
 
 class _FailedRequests(logging.LoggerAdapter[logging.Logger]):
-    """Logs what aiohttp reports of failed requests, as seldom as `RejectionThrottle` says. aiohttp itself writes a
-    traceback for each malformed request."""
+    """A rate-limited logger for aiohttp, which would otherwise log a traceback for every malformed request."""
 
     def __init__(self, port: HttpPort) -> None:
         super().__init__(logger)
@@ -146,14 +161,14 @@ class _FailedRequests(logging.LoggerAdapter[logging.Logger]):
         self._rejections = RejectionThrottle()
 
     def exception(self, *args: Any, **kwargs: Any) -> None:
-        """Log that a request failed. `args`: aiohttp's text, and the client's address if aiohttp knows it."""
+        """Log a failed request. aiohttp passes its message, followed by the client's address if known."""
         error, client = kwargs.get("exc_info"), get_peer_ip(args[1] if args[1:] else None)
-        if isinstance(error, ConnectionError):  # the client has left, and there is nothing to mend
+        if isinstance(error, ConnectionError):  # a client disconnect is not actionable
             return
         if not self._rejections.is_due(client, type(error).__name__, asyncio.get_running_loop().time()):
             return
         if isinstance(error, HttpProcessingError | web.RequestPayloadError):
             reason = " ".join(str(error).split())[:200]
-            logger.warning("port %d: refused a malformed HTTP request from %s: %r", self._port.port, client, reason)
+            logger.warning("port %d: rejected a malformed HTTP request from %s: %r", self._port.port, client, reason)
         else:
-            logger.error("port %d: failed to answer an HTTP request from %s", self._port.port, client, exc_info=error)
+            logger.error("port %d: failed to handle an HTTP request from %s", self._port.port, client, exc_info=error)

@@ -1,15 +1,14 @@
-"""Decides whom a certificate speaks for: a replica, a host, a client, an operator or a Dapr sidecar, and exactly one of
-them.
+"""Maps a certificate to exactly one identity: a replica, host, client, operator or Dapr sidecar.
 
-DNS names in the certificate say it, since gRPC's clients compare no other names of a server:
+Identities are encoded as DNS names, because gRPC clients verify no other kind of server name:
 
     replica.callboard and ID.replica.callboard      the replica ID; one certificate may name several
     NAME.NAMESPACE.host.callboard                   the host NAME, and all hosts NAME/WORKER
     NAME.NAMESPACE.client.callboard                 a program that calls actors and reads, such as a router
     NAME.operator.callboard                         an operator
 
-Dapr's authority gives a sidecar the URI spiffe://DOMAIN/ns/NAMESPACE/APPLICATION. All other names mean nothing here:
-browsers and Prometheus may need them.
+Dapr's CA gives a sidecar the URI spiffe://DOMAIN/ns/NAMESPACE/APPLICATION. All other names are ignored, so a
+certificate can also carry names for browsers and Prometheus.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 
 DOMAIN = "callboard"
-"""The last label of all DNS names that say whom a certificate speaks for."""
+"""The top-level label of all DNS names that encode an identity."""
 SERVER_NAME_BYTES_MAX = 255
-"""TLS takes no longer name of a server."""
+"""The maximum length of a TLS server name."""
 PLACEMENT = "dapr-placement"
-"""The application id that Dapr gives its placement service, and so to replicas that serve sidecars."""
+"""The app id of Dapr's placement service, which replicas use when serving sidecars."""
 
 
 class CertificateError(ValueError):
-    """A certificate speaks for nobody, or for somebody else. The message is the rest of a sentence about it."""
+    """A certificate has no valid identity, or the wrong one. The message is a phrase that follows "the certificate"."""
 
 
 class UnreadableCertificateError(CertificateError):
@@ -43,9 +42,9 @@ class UnreadableCertificateError(CertificateError):
 
 @frozen
 class ReplicaIdentity:
-    """Each of the replicas `ids`: takes part in consensus, serves, and reads.
+    """One or more replicas, which may take part in consensus, serve requests and read cluster state.
 
-    Whoever expects any replica expects one without ids.
+    As an expected identity, empty `ids` matches any replica.
     """
 
     role: ClassVar[str] = "replica"
@@ -56,13 +55,13 @@ class ReplicaIdentity:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The DNS names of its certificate; callers look for the last one. Raises ValueError if one is too long."""
+        """The certificate's DNS names; clients verify the last one. Raises ValueError if one is too long."""
         return _build_dns_name("replica"), *(_build_dns_name("replica", each) for each in sorted(self.ids))
 
 
 @frozen
 class _NamedIdentity:
-    """Has a name in a namespace."""
+    """An identity with a name that is scoped to a namespace."""
 
     role: ClassVar[str]
     namespace: str
@@ -78,7 +77,7 @@ class _NamedIdentity:
 
 
 class HostIdentity(_NamedIdentity):
-    """A workload: its hosts join as NAME or NAME/WORKER, serve, call actors of their namespace, and read."""
+    """A workload whose hosts may join as NAME or NAME/WORKER, call actors in their namespace and read cluster state."""
 
     role = "host"
 
@@ -89,14 +88,14 @@ class HostIdentity(_NamedIdentity):
 
 
 class ClientIdentity(_NamedIdentity):
-    """A program that calls actors of its namespace and reads, and may never serve: a router, or monitoring."""
+    """A router or monitoring client, which may call actors in its namespace and read cluster state, but not serve."""
 
     role = "client"
 
 
 @frozen
 class OperatorIdentity:
-    """An operator: reads and changes the cluster."""
+    """An operator, who may read and change cluster state."""
 
     role: ClassVar[str] = "operator"
     name: str
@@ -112,7 +111,7 @@ class OperatorIdentity:
 
 @frozen
 class SidecarIdentity:
-    """A sidecar of Dapr: joins under this application id, and no more. Dapr's own services have such names too."""
+    """A Dapr sidecar, which may only join under its app id. Dapr's control plane services use the same id format."""
 
     role: ClassVar[str] = "sidecar"
     trust_domain: str
@@ -125,10 +124,10 @@ class SidecarIdentity:
 
 Identity: TypeAlias = ReplicaIdentity | HostIdentity | ClientIdentity | OperatorIdentity | SidecarIdentity
 ServingIdentity: TypeAlias = ReplicaIdentity | HostIdentity
-"""Nobody else serves."""
+"""The identities that a server may have."""
 ANY_REPLICA = ReplicaIdentity()
 READERS = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity)
-"""The identities that may read everything: all but sidecars, which only join."""
+"""The identities that may read cluster state: all except sidecars."""
 
 
 @frozen
@@ -148,7 +147,7 @@ UNKNOWN_ROLE = "unknown"
 
 
 def _build_dns_name(role: str, *names: str) -> str:
-    """`names` and the role as labels. Raises ValueError for a result that no client of TLS could ask for."""
+    """Build the DNS name for an identity, raising ValueError if it is too long for TLS."""
     found = ".".join((*map(_encode_label, names), role, DOMAIN))
     if len(found) > SERVER_NAME_BYTES_MAX:
         text = f"{role} {'/'.join(reversed(names))}: its name in a certificate would have {len(found)} bytes"
@@ -157,13 +156,12 @@ def _build_dns_name(role: str, *names: str) -> str:
 
 
 def _encode_label(name: str) -> str:
-    """`name` with _ and two hexadecimal digits for each byte but a-z, 0-9 and -. Two names never become one label, also
-    where capitals do not count, as in DNS names."""
+    """Encode `name` as a DNS label, escaping bytes other than a-z, 0-9 and - as _XX so that case stays significant."""
     return re.sub(rb"[^a-z0-9-]", lambda found: b"_%02x" % ord(found[0]), name.encode()).decode()
 
 
 def _decode_label(label: str) -> str:
-    """The inverse of `_encode_label`. Raises ValueError for a text that `_encode_label` returns for no name."""
+    """Invert `_encode_label`, raising ValueError if the label is not in canonical form."""
     name = re.sub(rb"_([0-9a-f]{2})", lambda found: bytes.fromhex(found[1].decode()), label.encode()).decode()
     if not name or _encode_label(name) != label:
         raise ValueError(label)
@@ -171,8 +169,11 @@ def _decode_label(label: str) -> str:
 
 
 def _parse_identity(name: str) -> Identity | None:
-    """The identity that one name of a certificate stands for; None for a name without meaning here. Raises ValueError
-    for a name of callboard's domain that stands for nobody."""
+    """Return the identity encoded in a subject alternative name, or None if the name is unrelated to callboard.
+
+    Raises:
+        ValueError: The name is in callboard's domain but malformed.
+    """
     if "://" in name:
         match name.split("/"):
             case ["spiffe:", "", domain, "ns", namespace, app_id] if domain and namespace and app_id:
@@ -197,7 +198,7 @@ def _parse_identity(name: str) -> Identity | None:
 
 @frozen
 class CertificateInfo:
-    """One certificate. Times are seconds since 1970."""
+    """The relevant fields of a certificate. Times are Unix seconds."""
 
     names: frozenset[str]
     """Its DNS names, IP addresses and URIs."""
@@ -207,29 +208,33 @@ class CertificateInfo:
     not_after_s: int
 
     def expires_soon(self, now_s: float) -> bool:
-        """Whether it should have been renewed by now."""
+        """Return whether the certificate is overdue for renewal."""
         lifetime_s = self.not_after_s - self.not_before_s
         # Short-lived certificates are renewed in the last fifth of their lifetime.
         return self.not_after_s - now_s < min(14 * 24 * 3600, lifetime_s / 5)
 
     def find_date_problems(self, now_s: float) -> list[str]:
-        """Return one phrase if the certificate is not valid at `now_s` (seconds since 1970), or expires soon."""
+        """Return a problem if the certificate is invalid at Unix time `now_s` or expires soon."""
         if now_s > self.not_after_s:
-            return [f"expired on {_format_day(self.not_after_s)}: peers refuse it"]
+            return [f"expired on {_format_day(self.not_after_s)}: peers reject it"]
         if now_s < self.not_before_s:
-            return [f"is valid from {_format_day(self.not_before_s)} only: peers refuse it"]
+            return [f"is not valid until {_format_day(self.not_before_s)}: peers reject it"]
         return [f"expires on {_format_day(self.not_after_s)}"] if self.expires_soon(now_s) else []
 
     def identity(self) -> Identity:
-        """Whom the certificate speaks for. Raises CertificateError."""
+        """Return the certificate's identity.
+
+        Raises:
+            CertificateError: It is a CA certificate or does not encode exactly one identity.
+        """
         if self.may_issue:
-            raise CertificateError("may issue others (CA:TRUE), and so speaks for nobody")
+            raise CertificateError("has no valid identity: it is a CA certificate (CA:TRUE)")
         found: set[Identity] = set()
         for name in self.names:
             try:
                 identity = _parse_identity(name)
             except ValueError:
-                raise CertificateError(f"speaks for nobody: {name} is no name that callboard gives") from None
+                raise CertificateError(f"has no valid identity: {name} is not a valid callboard name") from None
             if identity is not None:
                 found.add(identity)
         replicas = {each for each in found if isinstance(each, ReplicaIdentity)}
@@ -237,38 +242,41 @@ class CertificateInfo:
             ids = frozenset(replica_id for each in replicas for replica_id in each.ids)
             if not ids or ReplicaIdentity() not in replicas:
                 needed = "a replica needs the names replica.callboard and ID.replica.callboard"
-                raise CertificateError(f"speaks for nobody: {needed}, and {self.describe_names()}")
+                raise CertificateError(f"has no valid identity: {needed}, and {self.describe_names()}")
             # Sidecars look for the SPIFFE id of Dapr's placement service in a replica's certificate.
             placement = {each for each in found if isinstance(each, SidecarIdentity) and each.app_id == PLACEMENT}
             found = found - replicas - placement | {ReplicaIdentity(ids)}
         if len(found) != 1:
-            several = f"for {len(found)} at once, and so for nobody" if found else "for nobody"
-            raise CertificateError(f"speaks {several}: {self.describe_names()}")
+            several = f"{len(found)} identities instead of one" if found else "no valid identity"
+            raise CertificateError(f"has {several}: {self.describe_names()}")
         return found.pop()
 
     def shared_identity(self) -> SidecarIdentity | None:
-        """Return the identity if it is that of Dapr's placement service alone, as in a replica's certificate from
-        Sentry; else None. Raises CertificateError."""
+        """Return the SPIFFE id if this is a Sentry-issued placement certificate, otherwise None.
+
+        Raises:
+            CertificateError: The certificate has no valid identity.
+        """
         identity = self.identity()
         return identity if isinstance(identity, SidecarIdentity) and identity.app_id == PLACEMENT else None
 
     def describe_names(self) -> str:
-        """The names as part of a sentence."""
+        """List the certificate's names for an error message."""
         return f"it names {', '.join(sorted(self.names)) or 'nothing'}"
 
 
 def read_certificate(pem: bytes) -> CertificateInfo:
-    """The first certificate of a PEM file. Raises ValueError."""
+    """Parse the first certificate in PEM data, raising ValueError if it is malformed."""
     return inspect_certificate(x509.load_pem_x509_certificate(pem))
 
 
 def read_der(content: bytes) -> CertificateInfo:
-    """A certificate as a TLS peer sends it. Raises ValueError."""
+    """Parse a DER certificate, raising ValueError if it is malformed."""
     return inspect_certificate(x509.load_der_x509_certificate(content))
 
 
 def inspect_certificate(certificate: x509.Certificate) -> CertificateInfo:
-    """Read names and validity from the certificate. Raises CertificateError."""
+    """Extract a certificate's names and validity period, raising CertificateError if they are unreadable."""
     names: frozenset[str] = frozenset()
     may_issue = False
     for extension in _read_extensions(certificate):
@@ -286,7 +294,7 @@ def inspect_certificate(certificate: x509.Certificate) -> CertificateInfo:
 
 
 def _read_extensions(certificate: x509.Certificate) -> x509.Extensions:
-    """Raises CertificateError: OpenSSL also accepts certificates with extensions that this library cannot read."""
+    """Parse the extensions. This can fail even for a certificate that OpenSSL has accepted."""
     try:
         return certificate.extensions
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
@@ -294,35 +302,41 @@ def _read_extensions(certificate: x509.Certificate) -> x509.Extensions:
 
 
 def find_certificate_problems(facts: CertificateInfo, now_s: float, expected: Identity) -> list[str]:
-    """List the problems of a certificate that has to speak for `expected`, one phrase each."""
+    """List problems with a certificate's validity period, and any mismatch with the `expected` identity."""
     found = facts.find_date_problems(now_s)
     try:
         check(facts.identity(), expected)
     except CertificateError as error:
-        found.append(f"{error}: make another one with `callboard certificates`")
+        found.append(f"{error}: issue a new one with `callboard certificates`")
     return found
 
 
 def find_chain_problems(chain_pem: bytes, ca_bundle_pem: bytes, now_s: float) -> list[str]:
-    """List the problems of a process's own certificate that are not in its names or dates, one phrase each: a key that
-    gRPC cannot use, an issuer that is no authority, and one that expires before the certificate. Raises ValueError."""
+    """Return problems with the key and issuers of this process's certificate.
+
+    These are a key type that gRPC cannot use, an issuer that is not a proper CA, and an issuer that expires soon and
+    before the certificate does.
+
+    Raises:
+        ValueError: The PEM data is malformed.
+    """
     chain, found = x509.load_pem_x509_certificates(chain_pem), find_key_problems(chain_pem)
     issuers = _find_issuers(chain, x509.load_pem_x509_certificates(ca_bundle_pem))
     for issuer in issuers:
         if issuer is not issuers[-1] and not _is_ca(issuer):
             needs = f"the keyUsage keyCertSign, and no DNS name under {DOMAIN}"
-            found.append(f"is refused by peers: its issuer {issuer.subject.rfc4514_string()} needs {needs}")
+            found.append(f"is rejected by peers: its issuer {issuer.subject.rfc4514_string()} needs {needs}")
         if issuer.not_valid_after_utc < chain[0].not_valid_after_utc:
-            which = f"needs a renewed or new authority first: {issuer.subject.rfc4514_string()}"
+            which = f"needs a renewed or new CA first: {issuer.subject.rfc4514_string()}"
             found += [f"{which} {problem}" for problem in inspect_certificate(issuer).find_date_problems(now_s)]
     return found
 
 
 def find_key_problems(pem: bytes) -> list[str]:
-    """Return one phrase if gRPC's clients refuse a server with this certificate's kind of key. Raises ValueError."""
+    """Return a problem if gRPC clients do not support the certificate's key type."""
     if _is_grpc_compatible(x509.load_pem_x509_certificate(pem)):
         return []
-    return ["has a key that gRPC cannot use: make one with a key of RSA (not RSA-PSS), or of ECDSA on P-256 or P-384"]
+    return ["has a key that gRPC cannot use: use RSA (not RSA-PSS), or ECDSA on P-256 or P-384"]
 
 
 def _is_grpc_compatible(certificate: x509.Certificate) -> bool:
@@ -336,8 +350,7 @@ def _is_grpc_compatible(certificate: x509.Certificate) -> bool:
 
 
 def _find_issuers(chain: list[x509.Certificate], trusted: list[x509.Certificate]) -> list[x509.Certificate]:
-    """The certificates by which a peer verifies the first one of a chain: up to the first that the peer trusts. Of an
-    authority that was renewed, the last certificate counts."""
+    """Return the leaf's issuers up to the first trusted CA. For a renewed CA, use the certificate that expires last."""
     for index, certificate in enumerate(chain):
         if found := [each for each in trusted if _has_issued(each, certificate)]:
             return [*chain[1 : index + 1], max(found, key=lambda each: each.not_valid_after_utc)]
@@ -353,28 +366,36 @@ def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 
 
 def check(identity: Identity, expected: Identity) -> None:
-    """Raise CertificateError unless `identity` is the expected one. Of several expected replicas it has to be all."""
+    """Raise CertificateError unless `identity` matches `expected`. A replica must have all the expected ids."""
     if isinstance(identity, ReplicaIdentity) and isinstance(expected, ReplicaIdentity):
         if expected.ids <= identity.ids:
             return
     elif identity == expected:
         return
-    raise CertificateError(f"speaks for {identity}, not for {expected}")
+    raise CertificateError(f"identifies {identity}, not {expected}")
 
 
 def identify_http_client(client: asyncio.BaseTransport | None) -> Identity:
-    """Whom the certificate of a client of HTTP speaks for. Raises CertificateError for a client that may not read."""
+    """Return an HTTP client's identity.
+
+    Raises:
+        CertificateError: The client has no valid identity or lacks read access.
+    """
     identity = peer_identity(None if client is None else client.get_extra_info("ssl_object"))
     if not isinstance(identity, READERS):
-        raise CertificateError(f"speaks for {identity}, which may not read here")
+        raise CertificateError(f"identifies {identity}, which has no read access")
     return identity
 
 
 def peer_identity(connection: ssl.SSLObject | None) -> Identity:
-    """Whom the peer's certificate speaks for, after the handshake. Raises CertificateError, also if there is none.
+    """Return the peer's identity after a completed handshake.
 
-    Only authorities may have issued the certificates between the peer's and the trusted authority's: a host whose own
-    certificate says CA:TRUE by mistake may not issue others.
+    Every intermediate certificate must be a proper CA, so that a host certificate mistakenly marked CA:TRUE cannot
+    issue others.
+
+    Raises:
+        UnreadableCertificateError: The certificate is missing or unreadable.
+        CertificateError: It has no valid identity.
     """
     chain = _get_verified_chain(connection)
     if not chain:
@@ -383,14 +404,16 @@ def peer_identity(connection: ssl.SSLObject | None) -> Identity:
     for issuer in issuers[:-1]:
         if not _is_ca(issuer):
             raise CertificateError(
-                f"speaks for nobody: its issuer is no authority, {inspect_certificate(issuer).describe_names()}"
+                f"has no valid identity: its issuer is not a CA; {inspect_certificate(issuer).describe_names()}"
             )
     return inspect_certificate(peer).identity()
 
 
 def describe_claimed_identity(connection: ssl.SSLObject) -> str:
-    """After a handshake has refused the peer's certificate: whom that claims to speak for, and when it is valid, as
-    the end of a sentence. The names are in quotes, since nobody vouches for them. Empty if they cannot be read."""
+    """Return an error message suffix with the claimed identity and expiry of a rejected peer certificate.
+
+    The names are quoted because they are untrusted. The result is empty if the certificate is unreadable.
+    """
     try:
         facts = inspect_certificate(_get_verified_chain(connection)[0])
     except (IndexError, ValueError):
@@ -417,7 +440,7 @@ def read_claim(connection: ssl.SSLObject) -> Claim:
 
 
 def _get_verified_chain(connection: Any) -> list[x509.Certificate]:
-    """The certificates from the peer's to the authority's. Python has a public method for them from 3.13 on."""
+    """Return the chain from the peer's certificate to the CA. The public API for this requires Python 3.13."""
     if connection is None:
         return []
     chain = connection._sslobj.get_verified_chain() or ()  # noqa: SLF001
@@ -425,8 +448,7 @@ def _get_verified_chain(connection: Any) -> list[x509.Certificate]:
 
 
 def _is_ca(issuer: x509.Certificate) -> bool:
-    """Whether a certificate that issued another one was made for that: it says so as authorities do, and speaks for
-    nobody itself."""
+    """Return whether `issuer` is a proper CA: it has keyCertSign and no callboard identity."""
     try:
         usage = _read_extensions(issuer).get_extension_for_class(x509.KeyUsage).value
     except x509.ExtensionNotFound:  # `openssl req -x509` leaves it out

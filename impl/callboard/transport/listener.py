@@ -1,4 +1,4 @@
-"""TCP listeners that limit unauthenticated connections in number and time."""
+"""TCP listeners that limit the number and lifetime of unauthenticated connections."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from callboard.util.log_throttle import NotYetError
 logger = logging.getLogger(__name__)
 
 DESCRIPTORS_RESERVED = 256
-"""Open files that a replica keeps for its log, links to replicas, and HTTP; connections to its gRPC port take none."""
+"""File descriptors that a replica reserves for its log, peer links and HTTP. gRPC clients cannot use them."""
 
 
 class AddressError(OSError):
-    """An address cannot be bound; the message is one line that names flag, address and cause."""
+    """An address cannot be bound. The message names the flag, the address and the cause."""
 
 
 class AddressNotYetError(NotYetError, AddressError):
-    """An address cannot be bound now, and perhaps later: another process has the port, or a name has no address yet."""
+    """A bind failure that may be temporary, such as a port in use or a name that does not resolve yet."""
 
 
 def raise_descriptor_limit() -> int:
-    """Let this process open as many files as it is allowed to; returns how many."""
-    import resource  # which Windows lacks, where actors can be written and tested
+    """Try to raise the soft open file limit to the hard limit, and return the limit in effect."""
+    import resource  # imported late so that actors can be developed on Windows
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
@@ -42,7 +42,7 @@ def raise_descriptor_limit() -> int:
 
 
 def descriptor_limit() -> int:
-    """How many files this process may open now."""
+    """Return the current open file limit."""
     try:
         import resource
     except ImportError:  # Windows
@@ -51,59 +51,64 @@ def descriptor_limit() -> int:
 
 
 def connections_accepted_max() -> int:
-    """How many connections a replica's gRPC server accepts: what the limit of open files leaves."""
+    """Return how many gRPC connections fit within the open file limit."""
     limit = descriptor_limit()
     return max(limit - DESCRIPTORS_RESERVED, limit // 2)
 
 
 def bind(flag: str, host: str, port: int) -> list[socket.socket]:
-    """Sockets bound to all addresses of `host`; to all interfaces if it is empty. `flag` is what an operator sets.
+    """Return sockets bound to every address of `host`.
+
+    Args:
+        flag: The option to name in error messages.
+        host: A name or IP address, or empty for all interfaces.
+        port: The port, or 0 for any free port.
 
     Raises:
-        AddressNotYetError: naming flag, address and cause.
-        AddressError: the same; this process may never listen there.
+        AddressNotYetError: Binding failed but may succeed later.
+        AddressError: Binding failed permanently.
     """
     try:
         found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
         raise AddressNotYetError(f"{flag}: cannot resolve address {host!r}: {error.strerror}") from None
     except UnicodeError:
-        raise AddressError(f"{flag}: no host can have the name {host!r}") from None
+        raise AddressError(f"{flag}: invalid host name {host!r}") from None
     bound: list[socket.socket] = []
     problem: OSError | None = None
     for family, kind, protocol, _, address in dict.fromkeys(found):
         try:
             listener = socket.socket(family, kind, protocol)
         except OSError:
-            continue  # a computer without IPv6
+            continue  # no IPv6 support
         bound.append(listener)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 # `::` includes IPv4, as in gRPC's servers. An empty host gets a second socket for IPv4 instead.
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
-            # Port 0: the first address gets a free port, and the others the same.
+            # With port 0, reuse the port chosen for the first address.
             listener.bind((address[0], port or bound[0].getsockname()[1], *address[2:]))
         except OSError as error:
             bound.pop().close()
             problem = error
-            if error.errno != errno.EADDRNOTAVAIL:  # that one only says that IPv6 is switched off, if others are bound
+            if error.errno != errno.EADDRNOTAVAIL:  # tolerated if another address binds: IPv6 may be disabled
                 break
     if not bound or (problem is not None and problem.errno != errno.EADDRNOTAVAIL):
         for listener in bound:
             listener.close()
         reason = problem.strerror if problem is not None else "no address family is supported"
         text = f"{flag}: cannot listen on {host or '*'}:{port}: {reason}"
-        if problem is not None and problem.errno == errno.EACCES:  # ports below 1024 need a right of the process
+        if problem is not None and problem.errno == errno.EACCES:  # ports below 1024 require a capability
             raise AddressError(text)
         raise AddressNotYetError(text)
     return bound
 
 
 def check_can_bind(flag: str, host: str, port: int) -> None:
-    """Raise AddressError if nothing can listen on host:port now.
+    """Raise AddressError if host:port cannot be bound right now.
 
-    gRPC binds with SO_REUSEPORT and its own error texts; asking the kernel first gives one message for all servers.
+    gRPC uses SO_REUSEPORT and has its own error messages. Checking first gives all servers the same error.
     """
     if port != 0:
         for listener in bind(flag, host, port):
@@ -112,24 +117,27 @@ def check_can_bind(flag: str, host: str, port: int) -> None:
 
 @frozen
 class _Caller:
-    """An unauthenticated connection, and the timer that ends it."""
+    """An unauthenticated connection and its expiry timer."""
 
     connection: socket.socket
     timer: asyncio.TimerHandle
 
 
 def get_peer_ip(address: object) -> str:
-    """The IP address of a caller. `address`: the `peername` of its transport, which is None after an early reset."""
-    return str(address[0] if isinstance(address, tuple) else address or "a caller that is gone")
+    """Return the IP address from a transport's `peername`, which is None after an early reset."""
+    return str(address[0] if isinstance(address, tuple) else address or "a disconnected client")
 
 
 class Listener:
-    """Accepts connections for an asyncio protocol, and limits the unauthenticated ones.
+    """A listener for an asyncio protocol that limits connections until they are marked with `trust`.
 
-    Such a connection ends after `caller_s` seconds, TLS handshake included, and there are at most `callers_max` at
-    once: the next one ends the oldest from the computer that has the most, so that idle connections keep nobody out.
-    `trust` lifts both limits for one connection. `tls` returns the context for the next connection. The listener calls
-    `rejected` when a TLS handshake fails.
+    Args:
+        protocol: Creates the protocol for each connection.
+        callers_max: Maximum number of untrusted connections. At the limit, a new one evicts the oldest from the IP
+            address that has the most, so that idle connections cannot lock out other clients.
+        caller_s: Maximum lifetime of an untrusted connection, including the TLS handshake.
+        tls: Returns the TLS context for each new connection.
+        rejected: Called with the peer address and the error when a TLS handshake fails.
     """
 
     def __init__(
@@ -148,17 +156,21 @@ class Listener:
         self._rejected = rejected
         self._listening: list[socket.socket] = []
         self._callers: dict[object, _Caller] = {}
-        """The callers by their address, the oldest first."""
+        """Untrusted connections by peer address, oldest first."""
         self._setups: set[asyncio.Task[None]] = set()
         self._report_at = 0.0
 
     @property
     def port(self) -> int:
-        """The port that is listened on; 0 before `listen` and after `close`."""
+        """The bound port, or 0 before `listen` and after `close`."""
         return int(self._listening[0].getsockname()[1]) if self._listening else 0
 
     def listen(self, flag: str, host: str, port: int) -> None:
-        """Begin to accept. Raises AddressError naming `flag`."""
+        """Start accepting connections.
+
+        Raises:
+            AddressError: The address cannot be bound. The message names `flag`.
+        """
         self._listening = bind(flag, host, port)
         for listener in self._listening:
             listener.setblocking(False)
@@ -166,13 +178,13 @@ class Listener:
             self._resume(listener)
 
     def trust(self, address: object) -> None:
-        """The caller at `address` (`peername` of its transport) may stay as long as it wants."""
+        """Exempt the connection whose `peername` is `address` from both limits."""
         caller = self._callers.pop(address, None)
         if caller is not None:
             caller.timer.cancel()
 
     def close(self) -> None:
-        """Stop listening, and end every connection that is not trusted. Idempotent."""
+        """Stop listening and close all untrusted connections. Idempotent."""
         for listener in self._listening:
             asyncio.get_running_loop().remove_reader(listener)
             listener.close()
@@ -185,7 +197,7 @@ class Listener:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        # Then connections that are open already get their turn in the event loop.
+        # Accept in small batches so that established connections are not starved.
         for _ in range(8):
             try:
                 connection, address = listener.accept()
@@ -195,7 +207,7 @@ class Listener:
                 self._pause(listener, error)
                 return
             connection.setblocking(False)
-            self.trust(address)  # a former caller at this address is gone
+            self.trust(address)  # drop any stale entry for this address
             if len(self._callers) >= self._callers_max:
                 self._make_room()
             loop = asyncio.get_running_loop()
@@ -205,7 +217,7 @@ class Listener:
             setup.add_done_callback(self._setups.discard)
 
     def _make_room(self) -> None:
-        """End the oldest callers until there is room for one more."""
+        """Evict untrusted connections until there is room for one more."""
         for address in [each for each, caller in self._callers.items() if caller.connection.fileno() < 0]:
             self.trust(address)  # its connection is closed already
         while len(self._callers) >= self._callers_max:
@@ -217,11 +229,11 @@ class Listener:
         if caller is not None:
             caller.timer.cancel()
             with suppress(OSError):
-                # The transport sees an end, whatever it was doing, and closes the socket itself.
+                # The transport sees EOF in any state and closes the socket itself.
                 caller.connection.shutdown(socket.SHUT_RDWR)
 
     def _pause(self, listener: socket.socket, error: OSError) -> None:
-        """Without a descriptor or memory, end the oldest caller, and accept again a little later."""
+        """Recover from descriptor or memory exhaustion by evicting the oldest untrusted connection and backing off."""
         loop = asyncio.get_running_loop()
         if self._callers:
             self._cut_off(next(iter(self._callers)))

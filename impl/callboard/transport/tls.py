@@ -1,4 +1,4 @@
-"""TLS files of a process. Every port and every connection reads them here, and so notices when they are renewed."""
+"""Loading, validation and hot reloading of a process's TLS files."""
 
 from __future__ import annotations
 
@@ -35,19 +35,25 @@ from callboard.util.log_throttle import NotYetError
 logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_S = 1.0
-"""How old the last look at the files may be."""
+"""Minimum interval between checks for changed files."""
 CHECK_INTERVAL_S = 10.0
-"""How often a process looks for problems of its own certificates."""
+"""Interval at which a process checks its own certificates for problems."""
 
 _PURPOSE = "certificate purpose"
-"""OpenSSL uses these words when it refuses a certificate that is only for clients, or only for servers."""
+"""Part of OpenSSL's error for a client-only certificate used by a server, or vice versa."""
 
 _Stamps: TypeAlias = "tuple[tuple[int, int, int] | None, ...]"
 
 
 @frozen
 class TlsFiles:
-    """PEM files: the authorities that are trusted, the process's own certificate chain, and its key."""
+    """PEM files for mutual TLS.
+
+    Attributes:
+        ca: The trusted CA bundle.
+        certificate: This process's certificate chain.
+        key: Its private key.
+    """
 
     ca: Path = field(converter=Path)
     certificate: Path = field(converter=Path)
@@ -56,9 +62,10 @@ class TlsFiles:
 
 @frozen
 class ClientTlsFiles:
-    """PEM files of a client: the authorities, and the certificate with its key where the server asks for one.
+    """PEM files for a client: the CA bundle and, optionally, a certificate and key.
 
-    Raises ValueError for a certificate without key, or a key without certificate.
+    Raises:
+        ValueError: Only one of `certificate` and `key` is set.
     """
 
     ca: Path
@@ -74,10 +81,10 @@ AnyTlsFiles: TypeAlias = TlsFiles | ClientTlsFiles
 
 
 class PrivateDirectory:
-    """A new directory that only this user can open. Containers may have no writable place but /dev/shm."""
+    """A temporary directory that only this user can access. Falls back to /dev/shm in read-only containers."""
 
     def __init__(self) -> None:
-        import fcntl  # which Windows lacks, where actors can be written and tested
+        import fcntl  # imported late so that actors can be developed on Windows
 
         try:
             self.path = Path(tempfile.mkdtemp(prefix="callboard-"))
@@ -86,7 +93,7 @@ class PrivateDirectory:
         self._lock: int | None = None
         with suppress(OSError):  # some file systems have no locks
             self._lock = os.open(self.path, os.O_RDONLY)
-            fcntl.flock(self._lock, fcntl.LOCK_SH)  # systemd-tmpfiles deletes no old files in a locked directory
+            fcntl.flock(self._lock, fcntl.LOCK_SH)  # systemd-tmpfiles skips locked directories
 
     def remove(self) -> None:
         """Delete the directory with its content. Idempotent."""
@@ -97,17 +104,22 @@ class PrivateDirectory:
 
 
 class TlsFileError(NotYetError, ValueError):
-    """A certificate, key or authority file cannot be used; the message is one line naming it."""
+    """A certificate, key or CA file is unusable. The message names the file."""
 
 
 @frozen(eq=False)
 class Certificates:
-    """The certificate files' content at one time. For Python's servers and clients as contexts, for gRPC as bytes.
+    """A snapshot of the TLS files, as bytes for gRPC and as contexts for Python's ssl.
 
-    `certificate` and `key` are empty for a client without them.
-
-    `asks`: a server that verifies a client's certificate if there is one. `requires`: a server that lets nobody in
-    without. `client`: shows the certificate; the caller compares the name in the server's.
+    Attributes:
+        ca: The CA bundle.
+        certificate: The certificate chain. Empty for a client without one.
+        key: The private key. Empty for a client without one.
+        asks: A server context that verifies a client certificate if one is presented.
+        requires: A server context that requires a client certificate.
+        client: A client context. The caller must check the server's identity.
+        shared_identity: The SPIFFE id that Sentry issues to all replicas of this group, or None for other certificates.
+            Peers must match it in full, since another namespace may have an app named `dapr-placement`.
     """
 
     ca: bytes
@@ -117,26 +129,29 @@ class Certificates:
     requires: ssl.SSLContext
     client: ssl.SSLContext
     shared_identity: SidecarIdentity | None
-    """The SPIFFE id that Sentry gives to all replicas of this group; None for any other certificate. A peer is a
-    replica only if its whole id is equal, since another namespace may have an application named `dapr-placement`."""
 
     def expected_identity(self, identity: Identity) -> Identity:
-        """Return whom the certificate of the process `identity` has to speak for."""
+        """Return the identity to expect in a peer's certificate, allowing for replicas that share a Sentry id."""
         return self.shared_identity if self.shared_identity and isinstance(identity, ReplicaIdentity) else identity
 
     def identify_caller(self, connection: ssl.SSLObject) -> Identity:
-        """Return who a client is, after its handshake. Raises CertificateError."""
+        """Return the client's identity after the handshake, raising CertificateError if it has none."""
         identity = peer_identity(connection)
         return ANY_REPLICA if identity == self.shared_identity else identity
 
 
 class CertificateReloader:
-    """Reads TLS files again when they have changed. Safe to use from several threads."""
+    """A thread-safe cache of TLS files that reloads them when they change."""
 
     def __init__(self, files: AnyTlsFiles, own: Identity | None = None) -> None:
-        """`own`: the identity of a replica or host, which a renewed certificate must have.
+        """Load the files.
 
-        Raises TlsFileError for an unusable file.
+        Args:
+            files: The files to watch.
+            own: For a replica or host, the identity that renewed certificates must keep.
+
+        Raises:
+            TlsFileError: A file is unusable.
         """
         self.files = files
         self._own = own
@@ -148,11 +163,11 @@ class CertificateReloader:
         """The stamps of the last files that could not be used, so that their error is logged once."""
 
     def current(self) -> Certificates:
-        """For connections made now: the same object until the files change.
+        """Return the certificates for new connections. The same object is returned until the files change.
 
-        Files that cannot be used, because one is half written or the certificate is of another authority for instance,
-        are logged once, and tried again at each look: the reason may pass while they stay the same, as when the process
-        is out of open files or the certificate is not valid yet. The former ones stay in force meanwhile.
+        If new files are unusable (half written, or from another CA), the error is logged once and the previous
+        certificates stay in use. Loading is retried at every poll, since the cause may be temporary: the process may be
+        out of descriptors, or the certificate not yet valid.
         """
         with self._lock:
             if time.monotonic() - self._polled_s >= POLL_INTERVAL_S:
@@ -161,15 +176,19 @@ class CertificateReloader:
             return self._current
 
     def identity(self) -> Identity:
-        """Whom the own certificate speaks for. Raises TlsFileError for one that speaks for nobody."""
+        """Return the identity in this process's certificate.
+
+        Raises:
+            TlsFileError: The certificate has no valid identity.
+        """
         try:
             return read_certificate(self.current().certificate).identity()
         except ValueError as error:
-            text = f"certificate {self.files.certificate} {error}: make another one with `callboard certificates`"
+            text = f"certificate {self.files.certificate} {error}: issue a new one with `callboard certificates`"
             raise TlsFileError(text) from None
 
     def _read_usable(self) -> Certificates:
-        """Read the files. Raises TlsFileError, also if a replica or host could not serve with its kind of key."""
+        """Load the files, raising TlsFileError if they are invalid or a server's key type is unsupported."""
         found, problems = _read(self.files), []
         with suppress(ValueError):  # `check_own_certificate` reports a certificate that cannot be read
             problems = find_key_problems(found.certificate)
@@ -185,29 +204,26 @@ class CertificateReloader:
         try:
             found = self._read_usable()
             rejection, former = _find_rejection(found), _find_rejection(self._current)
-            # OpenSSL looks at the purpose of a certificate only after it has found the authority.
+            # OpenSSL checks the purpose only after finding the CA, so a purpose error implies a trusted issuer.
             was_trusted = former is None or _PURPOSE in former
             if was_trusted and rejection not in (None, former):
-                text = (
-                    f"certificate {self.files.certificate} is refused "
-                    f"by the authorities in {self.files.ca}: {rejection}"
-                )
+                text = f"certificate {self.files.certificate} is rejected by the CAs in {self.files.ca}: {rejection}"
                 found = TlsFileError(text)
             elif (other := self._find_identity_mismatch(found)) and not self._find_identity_mismatch(self._current):
                 found = TlsFileError(f"certificate {self.files.certificate} {other}")
         except TlsFileError as error:
             found = error
         if _read_stamps(self.files) != stamps:
-            return  # somebody writes them at this moment
+            return  # the files are still being written
         if isinstance(found, Certificates):
             self._stamps, self._current = stamps, found
             logger.info("renewed TLS files are used for new connections: %s", self.files.certificate or self.files.ca)
         elif stamps != self._logged:
             self._logged = stamps
-            logger.error("renewed TLS files are not used, the former ones stay in force: %s", found)
+            logger.error("cannot use the renewed TLS files; keeping the previous ones: %s", found)
 
     def _find_identity_mismatch(self, found: Certificates) -> str | None:
-        """Return why the certificate lacks the identity of this process; None if it has that identity."""
+        """Return why the certificate does not match this process's identity, or None if it matches."""
         try:
             if self._own is not None:
                 check(read_certificate(found.certificate).identity(), found.expected_identity(self._own))
@@ -217,7 +233,7 @@ class CertificateReloader:
 
 
 def _read_stamps(files: AnyTlsFiles) -> _Stamps:
-    """A value that differs whenever a file was written or replaced."""
+    """Return a fingerprint that changes whenever a file is written or replaced."""
     stamps: list[tuple[int, int, int] | None] = []
     for path in (files.ca, files.certificate, files.key):
         if path is None:
@@ -231,10 +247,10 @@ def _read_stamps(files: AnyTlsFiles) -> _Stamps:
 
 
 class _Connection(ssl.SSLObject):
-    """One side of a TLS connection, on all ports and for all clients."""
+    """The `SSLObject` used by all clients and servers."""
 
     def do_handshake(self) -> None:
-        """The error names whose certificate the handshake refuses. OpenSSL says only why."""
+        """Perform the handshake, adding the peer's claimed identity to verification errors."""
         try:
             super().do_handshake()
         except ssl.SSLCertVerificationError as error:
@@ -242,10 +258,10 @@ class _Connection(ssl.SSLObject):
             raise
 
     def unwrap(self) -> None:
-        """End TLS, and leave no error behind.
+        """Shut down TLS and clear OpenSSL's error queue.
 
-        If the peer's alert waits unread, Python's `unwrap` succeeds but leaves the alert in OpenSSL's queue of errors,
-        which all connections of the thread share. The next read of any of them would fail, so this connection reads.
+        If an alert from the peer is unread, Python's `unwrap` succeeds but leaves it in the per-thread error queue,
+        where it would fail the next read on any connection. Reading here consumes it.
         """
         super().unwrap()
         with suppress(ssl.SSLError):
@@ -264,12 +280,12 @@ def _read(files: AnyTlsFiles) -> Certificates:
     asks, requires = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
-    requires.set_alpn_protocols(["h2"])  # gRPC's clients insist on it; links between replicas name no protocol
-    asks.num_tickets = requires.num_tickets = 0  # a resumed session would not show who issued the certificate
+    requires.set_alpn_protocols(["h2"])  # required by gRPC clients; peer links do not use ALPN
+    asks.num_tickets = requires.num_tickets = 0  # a resumed session does not expose the certificate chain
     for context in (asks, requires, client):
         context.sslobject_class = _Connection
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the cluster's authority need not be a root
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the cluster's CA may be an intermediate
         context.verify_mode = ssl.CERT_REQUIRED if context is not asks else ssl.CERT_OPTIONAL
         try:
             if files.certificate is not None:
@@ -277,7 +293,7 @@ def _read(files: AnyTlsFiles) -> Certificates:
         except (OSError, ValueError) as error:
             reason = getattr(error, "reason", None) or error
             raise TlsFileError(
-                f"certificate {files.certificate} and key {files.key} are no matching PEM pair ({reason})"
+                f"certificate {files.certificate} and key {files.key} are not a matching PEM pair ({reason})"
             ) from None
         try:
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
@@ -295,8 +311,11 @@ def _shared_identity(certificate: bytes) -> SidecarIdentity | None:
 
 
 def check_own_certificate(files: TlsFiles, now_s: float, expected: Identity) -> tuple[int, list[str]]:
-    """Read a process's own certificate, which has to speak for `expected`. Returns when it expires, in seconds since
-    1970 (0 if it cannot be read), and one phrase for each of its problems."""
+    """Check this process's certificate against the `expected` identity and its CA bundle.
+
+    Returns:
+        The expiry time in Unix seconds (0 if the certificate is unreadable) and a list of problems.
+    """
     try:
         facts = read_certificate(files.certificate.read_bytes())
         problems, rejection = find_certificate_problems(facts, now_s, expected), None
@@ -307,12 +326,12 @@ def check_own_certificate(files: TlsFiles, now_s: float, expected: Identity) -> 
     except (OSError, ValueError) as error:
         return 0, [f"cannot be read: {error}"]
     if rejection is not None:
-        problems.append(f"is refused by the authorities in {files.ca}: {rejection}")
+        problems.append(f"is rejected by the CAs in {files.ca}: {rejection}")
     return facts.not_after_s, problems
 
 
 def check_certificate_dates(certificate: Path, now_s: float) -> tuple[int, list[str]]:
-    """As `check_own_certificate`, for a certificate of which only the dates matter here."""
+    """Check only a certificate's validity period. The result has the same form as `check_own_certificate`."""
     try:
         facts = read_certificate(certificate.read_bytes())
     except (OSError, ValueError) as error:
@@ -321,7 +340,7 @@ def check_certificate_dates(certificate: Path, now_s: float) -> tuple[int, list[
 
 
 async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], None]) -> None:
-    """Log each problem of a process's own certificates or files when it begins, and once a day as long as it lasts."""
+    """Poll `problems` forever, logging each when it first appears and then once a day while it persists."""
     logged_s: dict[str, float] = {}
     while True:
         now_s, lines = asyncio.get_running_loop().time(), problems()
@@ -334,10 +353,10 @@ async def log_problems(problems: Callable[[], list[str]], warn: Callable[[str], 
 
 
 def _find_rejection(found: Certificates) -> str | None:
-    """Why a peer with the same authorities refuses the certificate, or None if it does not.
+    """Return why a peer with the same CA bundle would reject the certificate, or None if it would accept it.
 
-    Some processes have such certificates on purpose, so this matters only if the authorities trust the one in force.
-    Python's ssl checks certificates only in handshakes; this one is in memory.
+    Some processes deliberately use a certificate from another CA, so a rejection blocks a reload only if the current
+    certificate is trusted. Python's ssl verifies certificates only during handshakes, so this runs one in memory.
     """
     if not found.certificate:
         return None
@@ -352,13 +371,13 @@ def _find_rejection(found: Certificates) -> str | None:
         except ssl.SSLCertVerificationError as error:
             if _PURPOSE not in error.verify_message:
                 return error.verify_message
-            with suppress(ValueError):  # OpenSSL has not looked at the dates yet
+            with suppress(ValueError):  # OpenSSL stopped before checking the dates
                 facts, now_s = read_certificate(found.certificate), time.time()
                 if not facts.not_before_s <= now_s <= facts.not_after_s:
                     return facts.find_date_problems(now_s)[0]
             return f"{error.verify_message} for a {'server' if side is client else 'client'}"
         except ssl.SSLError:
-            return None  # the certificate was not looked at
+            return None  # the handshake failed before verification
     return None
 
 

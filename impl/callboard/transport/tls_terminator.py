@@ -1,10 +1,10 @@
-"""Ends TLS in front of a gRPC server.
+"""TLS termination in front of a gRPC server.
 
-gRPC's library refuses clients with Ed25519 keys, and sidecars of Dapr 1.18 have no others. So Python's ssl (OpenSSL)
-does the handshakes: `TlsTerminator` passes the bytes of each connection on to the gRPC server, which listens on a Unix
-socket in a directory that only this user can open, and remembers whom the client's certificate speaks for.
+gRPC rejects clients with Ed25519 keys, the only kind that Dapr 1.18 sidecars have. `TlsTerminator` therefore performs
+the handshake with Python's ssl, records the client's identity, and proxies the connection to the gRPC server over a
+Unix socket in a private directory.
 
-asyncio's own TLS would give each connection a buffer of 256 KiB, and take more time for it.
+asyncio's built-in TLS is avoided because it is slower and allocates a 256 KiB buffer per connection.
 """
 
 from __future__ import annotations
@@ -28,31 +28,37 @@ from callboard.util.log_throttle import RejectionThrottle
 logger = logging.getLogger(__name__)
 
 HANDSHAKES_MAX = 2000
-"""The handshakes that run at once. One more client ends the oldest of them."""
+"""Maximum concurrent handshakes. At the limit, a new client evicts an old handshake."""
 HANDSHAKE_S = 10.0
 FEW_CLIENTS = 200
-"""A server warns at its start if its open files suffice for fewer clients."""
+"""Warn at startup if the open file limit allows fewer clients than this."""
 FILES_PER_CLIENT = 4
-"""The open files per client: its connection, both ends of the one to the gRPC server, and one for a handshake that
-runs at the same time."""
+"""Descriptors per client: its connection, both ends of the Unix socket, and one for a concurrent handshake."""
 UNREAD_BYTES_MAX = 64 * 1024
-"""The buffer for answers to one client. When it is full, the gRPC server waits."""
+"""Write buffer size per client. A full buffer applies backpressure to the gRPC server."""
 STALLED_S = 20.0
-"""A client that reads nothing for this time, though answers wait, is disconnected."""
+"""A client whose write buffer stays full for this long is disconnected."""
 LAST_BYTES_S = 5.0
-"""The time in which a client has to read its last answers and to close its connection, after the gRPC server has
-ended it."""
-MORE_FILES = "let the process open more files (ulimit -n, or LimitNOFILE of systemd)"
+"""How long a client has to read remaining responses after the gRPC server closes the connection."""
+MORE_FILES = "raise the open file limit (ulimit -n, or systemd's LimitNOFILE)"
 
 
 class TlsTerminator:
-    """Accepts clients that show a certificate of the authorities, and connects each of them to the gRPC server."""
+    """A proxy that authenticates clients with mutual TLS and forwards their connections to the gRPC server."""
 
     def __init__(
         self, certificates: CertificateReloader, files_max: int | None = None, rejected: Rejected | None = None
     ) -> None:
-        """`files_max`: open files that clients may take. `rejected`: gets each refusal beside the log. Raises
-        AddressError if there is no place for the gRPC server's socket."""
+        """Create the private socket directory.
+
+        Args:
+            certificates: The server's TLS files.
+            files_max: The file descriptor budget for clients.
+            rejected: Called for each rejected client.
+
+        Raises:
+            AddressError: The temporary directory's path is too long for a Unix socket.
+        """
         self._rejected = rejected
         self._clients_max = None if files_max is None else max(1, files_max // FILES_PER_CLIENT)
         self._private = PrivateDirectory()
@@ -63,10 +69,10 @@ class TlsTerminator:
             caller_s=HANDSHAKE_S,
         )
         self._clients: dict[str, _ClientSide] = {}
-        """The clients by the file name of the Unix socket that connects each to the gRPC server."""
+        """Clients, keyed by the file name of their Unix socket."""
         self._count = 0
         self._rejections = RejectionThrottle()
-        # Kernels accept no much longer names of Unix sockets.
+        # Unix socket paths are limited to slightly over 100 bytes.
         if len(str(self._directory)) > 100:
             self._private.remove()
             raise AddressError(f"the path of the directory for temporary files is too long: {self._directory.parent}")
@@ -78,27 +84,32 @@ class TlsTerminator:
 
     @property
     def port(self) -> int:
+        """The bound TCP port."""
         return self._listener.port
 
     def listen(self, flag: str, host: str, port: int) -> None:
-        """Accept clients from now on. Raises AddressError, which names `flag`."""
+        """Start accepting clients.
+
+        Raises:
+            AddressError: The address cannot be bound. The message names `flag`.
+        """
         try:
             self._listener.listen(flag, host, port)
         except AddressError:
             self._private.remove()
             raise
         if self._clients_max is not None and self._clients_max < FEW_CLIENTS:
-            logger.warning("port %d serves only %d clients at once: %s", self.port, self._clients_max, MORE_FILES)
+            logger.warning("port %d can serve only %d concurrent clients: %s", self.port, self._clients_max, MORE_FILES)
 
     def failure(self) -> str | None:
-        """See `callboard.transport.Server`. The gRPC server itself deletes its socket only after `stop_listening`."""
+        """Return an error if the gRPC server's socket was deleted while this port is listening, otherwise None."""
         path = self._directory / "grpc"
         if self.port and not path.exists():
-            return f"port {self.port} accepts nobody, because the socket {path} was deleted: restart this process"
+            return f"port {self.port} cannot accept clients because the socket {path} was deleted: restart this process"
         return None
 
     def identity(self, peer: str) -> Identity:
-        """Whom the certificate of a client speaks for. `peer`: what gRPC calls it. Raises CertificateError."""
+        """Return the identity of the client with gRPC peer name `peer`, raising CertificateError if it has none."""
         client = self._clients.get(peer.rpartition("/")[2])
         found = CertificateError("is unknown: the client is gone") if client is None else client.identity
         if isinstance(found, CertificateError):
@@ -106,7 +117,11 @@ class TlsTerminator:
         return found
 
     def admit(self, peer: str, service: Service) -> Identity:
-        """Whom the certificate of a client speaks for. Raises StatusError if the client may not call the service."""
+        """Return the client's identity after authorizing it for `service`.
+
+        Raises:
+            StatusError: The client has no valid identity or may not call the service.
+        """
         try:
             identity = self.identity(peer)
         except CertificateError as error:
@@ -121,10 +136,11 @@ class TlsTerminator:
         return identity
 
     def stop_listening(self) -> None:
+        """Stop accepting clients, leaving established connections open."""
         self._listener.close()
 
     async def close(self) -> None:
-        """End all connections: the gRPC server has stopped."""
+        """Close all connections. Call this after the gRPC server has stopped."""
         self.stop_listening()
         ending = [client.ended for client in self._clients.values()]
         if ending:
@@ -134,11 +150,13 @@ class TlsTerminator:
         self._private.remove()
 
     async def connect(self, client: _ClientSide) -> None:
-        """Connect a client to the gRPC server, by a socket whose name tells gRPC's calls of different clients apart."""
+        """Connect a client to the gRPC server through a uniquely named socket, which identifies its calls."""
         self._listener.trust(client.transport.get_extra_info("peername"))
         if self._clients_max is not None and len(self._clients) >= self._clients_max:
             client.transport.abort()
-            self._report("port %d: a client has to go, %d are connected already: %s", self._clients_max, MORE_FILES)
+            self._report(
+                "port %d: dropped a client because %d are already connected: %s", self._clients_max, MORE_FILES
+            )
             return
         self._count += 1
         name = str(self._count)
@@ -149,12 +167,14 @@ class TlsTerminator:
             await asyncio.get_running_loop().connect_accepted_socket(partial(_ServerSide, client, inner), inner)
         except OSError as error:
             client.transport.abort()
-            self._report("port %d: a client has to go, %s does not lead to the gRPC server: %s", self._directory, error)
+            self._report(
+                "port %d: dropped a client because the gRPC socket in %s is unreachable: %s", self._directory, error
+            )
 
     def report_rejection(self, address: object, reason: str, claim: Claim = ANONYMOUS) -> None:
-        """Report a refused client. `address`: its socket's, or its name."""
+        """Log and report a rejected client. `address` is its socket address or its name."""
         caller = str(get_peer_ip(address))
-        self._report("port %d: refused %s: %s", caller, reason)
+        self._report("port %d: rejected %s: %s", caller, reason)
         if self._rejected is not None:
             self._rejected(caller, reason, claim)
 
@@ -163,19 +183,19 @@ class TlsTerminator:
         (self._directory / name).unlink(missing_ok=True)
 
     def _report(self, text: str, *details: object) -> None:
-        """Log why a client was refused, if `RejectionThrottle` says so."""
+        """Log a rate-limited warning."""
         line = text % (self.port, *details)
         if self._rejections.is_due("", line, asyncio.get_running_loop().time()):
             logger.warning(line)
 
 
 def _connect_unix(own: Path, other: Path) -> socket.socket:
-    """A Unix socket with the name `own` that is connected to the one with the name `other`. Raises OSError."""
+    """Return a Unix socket bound to `own` and connected to `other`."""
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.setblocking(False)
         connection.bind(str(own))
-        connection.connect(str(other))  # at once, or not at all
+        connection.connect(str(other))  # succeeds or fails immediately
     except OSError:
         connection.close()
         raise
@@ -183,7 +203,7 @@ def _connect_unix(own: Path, other: Path) -> socket.socket:
 
 
 class _Side(asyncio.Protocol):
-    """One of two connections: what arrives here leaves by the other one."""
+    """One half of a proxied connection, which forwards received data to the other half."""
 
     transport: asyncio.Transport
 
@@ -191,7 +211,7 @@ class _Side(asyncio.Protocol):
         self._other = other
 
     def send(self, data: bytes) -> None:
-        """Pass on what the other side has received."""
+        """Write data that the other side received."""
         if not self.transport.is_closing():
             self.transport.write(data)
 
@@ -210,7 +230,7 @@ class _Side(asyncio.Protocol):
         self._other.end()
 
     def end(self) -> None:
-        """The other connection has ended."""
+        """Close this side after the other side has closed."""
         self.transport.close()
 
 
@@ -227,7 +247,7 @@ class _ServerSide(_Side):
         self._client.begin(self)
 
     def connection_lost(self, error: Exception | None) -> None:
-        if error is not None:  # asyncio reads no further when it cannot write: the last answers are still there
+        if error is not None:  # asyncio stops reading after a write error, so drain the remaining responses
             with suppress(OSError):
                 while data := self._connection.recv(UNREAD_BYTES_MAX):
                     self._client.send(data)
@@ -235,7 +255,7 @@ class _ServerSide(_Side):
 
 
 class _ClientSide(_Side):
-    """A client's connection. Encrypts what leaves by it, and decrypts what arrives."""
+    """The TLS connection to a client."""
 
     def __init__(self, terminator: TlsTerminator, certificates: Certificates) -> None:
         super().__init__(self)  # until there is a connection to the gRPC server
@@ -244,12 +264,12 @@ class _ClientSide(_Side):
         self._certificates = certificates
         self._tls = certificates.requires.wrap_bio(self._arrived, self._leaving, server_side=True)
         self._connecting: asyncio.Task[None] | None = None
-        """Runs from the end of the handshake until there is a connection to the gRPC server."""
+        """The task that connects to the gRPC server after the handshake."""
         self._stalled: asyncio.TimerHandle | None = None
         self._last_bytes: asyncio.TimerHandle | None = None
         self._ending = False
         self.identity: Identity | CertificateError = CertificateError("is unknown before the handshake")
-        """Whom the client's certificate speaks for, or why for nobody."""
+        """The client's identity, or the error explaining why it has none."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -257,7 +277,7 @@ class _ClientSide(_Side):
         self.transport.set_write_buffer_limits(UNREAD_BYTES_MAX)
 
     def begin(self, server: _ServerSide) -> None:
-        """The connection to the gRPC server is there."""
+        """Start forwarding once the gRPC server is connected."""
         self._other = server
         if self.transport.is_closing():
             server.transport.close()
@@ -281,7 +301,7 @@ class _ClientSide(_Side):
             self._write()
             return
         except ssl.SSLCertVerificationError as error:
-            self._reject(f"its certificate is refused: {error.strerror}", read_claim(self._tls))
+            self._reject(f"its certificate is rejected: {error.strerror}", read_claim(self._tls))
             return
         except ssl.SSLError as error:
             self._reject(f"TLS failed: {error.reason or error}")
@@ -289,18 +309,18 @@ class _ClientSide(_Side):
         self._write()
         try:
             self.identity = self._certificates.identify_caller(self._tls)
-        except CertificateError as error:  # each call is refused with the reason, which clients could not read here
+        except CertificateError as error:  # reject each call instead, so that the client sees the reason
             self.identity = error
         self.transport.pause_reading()
         self._connecting = asyncio.ensure_future(self._terminator.connect(self))
 
     def _reject(self, reason: str, claim: Claim = ANONYMOUS) -> None:
-        """Send the client the reason, as an alert of TLS. The listener ends the connection if the client does not."""
+        """Report the rejection and send the TLS alert. The listener closes the connection if the client does not."""
         self._terminator.report_rejection(self.transport.get_extra_info("peername"), reason, claim)
         self._end_writing()
 
     def _end_writing(self) -> None:
-        """Send what is left, and then the end of the connection."""
+        """Flush pending data and send EOF."""
         self._write()
         self._ending = True
         try:
@@ -309,13 +329,13 @@ class _ClientSide(_Side):
             self.transport.abort()
 
     def _decrypt(self) -> None:
-        """Pass on what has arrived complete."""
+        """Decrypt and forward all complete records."""
         received = []
         try:
-            # TLS encrypts no larger piece at once.
+            # 16 KiB is the maximum TLS record size.
             while data := self._tls.read(16 * 1024):
                 received.append(data)
-            self.transport.abort()  # the client has ended TLS, and reads no more
+            self.transport.abort()  # the client sent close_notify and has stopped reading
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
@@ -340,7 +360,7 @@ class _ClientSide(_Side):
             self.transport.write(self._leaving.read())
 
     def pause_writing(self) -> None:
-        # As long as nothing is read from the gRPC server, nobody sees that it has ended the connection.
+        # While reading is paused, a close by the gRPC server goes unnoticed, so bound the pause.
         self._stalled = asyncio.get_running_loop().call_later(STALLED_S, self.transport.abort)
         super().pause_writing()
 
@@ -356,9 +376,9 @@ class _ClientSide(_Side):
             self._stalled.cancel()
 
     def end(self) -> None:
-        """The gRPC server has ended the connection, and the client may still read its last answers.
+        """Half-close after the gRPC server disconnects, so that the client can read its remaining responses.
 
-        `transport.close` at once could lose them: the kernel breaks a connection on which anything arrives later.
+        A full close could lose them, because the kernel resets a closed connection when more data arrives.
         """
         if self.transport.is_closing():
             return
@@ -372,7 +392,7 @@ class _ClientSide(_Side):
         self._cancel_stall_timer()
         if self._last_bytes is not None:
             self._last_bytes.cancel()
-        # A client that leaves during the handshake was not refused: probes of load balancers do that all day.
+        # A disconnect during the handshake is not a rejection: load balancer probes do this routinely.
         if self._other is not self:
             super().connection_lost(error)
         self.ended.set_result(None)

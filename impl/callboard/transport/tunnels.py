@@ -1,7 +1,7 @@
-"""Lets a client of gRPC use a TLS connection that Python's ssl has made and verified.
+"""Tunnels that carry gRPC over a TLS connection established by Python's ssl.
 
-gRPC's library refuses servers with certificates from Dapr's Sentry: these have no DNS name, and Sentry's own has an
-Ed25519 key. So the library dials a private Unix socket without TLS, and a task copies the bytes.
+gRPC rejects server certificates from Dapr's Sentry: they have no DNS name, and Sentry's own uses an Ed25519 key. gRPC
+therefore dials a private Unix socket in plaintext, and a task forwards the bytes.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ class Tunnels:
         self._forwarders: set[asyncio.Task[None]] = set()
 
     def open(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
-        """Take over a connection to a server, and return the address that gRPC has to dial. Raises OSError."""
+        """Take ownership of a server connection, and return the local address for gRPC to dial."""
         with ExitStack() as opened:
             opened.callback(_abort, writer)
-            if self._directory is not None and not self._directory.path.exists():  # somebody has emptied $TMPDIR
+            if self._directory is not None and not self._directory.path.exists():  # $TMPDIR was cleaned
                 self._directory.remove()
                 self._directory = None
             self._directory = self._directory or PrivateDirectory()
@@ -41,13 +41,13 @@ class Tunnels:
             listener.setblocking(False)
             kept = opened.pop_all()
         forwarder = asyncio.ensure_future(_forward(listener, reader, writer))
-        forwarder.add_done_callback(lambda _: kept.close())  # also if the task is cancelled before it begins
+        forwarder.add_done_callback(lambda _: kept.close())  # runs even if the task never starts
         forwarder.add_done_callback(self._forwarders.discard)
         self._forwarders.add(forwarder)
         return f"unix:{quote(str(path))}"
 
     async def close(self) -> None:
-        """End all tunnels. Close the channel first: afterwards another user could create a socket at its address."""
+        """Close all tunnels. Close the channel first, or it could redial a path that another user has taken over."""
         for forwarder in self._forwarders:
             forwarder.cancel()
         try:

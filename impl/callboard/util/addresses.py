@@ -1,4 +1,4 @@
-"""Addresses as people and settings write them: HOST:PORT."""
+"""Parsing and formatting of HOST:PORT addresses."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from collections.abc import Iterable
 
 LOOPBACK = "127.0.0.1"
 REPLICAS_VARIABLE = "CALLBOARD_ADDRESS"
-"""The variable with the replicas for commands, hosts and routers that are given none."""
+"""The environment variable with the default replica addresses for commands, hosts and routers."""
 REPLICA_DEFAULT = "127.0.0.1:50005"
 
 
 def parse_host_port(text: str, *, port_min: int = 1) -> tuple[str, int]:
-    """Host and port of `text`. Raises ValueError naming what is wrong."""
-    host, colon, port = str(text).rpartition(":")  # also of numbers and lists, which the error names
+    """Return the host and port of a HOST:PORT string.
+
+    Raises:
+        ValueError: The address is malformed, or the port is out of range.
+    """
+    host, colon, port = str(text).rpartition(":")  # `str` so that values of the wrong type get a clear error too
     if "://" in host:
         raise ValueError(f"{text!r}: write host:port only, without {host.partition('://')[0]}://")
     if not colon or not port.isdecimal() or not port_min <= int(port) < 65536:
@@ -21,20 +25,20 @@ def parse_host_port(text: str, *, port_min: int = 1) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ";" in host or " " in host.strip():
-        raise ValueError(f"{text!r} is not one host:port; write commas between several")
+        raise ValueError(f"{text!r} is not a single host:port; separate addresses with commas")
     elif ":" in host:
         raise ValueError(f"{text!r}: write an IPv6 address in brackets, as in [::1]:50005")
     if not host:
         raise ValueError(f"{text!r} names no host")
     try:
-        host.encode("idna")  # as Python does before it asks DNS
+        host.encode("idna")  # the resolver applies the same encoding
     except UnicodeError:
-        raise ValueError(f"{text!r}: no host can have this name") from None
+        raise ValueError(f"{text!r}: invalid host name") from None
     return host, int(port)
 
 
 def parse_host_ports(text: str) -> tuple[str, ...]:
-    """Each host:port of a list with commas. Raises ValueError naming one that is wrong."""
+    """Split a comma-separated list of addresses, raising ValueError if one is malformed."""
     addresses = tuple(part.strip() for part in str(text).split(","))
     for address in addresses:
         parse_host_port(address)
@@ -42,7 +46,7 @@ def parse_host_ports(text: str) -> tuple[str, ...]:
 
 
 def join_host_port(host: str, port: int) -> str:
-    """HOST:PORT, with an IPv6 address in brackets."""
+    """Format HOST:PORT, putting an IPv6 address in brackets."""
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
 
@@ -50,12 +54,12 @@ _MOVED = "the cluster moved into another group of replicas: "
 
 
 def format_redirect(addresses: Iterable[str]) -> str:
-    """Return the text of a status by which a replica of an ended group names its successor's addresses."""
+    """Return the status message with which a retired group redirects clients to its successor."""
     return _MOVED + ",".join(addresses)
 
 
 def parse_redirect(text: str) -> tuple[str, ...]:
-    """Return the addresses in a text that `format_redirect` wrote; none for any other text."""
+    """Return the addresses in a `format_redirect` message, or an empty tuple for any other text."""
     before, _, addresses = text.partition(_MOVED)
     try:
         return parse_host_ports(addresses) if addresses and not before else ()
@@ -64,14 +68,14 @@ def parse_redirect(text: str) -> tuple[str, ...]:
 
 
 def add_advice(reason: str) -> str:
-    """Add to the reason of a failed connection what the user can do about it, if that is known."""
-    if reason == "Connection refused":  # a longer text comes from a replica that runs, but cannot reach etcd
+    """Append a suggested fix to a connection error, if one is known."""
+    if reason == "Connection refused":  # exact match: a running replica may quote this error about etcd
         return f"{reason}: start the server there (`callboard serve`, or `callboard dev` to develop)"
     return reason
 
 
 def is_ip_address(host: str) -> bool:
-    """Whether `host` is an IP address, and no name."""
+    """Return whether `host` is an IP address rather than a name."""
     try:
         ipaddress.ip_address(host.strip("[]"))
     except ValueError:
@@ -80,7 +84,7 @@ def is_ip_address(host: str) -> bool:
 
 
 def is_unspecified(host: str) -> bool:
-    """Whether `host` stands for all addresses of a computer, as 0.0.0.0 does: nobody can dial it."""
+    """Return whether `host` is a wildcard address such as 0.0.0.0, which cannot be dialed."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -88,12 +92,12 @@ def is_unspecified(host: str) -> bool:
 
 
 def find_exposed_host(hosts: Iterable[str]) -> str | None:
-    """Return the first host to which traffic may leave this computer; None if there is none."""
+    """Return the first non-loopback host, or None."""
     return next((host for host in hosts if not is_loopback(host)), None)
 
 
 def is_loopback(host: str) -> bool:
-    """Whether traffic to `host` cannot leave this computer."""
+    """Return whether `host` is localhost or a loopback address."""
     if host == "localhost":
         return True
     try:

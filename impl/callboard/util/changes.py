@@ -14,12 +14,12 @@ class ChangeNotifier:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake all who wait."""
+        """Wake all current waiters."""
         self._event.set()
         self._event = asyncio.Event()
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Return at the next `notify`, or when the time is over."""
+        """Wait for the next `notify`. Return normally if `timeout_s` elapses first."""
         event = self._event
         try:
             async with TimeLimit(timeout_s):

@@ -1,8 +1,8 @@
-"""Keeps gRPC and signals from harming processes that a program forks, as `multiprocessing` does on Linux up to 3.13.
+"""Fork safety for programs that use gRPC. `multiprocessing` forks by default on Linux up to Python 3.13.
 
-gRPC handles forks in a way that crashes some of the new processes. An environment variable turns that off, which gRPC
-reads when it is imported: so `callboard` imports this module first. Nor can a forked process use the connections, the
-tables or the actors that it has inherited: the threads and the event loop behind them are in its parent only.
+gRPC's fork handlers crash some child processes. The environment variable that disables them is read when gRPC is
+imported, so `callboard` imports this module first. A child also cannot use inherited connections, tables or actors,
+because the threads and event loop behind them exist only in the parent.
 """
 
 from __future__ import annotations
@@ -15,32 +15,32 @@ import traceback
 
 VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 _GRPC_HANDLES_FORKS = "grpc" in sys.modules and VARIABLE not in os.environ
-"""Whether the program imported gRPC before callboard, and left the variable alone."""
+"""Whether the program imported gRPC before callboard without setting the variable."""
 os.environ.setdefault(VARIABLE, "0")
 
 _GREENLETS = (
     ("gevent", "gevent.monkey", "is_module_patched", ("threading", "select")),
     ("eventlet", "eventlet.patcher", "is_monkey_patched", ("thread", "select")),
 )
-"""Libraries that patch Python: the module and function that say what they have replaced, and what callboard needs."""
+"""Monkey-patching libraries: name, module, patch-detection function, and the modules that must stay unpatched."""
 
 _grpc_process: int | None = None
-"""The id of the process that uses gRPC: this one, or one from which this one was forked."""
+"""The id of the process that uses gRPC: this process or an ancestor."""
 _forked = False
 
 
 def is_forked() -> bool:
-    """Whether this process was forked from one that used gRPC."""
-    if not _forked and _grpc_process not in {None, os.getpid()}:  # uWSGI forks without Python's knowledge
+    """Return whether this process was forked from one that used gRPC."""
+    if not _forked and _grpc_process not in {None, os.getpid()}:  # uWSGI bypasses Python's fork hooks
         _note_fork()
     return _forked
 
 
 def _note_fork() -> None:
-    global _forked  # noqa: PLW0603  # it belongs to the process
+    global _forked  # noqa: PLW0603  # process-wide state
     _forked = _grpc_process is not None
     if _forked:
-        gc.freeze()  # gRPC's objects wait for threads that this process lacks, or crash, if Python collects them here
+        gc.freeze()  # finalizing inherited gRPC objects would crash, or wait for threads that do not exist here
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows
@@ -48,7 +48,7 @@ if hasattr(os, "register_at_fork"):  # not on Windows
 
 
 def check_not_forked() -> None:
-    """Raises RuntimeError if `is_forked`."""
+    """Raise RuntimeError if this process was forked from one that used gRPC."""
     if is_forked():
         raise RuntimeError(
             "this process was forked from one that runs a host or router, and cannot call or serve actors: start it "
@@ -58,8 +58,11 @@ def check_not_forked() -> None:
 
 
 def end_forked() -> None:
-    """End this process if an actor's method has forked it, as `os.fork` does, and has now returned, raised or begun to
-    wait: the process must not go on with the event loop of its host, which would cut the host off."""
+    """Exit if this process is a child forked by an actor method.
+
+    Call this whenever the method returns, raises or suspends. If the child resumed the inherited event loop, it would
+    break the host's connections.
+    """
     if not _forked:
         return
     error, code = sys.exc_info()[1], 0
@@ -71,13 +74,17 @@ def end_forked() -> None:
             traceback.print_exception(error)
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
-    finally:  # also if nobody reads the output
+    finally:  # exit even if the output pipe is closed
         os._exit(code)
 
 
 def mark_grpc_used() -> None:
-    """Called before this process uses gRPC. Raises RuntimeError if `is_forked`, and if it has no real threads."""
-    global _grpc_process  # noqa: PLW0603  # it belongs to the process
+    """Record that this process is about to use gRPC.
+
+    Raises:
+        RuntimeError: The process was forked from a gRPC user, or cannot run real threads.
+    """
+    global _grpc_process  # noqa: PLW0603  # process-wide state
     check_not_forked()
     check_threads()
     if _grpc_process is None and _GRPC_HANDLES_FORKS:
@@ -86,10 +93,14 @@ def mark_grpc_used() -> None:
 
 
 def check_threads() -> None:
-    """Raise RuntimeError if gevent or eventlet has patched Python: gRPC and the event loop would wait for ever.
-    Likewise if uWSGI lets no threads run between requests, as older releases do by default."""
+    """Check that real threads can run, since gRPC and the event loop hang without them.
+
+    Raises:
+        RuntimeError: gevent or eventlet has patched Python, or uWSGI has threads disabled (the default in older
+            releases).
+    """
     if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
-        raise RuntimeError("uWSGI runs no threads in this process, and callboard needs them: give it --enable-threads")
+        raise RuntimeError("uWSGI has threads disabled, but callboard needs them: start it with --enable-threads")
     for library, module, asks, needed in _GREENLETS:
         if module in sys.modules and any(map(getattr(sys.modules[module], asks), needed)):
             raise RuntimeError(
@@ -103,7 +114,7 @@ def _warn() -> None:
     if _GRPC_HANDLES_FORKS:
         _GRPC_HANDLES_FORKS = False
         logging.getLogger(__name__).warning(
-            "this program forks a process, which gRPC may crash, because the program imported grpc before callboard: "
-            "import callboard first, or set %s=0",
+            "gRPC may crash forked child processes because the program imported grpc before callboard: import "
+            "callboard first, or set %s=0",
             VARIABLE,
         )

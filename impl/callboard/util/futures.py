@@ -1,4 +1,4 @@
-"""Helpers for futures and timeouts that behave alike on each supported version of Python."""
+"""Future and timeout helpers that behave the same on all supported Python versions."""
 
 from __future__ import annotations
 
@@ -12,21 +12,26 @@ Result = TypeVar("Result")
 
 
 def resolve(future: asyncio.Future[Any], result: object) -> None:
-    """Set the result of a future, unless it has ended."""
+    """Set a future's result unless it is already done."""
     if not future.done():
         future.set_result(result)
 
 
 def fail(future: asyncio.Future[Any], error: Exception) -> None:
-    """End a future with an error, unless it has ended. asyncio then logs nothing if its callers are gone."""
+    """Set a future's exception unless it is already done, suppressing the "never retrieved" warning."""
     if not future.done():
         future.set_exception(error)
         future.exception()
 
 
 async def await_shielded(future: asyncio.Future[Result]) -> Result:
-    """Await a future that goes on if this call is cancelled. Unlike `asyncio.shield` since Python 3.14, this logs no
-    error that the future ends with afterwards."""
+    """Return a future's result, leaving the future running if the caller is cancelled.
+
+    Unlike `asyncio.shield` in Python 3.14 and later, this does not log an exception that the future raises afterwards.
+
+    Raises:
+        asyncio.CancelledError: The caller or the future was cancelled.
+    """
     if not future.done():
         try:
             await asyncio.wait((future,))
@@ -46,7 +51,7 @@ class Latch:
         self._event: asyncio.Event | None = None
 
     def is_set(self) -> bool:
-        """Whether `set` was called."""
+        """Return whether `set` was called."""
         return self._is_set
 
     def set(self) -> None:
@@ -64,10 +69,10 @@ class Latch:
 
 
 class TimeLimit:
-    """Ends an `async with` block with TimeoutError after `limit_s`, as `asyncio.timeout` does. None is no limit.
+    """A replacement for `asyncio.timeout` that raises TimeoutError after `limit_s` seconds (None for no limit).
 
-    Before Python 3.11.3 (Debian 12 has 3.11.2), `asyncio.timeout` raises CancelledError instead if its task was
-    cancelled earlier, so that a task which cleans up would break off.
+    Before Python 3.11.3 (Debian 12 ships 3.11.2), `asyncio.timeout` raises CancelledError instead if the task was
+    cancelled earlier, which would abort cleanup code.
     """
 
     def __init__(self, limit_s: float | None) -> None:

@@ -1,22 +1,21 @@
-"""Decides when to log a warning about something that fails: not at the first failure, and then once a minute."""
+"""Rate limiting for warnings about repeated failures."""
 
 from __future__ import annotations
 
 from attrs import define, field
 
 PAUSE_MAX_S = 10.0
-"""Attempts further apart than this are not one trouble."""
+"""Failures further apart than this start a new streak."""
 REJECTIONS_KEPT = 100
 
 
 class NotYetError(Exception):
-    """A file, port or server is missing or unusable, and another process or an operator may still provide it. A replica
-    that starts waits for it."""
+    """A file, port or server is unavailable but may become available. A starting replica waits and retries."""
 
 
 @define
 class LogThrottle:
-    """Counts failed attempts at one thing. Times are seconds on any one clock that does not go back."""
+    """A tracker that allows one warning per minute once an operation keeps failing. Times are monotonic seconds."""
 
     after_s: float
     """How long attempts must have failed before the first warning."""
@@ -27,7 +26,15 @@ class LogThrottle:
     """Whether a warning was due since the last success."""
 
     def record_failure(self, now_s: float, *, passing: bool = True) -> bool:
-        """An attempt failed. Returns whether a warning is due. `passing`: the next attempt may succeed by itself."""
+        """Record a failed attempt.
+
+        Args:
+            now_s: The current time.
+            passing: Whether the failure may be transient. If False, the `after_s` delay is skipped.
+
+        Returns:
+            Whether to log a warning.
+        """
         if self._since_s is None or now_s - self._failed_s > PAUSE_MAX_S:
             self._since_s = now_s
         self._failed_s = now_s
@@ -37,27 +44,32 @@ class LogThrottle:
         return True
 
     def is_persistent(self, now_s: float) -> bool:
-        """Whether attempts have failed for `after_s`, until now."""
+        """Return whether failures are ongoing and have lasted at least `after_s`."""
         recent = self._since_s is not None and now_s - self._failed_s <= PAUSE_MAX_S
         return recent and self._since_s is not None and self._failed_s - self._since_s >= self.after_s
 
     def record_success(self) -> bool:
-        """An attempt succeeded. Returns whether a warning came before, so that its end is to be logged too."""
+        """Record a success. Return whether to log the recovery, which is the case if a warning preceded it."""
         ended, self._since_s, self._is_open = self._is_open, None, False
         return ended
 
 
 @define
 class RejectionThrottle:
-    """Decides which refusals of callers a server logs, and which waiting calls a client logs. It remembers the newest
-    REJECTIONS_KEPT."""
+    """A log rate limiter keyed by caller and reason, for server rejections and waiting client calls.
+
+    It remembers the REJECTIONS_KEPT most recent keys.
+    """
 
     _known: dict[tuple[str, str], LogThrottle] = field(init=False, factory=dict)
     _next_s: float = field(init=False, default=float("-inf"))
 
     def is_due(self, caller: str, reason: str, now_s: float) -> bool:
-        """Note a refusal. Returns whether to log it: once a minute for the same caller and reason, and one line a
-        second at most, so that strangers cannot fill the log."""
+        """Return whether to log this rejection, and record it.
+
+        The limit is one line per minute for each caller and reason, and one per second overall, so that unauthenticated
+        clients cannot flood the log.
+        """
         if now_s < self._next_s:
             return False
         rejection = self._known.pop((caller, reason), None) or LogThrottle(after_s=0)

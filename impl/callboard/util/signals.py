@@ -1,4 +1,4 @@
-"""Signals that ask a process to stop."""
+"""Handling of shutdown signals."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ REPEATED_S = 0.5
 _handled: set[signal.Signals] = set()
 """The signals that this module handles in this process."""
 _handlers = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[signal.Signals, list[Callable[[], None]]]]()
-"""What `on_signal` calls, by event loop and signal."""
+"""Handlers registered with `on_signal`, by event loop and signal."""
 _cancelled = set[asyncio.Task[Any]]()
-"""The tasks in `cancel_on_signals`."""
+"""The tasks currently inside `cancel_on_signals`."""
 _former = dict[signal.Signals, Callable[[int, FrameType | None], Any]]()
-"""The program's handlers, while there are such tasks."""
+"""The application's handlers, saved while `cancel_on_signals` is active."""
 
 
 def on_signal(number: signal.Signals, handler: Callable[[], None]) -> None:
-    """Call `handler` in the running event loop for each such signal, and so each handler that was given before: a
-    program may have several hosts.
+    """Add a signal handler to the running event loop.
 
-    Signals within REPEATED_S count as one: `timeout` and several launchers send a signal to a process that has got it
-    already, with its process group or from the terminal.
+    Earlier handlers stay registered, since a program may run several hosts. Signals less than REPEATED_S apart count as
+    one, because `timeout` and some launchers forward a signal that the process has already received through its process
+    group or terminal.
     """
     loop, last_s = asyncio.get_running_loop(), -REPEATED_S
     _reset_after_fork(number)
@@ -47,9 +47,10 @@ def on_signal(number: signal.Signals, handler: Callable[[], None]) -> None:
 
 @contextmanager
 def cancel_on_signals() -> Iterator[None]:
-    """Have the signals that ask this process to stop cancel the present task, too, if the program handles them.
+    """Cancel the current task on SIGINT or SIGTERM, if the application has its own handler for that signal.
 
-    A web server only notes such a signal while its application starts, and would wait for that for ever."""
+    A web server's handler only sets a flag during application startup, so a blocked startup would otherwise hang.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -77,29 +78,31 @@ def _cancel(number: int, frame: FrameType | None) -> None:
     for task in _cancelled:
         if not task.cancelling():
             task.cancel()
-            task.get_loop().call_soon_threadsafe(int)  # wakes the loop, which may wait for the network
+            task.get_loop().call_soon_threadsafe(int)  # wake the loop, which may be blocked on I/O
 
 
 class Terminated(SystemExit):
-    """SIGTERM ends the main thread."""
+    """Raised in the main thread on SIGTERM."""
 
 
 def exit_at_sigterm() -> None:
-    """Have SIGTERM raise Terminated in the main thread, so that the program ends in order. Does nothing if the program
-    handles the signal, and in other threads, where Python cannot set handlers."""
+    """Make SIGTERM raise Terminated in the main thread, so that the program shuts down gracefully.
+
+    Does nothing if the application already handles SIGTERM, or if called outside the main thread.
+    """
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         _reset_after_fork(signal.SIGTERM)
         signal.signal(signal.SIGTERM, _terminate)
 
 
 def _terminate(number: int, _frame: FrameType | None) -> None:
-    signal.signal(number, lambda *_: None)  # launchers repeat the signal, which must not interrupt the end
+    signal.signal(number, lambda *_: None)  # launchers may repeat the signal, which must not interrupt shutdown
     raise Terminated(128 + number)
 
 
 @contextmanager
 def interrupt_on_sigterm() -> Iterator[None]:
-    """Have SIGTERM raise Terminated after the program's own handler: `cancel_on_signals` for code that blocks."""
+    """Make SIGTERM raise Terminated after the application's handler. This is `cancel_on_signals` for blocking code."""
     former = signal.getsignal(signal.SIGTERM)
     if threading.current_thread() is not threading.main_thread() or not callable(former):
         yield
@@ -124,7 +127,7 @@ def _reset_after_fork(number: signal.Signals) -> None:
 
 
 def _hold() -> None:
-    """Before a fork: signals wait until the new process is ready for them."""
+    """Block signals during a fork, until the child has reset its handlers."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _handled)
 
 
@@ -133,8 +136,11 @@ def _release() -> None:
 
 
 def _restore_defaults() -> None:
-    """In a forked process: let its signals end it. Up to Python 3.11 asyncio would report them to the parent's event
-    loop, so that a process pool which ends its workers ends the host, too."""
+    """Restore default signal handling in a forked child.
+
+    Up to Python 3.11, asyncio delivers a child's signals to the parent's event loop, so a process pool that terminated
+    its workers would also stop the host.
+    """
     if _handled:
         signal.set_wakeup_fd(-1)
     for number in _handled:

@@ -107,7 +107,7 @@ class _QueuedWriter(io.RawIOBase):
 
 
 _writers: dict[int, _QueuedWriter] = {}
-"""By process id, because a forked child lacks the thread of its parent's writer."""
+"""Writers by process id, because a forked child does not inherit its parent's writer thread."""
 
 
 def _ensure_writer() -> _QueuedWriter | None:
@@ -131,9 +131,12 @@ def queue_stderr() -> None:
 
 
 def write_stderr(text: str) -> bool:
-    """Write through the queue without replacing `sys.stderr`, as a library must. Returns False if there is no queue.
+    """Write through the queue without replacing `sys.stderr`, for use by library code.
 
-    A short wait keeps `text` in order with the application's own output, and gets it out before an `os._exit`.
+    A short wait keeps `text` in order with the application's own output, and flushes it before any `os._exit`.
+
+    Returns:
+        False if there is no queue, in which case nothing was written.
     """
     if writer := _ensure_writer():
         writer.write_and_wait(text.encode(sys.stderr.encoding, "backslashreplace"))

@@ -10,10 +10,10 @@ from queue import SimpleQueue
 
 
 def start_daemon(name: str, target: Callable[[], None]) -> threading.Thread:
-    """Start a daemon thread that receives no signals: `callboard run` needs them blocked in every thread.
+    """Return a started daemon thread with all signals blocked, as `callboard run` requires of every thread.
 
     Raises:
-        RuntimeError: The interpreter is shutting down, or the system has no thread left.
+        RuntimeError: The interpreter is shutting down, or the thread limit is reached.
     """
     thread = threading.Thread(target=target, name=name, daemon=True)
     if not hasattr(signal, "pthread_sigmask"):  # Windows
@@ -42,7 +42,7 @@ class DaemonWorker:
         return future
 
     def close(self) -> None:
-        """End the thread after the calls that are queued. Does not wait."""
+        """Stop the thread once the queued calls have run. Does not wait."""
         self._calls.put(None)
 
     def _run(self) -> None:

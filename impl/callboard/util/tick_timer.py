@@ -1,4 +1,4 @@
-"""The timer by which a runner gives its protocol a tick at the protocol's next deadline."""
+"""A timer that ticks a protocol state machine at its next deadline."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from collections.abc import Callable
 
 
 def now_ms() -> int:
-    """The clock of leaders: that of the event loop. It stands still while the computer is suspended, so that hosts that
-    were suspended with their leader have time to renew."""
+    """Return the event loop's time, which leaders use as their clock.
+
+    It does not advance during system suspend, so hosts that were suspended along with their leader have time to renew.
+    """
     return int(asyncio.get_running_loop().time() * 1000)
 
 
 class TickTimer:
-    """Calls `tick` by the deadline that was set last."""
+    """A timer that calls `tick` no later than the most recently set deadline."""
 
     def __init__(self, tick: Callable[[], None]) -> None:
         self._tick = tick
@@ -22,10 +24,13 @@ class TickTimer:
         """The deadline of the last timer."""
 
     def set(self, deadline_ms: int | None, now_ms: int) -> None:
-        """Call `tick` at `deadline_ms` at the latest; both times are readings of one clock. None: no tick is needed.
+        """Schedule a tick no later than `deadline_ms`.
 
-        A timer that is due before the deadline stays: deadlines move with every message, mostly away, and a tick that
-        comes too early changes nothing.
+        An earlier timer is kept: most messages push the deadline back, and an early tick is harmless.
+
+        Args:
+            deadline_ms: The deadline, or None if no tick is needed.
+            now_ms: The current time on the same clock.
         """
         if deadline_ms is None or (self._timer is not None and self.due_ms <= deadline_ms):
             return
@@ -34,7 +39,7 @@ class TickTimer:
         self._timer = asyncio.get_running_loop().call_later(max(deadline_ms - now_ms, 1) / 1000, self._fire)
 
     def cancel(self) -> None:
-        """Call `tick` no more until the next `set`. Idempotent."""
+        """Cancel the pending tick. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,5 +1,5 @@
-# The authority of this cluster, kept by cert-manager. Whoever may create pods or certificates in this namespace of
-# Kubernetes can become an operator of callboard.
+# The cluster's CA, managed by cert-manager. Anyone who can create pods or certificates in this Kubernetes namespace can
+# become a callboard operator.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -15,7 +15,7 @@ spec:
   isCA: true
   commonName: callboard authority
   duration: 87600h
-  privateKey: {algorithm: ECDSA, rotationPolicy: Never} # with another key, renewed pods would refuse all others
+  privateKey: {algorithm: ECDSA, rotationPolicy: Never} # after a key rotation, renewed pods would reject all others
   secretName: callboard-authority
   issuerRef: {name: callboard-self-signed}
 ---

@@ -1,4 +1,4 @@
-"""The program of the pods in hosts.yaml: a host that takes its name, address and certificate from its pod."""
+"""The example host for hosts.yaml. Its name, address and certificate come from its pod."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ from callboard.host import Actor, Host, HostSettings, HostTls, PostgresStore, me
 
 
 class Counter(Actor):
-    """Stands for the actors of your application."""
+    """A placeholder for your application's actors."""
 
     count = persistent(int)
 

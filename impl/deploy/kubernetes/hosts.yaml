@@ -1,5 +1,5 @@
-# The hosts of an application, shop, as an example to copy. Its image has callboard[postgres], and host.py as
-# /app/host.py. The secret shop-database has the address of its PostgreSQL as DATABASE_URL.
+# Example hosts for an application named shop. The image must contain callboard[postgres], and host.py at /app/host.py.
+# The shop-database secret provides the PostgreSQL URL as DATABASE_URL.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -26,7 +26,7 @@ spec:
       containers:
         - name: shop
           image: registry.example/shop:1.0.0
-          command: [callboard, run, --, python, /app/host.py] # reports a crash of the host to the cluster
+          command: [callboard, run, --, python, /app/host.py] # reports host crashes to the cluster
           envFrom: [{configMapRef: {name: callboard}}, {secretRef: {name: shop-database}}]
           env:
             - name: POD_NAME
@@ -36,14 +36,14 @@ spec:
           ports:
             - {name: calls, containerPort: 7301}
             - {name: metrics, containerPort: 9464}
-          startupProbe: # has joined, and has a lease: a rollout waits for this
+          startupProbe: # a rollout waits until the host has joined and holds a lease
             httpGet: {path: /readyz, port: metrics, scheme: HTTPS}
             periodSeconds: 2
             failureThreshold: 300
           readinessProbe: # not /readyz, which fails in all pods together when the replicas lose their quorum
             httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
             periodSeconds: 2
-          livenessProbe: # its event loop runs
+          livenessProbe: # checks that the event loop is responsive
             httpGet: {path: /healthz, port: metrics, scheme: HTTPS}
             timeoutSeconds: 5
             failureThreshold: 6
@@ -57,7 +57,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: tls # the host POD_NAME in callboard's namespace shop
+        - name: tls # identifies host POD_NAME in the callboard namespace shop
           csi:
             driver: csi.cert-manager.io
             readOnly: true

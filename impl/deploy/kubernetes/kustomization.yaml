@@ -6,13 +6,13 @@ resources:
   - replicas.yaml
   - network.yaml
   - operations.yaml
-  - monitoring.yaml # leave it out without the Prometheus operator
+  - monitoring.yaml # remove if you do not use the Prometheus operator
 images:
   - name: callboard
     newName: registry.example/callboard
-    newTag: 1.0.0 # a new tag for each build: nodes do not pull an image again
+    newTag: 1.0.0 # use a new tag for each build, since nodes cache images
 configMapGenerator:
-  - name: callboard # the variables of hosts, backup jobs and operators
+  - name: callboard # environment for hosts, backup jobs and operators
     options: {disableNameSuffixHash: true}
     literals:
       - CALLBOARD_ADDRESS=callboard-a-0.callboard-a:50005,callboard-a-1.callboard-a:50005,callboard-a-2.callboard-a:50005

@@ -5,7 +5,7 @@ kind: Certificate
 metadata:
   name: callboard-prometheus
 spec:
-  dnsNames: [prometheus.monitoring.client.callboard] # may read; without a certificate, metrics ports answer 403
+  dnsNames: [prometheus.monitoring.client.callboard] # read access; metrics ports return 403 without a certificate
   usages: [digital signature, key encipherment, server auth, client auth]
   secretName: callboard-prometheus
   issuerRef: {name: callboard}
@@ -26,7 +26,7 @@ spec:
         ca: {secret: {name: callboard-prometheus, key: ca.crt}}
         cert: {secret: {name: callboard-prometheus, key: tls.crt}}
         keySecret: {name: callboard-prometheus, key: tls.key}
-      honorLabels: true # `namespace` is that of callboard, not of Kubernetes
+      honorLabels: true # keep callboard's `namespace` label instead of the Kubernetes one
       relabelings:
         - {targetLabel: job, replacement: callboard}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
@@ -43,7 +43,7 @@ spec:
       scheme: https
       interval: 15s
       tlsConfig:
-        serverName: hosts.metrics # a further name in the certificates of all hosts
+        serverName: hosts.metrics # an additional name in every host certificate
         ca: {secret: {name: callboard-prometheus, key: ca.crt}}
         cert: {secret: {name: callboard-prometheus, key: tls.crt}}
         keySecret: {name: callboard-prometheus, key: tls.key}

@@ -1,4 +1,4 @@
-# Who may dial replicas. The probes of the node and `kubectl port-forward` need no rule.
+# Ingress rules for the replicas. Kubelet probes and `kubectl port-forward` need no rule.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,8 +1,8 @@
-# Backups every hour, which are kept for a week, and a pod for an operator's commands.
+# Hourly backups, kept for a week, and a pod for running admin commands.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: callboard-backups # choose a storage class that does not fail together with that of the replicas
+  name: callboard-backups # use storage in a different failure domain from the replicas
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: 2Gi}}
@@ -58,7 +58,7 @@ kind: Deployment
 metadata:
   name: callboard-operator
 spec:
-  replicas: 0 # 1 while you need it: it holds the volume of the backups, which jobs on other nodes cannot mount meanwhile
+  replicas: 0 # scale to 1 only while needed: it mounts the backup volume, which blocks jobs on other nodes
   strategy: {type: Recreate}
   selector:
     matchLabels: {app: callboard-operator}

@@ -7,7 +7,7 @@ metadata:
   labels: {app: callboard}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # replicas find each other before the first of them is ready
+  publishNotReadyAddresses: true # replicas must find each other to become ready
   selector: {group: callboard-a}
   ports:
     - {name: grpc, port: 50005}
@@ -32,8 +32,8 @@ metadata:
 spec:
   serviceName: callboard-a
   replicas: 3
-  # The first start needs all replicas at once: none is ready before. An update still replaces one pod at a time,
-  # but may begin while another pod is down.
+  # Bootstrap needs all replicas running before any is ready. Updates still replace one pod at a time, but may start
+  # while another pod is down.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {group: callboard-a}
@@ -45,7 +45,7 @@ spec:
       automountServiceAccountToken: false
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       affinity:
-        podAntiAffinity: # a node with two replicas would take the quorum with it
+        podAntiAffinity: # losing a node with two replicas would lose the quorum
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -57,7 +57,7 @@ spec:
           labelSelector:
             matchLabels: {group: callboard-a}
       initContainers:
-        # After the loss of a volume, an operator puts a ticket on the new one.
+        # To replace a lost volume, an operator puts a ticket on the new one.
         - name: ticket
           image: callboard
           command:
@@ -79,7 +79,7 @@ spec:
             - --initial-cluster=callboard-a-0=callboard-a-0.callboard-a:8201,callboard-a-1=callboard-a-1.callboard-a:8201,callboard-a-2=callboard-a-2.callboard-a:8201
             - --raft-listen-address=0.0.0.0:8201
             - --data-dir=/data/replica
-            # Uncomment once the first host has joined: after the loss of all volumes, the replicas then wait for a restore.
+            # Uncomment after the first host joins, so that replicas wait for a restore if all volumes are lost.
             # - --await-restore
             - --tls-enabled
             - --tls-ca-file=/tls/ca.crt
@@ -93,10 +93,10 @@ spec:
             - {name: consensus, containerPort: 8201}
             - {name: http, containerPort: 8080}
             - {name: metrics, containerPort: 9090}
-          readinessProbe: # follows a leader, or leads
+          readinessProbe: # the replica is the leader or follows one
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 2
-          livenessProbe: # false only when the process cannot go on
+          livenessProbe: # fails only on unrecoverable errors
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
             failureThreshold: 6
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

@@ -245,7 +245,7 @@ async def test_classes_of_one_name_can_live_side_by_side() -> None:
         ("10.0.0.1:7301", "0.0.0.0:7301", "advertise: nobody can dial 0.0.0.0:7301"),
         ("0.0.0.0:7301", "10.0.0.1:0", "advertise: '10.0.0.1:0' is not host:port with a port from 1"),
         ("0.0.0.0:7301", "10.0.0.1", "advertise: '10.0.0.1' is not host:port"),
-        ("0.0.0.0:7301", "a..b:1", "advertise: 'a..b:1': no host can have this name"),
+        ("0.0.0.0:7301", "a..b:1", "advertise: 'a..b:1': invalid host name"),
     ],
 )
 def test_addresses_that_nobody_can_dial_are_refused(listen: str, advertise: str | None, text: str) -> None:

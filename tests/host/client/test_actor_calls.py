@@ -148,7 +148,7 @@ async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
         cluster.network.cut("client", "host-1")
         with pytest.raises(error):
             await asyncio.wait_for(session.pass_on([]), timeout_s)
-        with pytest.raises(NotServedError, match="accepts no connection"):
+        with pytest.raises(NotServedError, match="timed out connecting"):
             await session.pass_on([])
         cluster.network.heal("client", "host-1")
         assert await session.pass_on([]) == ["a"]

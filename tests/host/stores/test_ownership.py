@@ -98,7 +98,7 @@ async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_
             await cluster.advance(1000)
             watching.cancel()
     begins = WAIT_NOTICE.format(namespace=NAMESPACE, wait_s=30)
-    assert capsys.readouterr().err == f"{begins}\nThe wait of namespace {NAMESPACE} is over.\n"
+    assert capsys.readouterr().err == f"{begins}\nNamespace {NAMESPACE} is no longer waiting.\n"
 
 
 @pytest.mark.parametrize("in_postgres", [False, True])

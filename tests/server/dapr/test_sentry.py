@@ -130,7 +130,7 @@ async def test_who_gives_no_certificate_is_named_with_the_cause(tmp_path: Path) 
     service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service) as settings:
         service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
-        assert "no matching PEM pair" in await rejection(settings)
+        assert "not a matching PEM pair" in await rejection(settings)
         service.spoil = lambda reply: reply.Clear()
         assert await rejection(settings) == (
             f"Sentry at {settings.address} gives no certificate: its certificate has expired already"
@@ -177,7 +177,7 @@ async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_pa
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service, name="spiffe://cluster.local/ns/default/shop") as settings:
-        reason = r"its certificate speaks for spiffe://cluster\.local/ns/default/shop, not for"
+        reason = r"its certificate identifies spiffe://cluster\.local/ns/default/shop, not"
         with pytest.raises(SentryError, match=reason):
             await SentryIdentity(settings, GrpcTransport()).open()
     assert service.asked == []
@@ -187,8 +187,8 @@ async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
     ("server", "client", "rejection"),
     [
         (PLACEMENT, PLACEMENT, ""),
-        (PLACEMENT.replace("dapr-system", "shop"), PLACEMENT, "UNAVAILABLE: its certificate speaks for"),
-        (SENTRY, SENTRY, "not for a replica"),
+        (PLACEMENT.replace("dapr-system", "shop"), PLACEMENT, "UNAVAILABLE: its certificate identifies"),
+        (SENTRY, SENTRY, "not a replica"),
     ],
 )
 async def test_replicas_with_certificates_from_sentry_call_only_each_other(
@@ -212,7 +212,7 @@ async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: 
     async with served(FOR_REPLICAS, certificates=own) as server:
         address = tunnels.open(*await asyncio.open_connection("127.0.0.1", server.port, ssl=sidecar.client))
         channel = GrpcTransport().dial(address, message_bytes=1000)
-        with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*this is for: replica"):
+        with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*required role: replica"):
             await channel.unary("/S/Who", b"", timeout_ms=60_000)
         await channel.close()
         await tunnels.close()

@@ -1,16 +1,16 @@
-"""A host with one type of actors: counters. Start it in as many terminals as you like."""
+"""A host that serves counter actors. Start it in as many terminals as you like."""
 
 from callboard.host import Actor, Host, method, persistent, run
 
 
 class Counter(Actor):
-    """A number that outlives the host that serves it."""
+    """A counter whose value survives host failures."""
 
     count = persistent(int)
 
     @method
     async def add(self, number: int = 1) -> int:
-        """Add to the count and return it. The host saves it before the caller has the result."""
+        """Add to the count and return it. The host saves the new value before replying."""
         self.count += number
         return self.count
 

@@ -1,4 +1,4 @@
-"""Calls the counter of alice every second, from a program that serves no actors itself."""
+"""A client that increments alice's counter every second."""
 
 import asyncio
 from contextlib import suppress
@@ -9,14 +9,14 @@ from callboard.host import CallError, Router
 
 
 async def main() -> None:
-    """Call until Ctrl-C. The router finds the actor again after each change of its host."""
+    """Call until Ctrl-C. The router follows the actor when it moves to another host."""
     async with Router() as router:
         alice = router.client.actor(Counter, "alice")
         while True:
             try:
                 count = await alice.add()
             except CallError as error:  # for example, the host was killed during the call
-                print("surely not added:" if error.definite else "perhaps added:", error, flush=True)
+                print("not added:" if error.definite else "possibly added:", error, flush=True)
             else:
                 owner = router.client.owner("Counter", "alice")
                 print(f"alice has {count}, served by {owner.name if owner else 'a host that left'}", flush=True)

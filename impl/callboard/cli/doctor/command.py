@@ -1,4 +1,4 @@
-"""`callboard doctor`: asks all replicas and hosts how they are, and prints each problem with its remedy."""
+"""`callboard doctor`: query all replicas and hosts, and print each problem with its remedy."""
 
 from __future__ import annotations
 
@@ -37,9 +37,8 @@ from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
 CONNECT_TIMEOUT_S = 2.0
-"""Time-out for connecting to a host or replica."""
 HOSTS_MAX = 1000
-"""`callboard doctor` calls at most so many hosts."""
+"""Maximum number of hosts to query."""
 HOST_CONCURRENCY = 100
 HEALTH = "/callboard.actors.v1.Actors/Health"
 WIDTH = 80
@@ -54,17 +53,20 @@ Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
 
 
 @click.command()
-@click.option("--retired", multiple=True, metavar="NAMESPACE/TYPE", help="An actor type that needs no host any more.")
+@click.option("--retired", multiple=True, metavar="NAMESPACE/TYPE", help="An actor type that no longer needs a host.")
 @query_options
 @click.pass_context
 def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **options: Any) -> None:
-    """Say what is wrong with a cluster, and what to do about it.
+    """Diagnose cluster problems and suggest fixes.
 
-    Name one replica or more with --address. The others are asked on their computers in --initial-cluster, at the same
-    port. Each host is called at the address that it advertises.
+    Pass one or more replicas with --address. The others are tried on the same port of their --initial-cluster hosts.
+    Each host is queried at its advertised address.
 
-    Exit codes: 0 nothing is wrong, 1 something is wrong and the cluster serves, 3 the cluster does not serve, or
-    whether it serves is not known.
+    Exit codes: 0 healthy, 1 serving with problems, 3 not serving or status unknown.
+    \f
+
+    Raises:
+        click.BadParameter: A --retired value is malformed.
     """
     for each in retired:
         if not all(each.partition("/")):
@@ -85,8 +87,7 @@ def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **o
 
 
 def _print_paragraph(text: str, first: str = "", further: str = "") -> None:
-    """Print wrapped text after the indents of its first and further lines. Paths, options and commands in backticks
-    stay in one line, so that operators can copy them."""
+    """Print wrapped, indented text. Paths, options and backticked commands stay unbroken so they can be copied."""
     width = min(shutil.get_terminal_size((WIDTH, 0)).columns, WIDTH)
     text = re.sub(r"`[^`]*`", lambda command: command[0].replace(" ", "\N{NO-BREAK SPACE}"), text)
     wrapper = textwrap.TextWrapper(width, first, further, break_long_words=False, break_on_hyphens=False)
@@ -115,7 +116,7 @@ def _print(found: DiagnosticReport, findings: Sequence[Finding]) -> None:
 
 
 async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
-    """Ask all replicas at once, then the leader for slots, then the hosts. Raises click.UsageError."""
+    """Query all replicas concurrently, then the leader, then the hosts."""
     reports = list(await asyncio.gather(*(_fetch_status(address, options) for address in options["addresses"])))
     asked = {report.address for report in reports}
     others = [address for address in _guess_other_addresses(reports) if address not in asked]
@@ -147,7 +148,7 @@ async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
 
 
 def _check_cluster(host: HostReport, identities: set[str]) -> HostReport:
-    """Discard the answer of another cluster's host that has this host's address and name."""
+    """Discard a response from another cluster's host that has the same address and name."""
     if host.health is None or host.health.cluster_id in {"", *identities}:
         return host
     text = f"it is a host of cluster {host.health.cluster_id!r}"
@@ -155,7 +156,7 @@ def _check_cluster(host: HostReport, identities: set[str]) -> HostReport:
 
 
 def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaReport]) -> None:
-    """A replica whose clock has jumped ahead takes earlier departures for older than they are: take the jump off."""
+    """Correct departure ages that are inflated because the replica's clock jumped ahead."""
     clocks = (
         each.clock_ms for each in reports if each.reply is not None and each.reply.replica_id == listed.replica_id
     )
@@ -166,7 +167,7 @@ def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaR
 
 
 def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
-    """Guess the addresses of replicas that --address does not name: all replicas probably use the same port."""
+    """Guess the addresses of replicas missing from --address, assuming that all use the same port."""
     found: dict[str, None] = {}
     for report in reports:
         if report.reply is not None:
@@ -179,10 +180,7 @@ def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
 async def _call(
     address: str, call: Call[Result], options: dict[str, Any], expects: ServingIdentity = ANY_REPLICA
 ) -> tuple[Result, int]:
-    """Make one call. Returns the answer, and this computer's time in milliseconds before the attempt that got it.
-
-    Raises StatusError.
-    """
+    """Return a call's response and the local Unix time, in milliseconds, at which the successful attempt started."""
 
     async def call_timed(channel: Channel) -> tuple[Result, int]:
         before_ms = time.time_ns() // 1_000_000
@@ -196,12 +194,12 @@ async def _call(
 
 
 def _measure_offset_ms(wall_ms: int, before_ms: int) -> tuple[int, int]:
-    """How much a clock that was read since `before_ms` is ahead of this computer's: at least, at most."""
+    """Return lower and upper bounds on how far a remote clock, read after `before_ms`, is ahead of ours."""
     return wall_ms - time.time_ns() // 1_000_000, wall_ms - before_ms
 
 
 async def _fetch_status(address: str, options: dict[str, Any]) -> ReplicaReport:
-    """Ask one replica for its status, which no quorum confirms."""
+    """Fetch one replica's local status, without a quorum check."""
     call = make_unary_call("Status", admin_pb2.StatusRequest(health=True), admin_pb2.StatusReply, options)
     try:
         reply, before_ms = await _call(address, call, options)
@@ -211,21 +209,23 @@ async def _fetch_status(address: str, options: dict[str, Any]) -> ReplicaReport:
 
 
 async def _diagnose_unreachable(address: str, error: StatusError, options: dict[str, Any]) -> ReplicaReport:
-    """Find out why a replica did not answer."""
+    """Determine why a replica did not respond."""
     text = " ".join(error.text.split())
     if error.code is Code.UNIMPLEMENTED:
-        return ReplicaReport(address, problem="is another service than a replica", remedy="Correct the address.")
+        return ReplicaReport(address, problem="is not a callboard replica", remedy="Correct the address.")
     if error.code not in NO_REPLY:
-        return ReplicaReport(address, problem=f"refuses to answer: {text}", remedy="Use a certificate that may read.")
+        return ReplicaReport(
+            address, problem=f"rejected the request: {text}", remedy="Use a certificate with read access."
+        )
     failure = await _probe_connection(address)
     if isinstance(failure, ConnectionRefusedError):
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
-        problem = "does not run, or waits to start: nothing listens there"
-        remedy = f"Start it ({command}). If it ends again, or waits for etcd or a certificate, its log says so."
+        problem = "is not running or has not finished starting: connection refused"
+        remedy = f"Start it ({command}). Its log shows whether it exits or is waiting for etcd or a certificate."
         return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True)
     if failure is not None:
-        reason = "no connection came about" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
-        remedy = "See whether its computer runs, and whether the network lets this one through."
+        reason = "connection timed out" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
+        remedy = "Check that its machine is up and reachable from here."
         return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy)
     return await _diagnose_unresponsive(address, text, error.failure, options)
 
@@ -233,32 +233,30 @@ async def _diagnose_unreachable(address: str, error: StatusError, options: dict[
 async def _diagnose_unresponsive(
     address: str, text: str, failure: ConnectFailure | None, options: dict[str, Any]
 ) -> ReplicaReport:
-    """Find out why a replica accepts connections, but does not answer: TLS, or the process is frozen."""
+    """Determine why a replica accepts connections but does not respond, typically a TLS error or a frozen process."""
     host, port = parse_host_port(address)
     with_tls = options["tls_ca_file"] is not None
     try:
         certificate = await _fetch_certificate(host, port, options)
     except TimeoutError:
-        problem = "accepts connections, but says nothing: it is frozen or overloaded, or waits to start"
+        problem = "accepts connections but does not respond: it is frozen, overloaded or still starting"
         remedy = (
-            "Its log and /readyz say what it waits for, such as etcd. Else look at the load of its computer. "
-            "A process that was stopped goes on after kill -CONT."
+            "Check its log and /readyz for what it is waiting on, such as etcd, then check the machine's load. "
+            "Resume a stopped process with kill -CONT."
         )
         return ReplicaReport(address, problem=problem, remedy=remedy)
     except OSError:
         certificate = None
     if with_tls and certificate is None:
-        return ReplicaReport(
-            address, problem="serves without TLS", remedy="Leave out --tls-ca-file, or start it with TLS."
-        )
+        return ReplicaReport(address, problem="serves without TLS", remedy="Omit --tls-ca-file, or start it with TLS.")
     with suppress(CertificateError):  # reported below
         if certificate is not None and read_der(certificate).shared_identity():
-            problem = "has its certificate from Dapr's Sentry: it serves sidecars, but no commands"
-            remedy = "Keep the certificate. Look at the replica's /readyz, metrics and console instead."
+            problem = "has a certificate from Dapr's Sentry, so it serves sidecars but not CLI commands"
+            remedy = "Keep the certificate. Use the replica's /readyz, metrics and console instead."
             return ReplicaReport(address, problem=problem, remedy=remedy)
     if certificate is not None and not with_tls:
-        remedy = "Give --tls-ca-file, and --tls-cert-file and --tls-key-file of a certificate that may read."
-        return ReplicaReport(address, problem="serves with TLS only", remedy=remedy)
+        remedy = "Pass --tls-ca-file, plus --tls-cert-file and --tls-key-file for a certificate with read access."
+        return ReplicaReport(address, problem="requires TLS", remedy=remedy)
     try:
         problems = (
             []
@@ -268,32 +266,37 @@ async def _diagnose_unresponsive(
     except CertificateError as error:
         problems = [str(error)]
     if problems:
-        return ReplicaReport(address, problem=f"shows a certificate that {'; and '.join(problems)}", remedy=RENEW)
+        return ReplicaReport(address, problem=f"presents a certificate that {'; and '.join(problems)}", remedy=RENEW)
     if with_tls and options["tls_cert_file"] is None:
-        remedy = "Give --tls-cert-file and --tls-key-file of a certificate that may read."
-        return ReplicaReport(address, problem="answers nobody without a certificate", remedy=remedy)
+        remedy = "Pass --tls-cert-file and --tls-key-file for a certificate with read access."
+        return ReplicaReport(address, problem="requires a client certificate", remedy=remedy)
     if failure is ConnectFailure.TIMEOUT:
         problem = (
-            f"runs, but did not answer within {options['timeout_ms'] / 1000:g} s: it or this computer is overloaded"
+            f"is running but did not respond within {options['timeout_ms'] / 1000:g} s: it or this machine is "
+            "overloaded"
         )
-        return ReplicaReport(address, problem=problem, remedy="Ask again with a longer --timeout.")
-    remedy = "Correct the address, or look at its log."
+        return ReplicaReport(address, problem=problem, remedy="Retry with a longer --timeout.")
+    remedy = "Correct the address, or check its log."
     if with_tls and failure in CERTIFICATE_FAILURES:
         remedy = (
-            "See that --tls-ca-file has the authority of the replica's certificate, that the replica's file of "
-            "authorities has that of --tls-cert-file, and that no certificate has expired, "
-            "including the authority's. If so, the replica's log and /healthz may say why it accepts nobody."
+            "Check that --tls-ca-file contains the replica's CA, that the replica trusts the CA of --tls-cert-file, "
+            "and that no certificate has expired, including the CA's. Then check the replica's log and /healthz."
         )
-    return ReplicaReport(address, problem=f"does not answer: {text}", remedy=remedy)
+    return ReplicaReport(address, problem=f"does not respond: {text}", remedy=remedy)
 
 
 async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> bytes:
-    """Return the certificate of a server. Raises TimeoutError if the server sends nothing, OSError without TLS."""
+    """Return the server's certificate without verifying it.
+
+    Raises:
+        TimeoutError: The server did not respond.
+        OSError: The handshake failed, for example because the server does not use TLS.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
-    if options["tls_cert_file"] is not None:  # or the server would log and count a refused caller
+    if options["tls_cert_file"] is not None:  # otherwise the server would log and count a rejected caller
         context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
     async with TimeLimit(CONNECT_TIMEOUT_S):
         _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
@@ -305,7 +308,7 @@ async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> b
 
 
 async def _probe_quorum(address: str, options: dict[str, Any]) -> str:
-    """Return why a replica finds no quorum; empty if it finds one."""
+    """Return why a linearizable read fails on this replica, or an empty string if it succeeds."""
     call = make_unary_call("Status", admin_pb2.StatusRequest(linearizable=True), admin_pb2.StatusReply, options)
     try:
         await _call(address, call, options)
@@ -317,7 +320,7 @@ async def _probe_quorum(address: str, options: dict[str, Any]) -> str:
 async def _call_any(
     addresses: Sequence[str], method: str, request: Any, reply_class: type[Reply], options: dict[str, Any]
 ) -> Reply | None:
-    """Ask one replica after the other until one answers."""
+    """Try each replica in turn, and return the first reply or None."""
     for address in addresses:
         with suppress(StatusError):
             return (await _call(address, make_unary_call(method, request, reply_class, options), options))[0]
@@ -327,7 +330,7 @@ async def _call_any(
 async def _fetch_host_reports(
     listed: admin_pb2.ListMembersReply, handoff: admin_pb2.HandoffReply | None, options: dict[str, Any]
 ) -> list[HostReport]:
-    """Call the native members and the hosts that have vanished; first those that the replicas have lost or miss."""
+    """Query current and vanished Python hosts, starting with those that are silent or were recently lost."""
     silent = {(each.namespace, each.name): each for each in (handoff.silent if handoff is not None else ())}
     hosts = {
         (each.namespace, each.name): HostReport(each.namespace, each.name, each.address, False, departed=each)
@@ -344,9 +347,9 @@ async def _fetch_host_reports(
 
     async def probe(number: int, host: HostReport) -> HostReport:
         if number >= HOSTS_MAX:
-            return evolve(host, text=f"doctor calls {HOSTS_MAX:,} hosts at most")
+            return evolve(host, text=f"doctor queries at most {HOSTS_MAX:,} hosts")
         if (host.namespace, host.name) in leaving and host.silent is None:
-            return evolve(host, text="a host that leaves in order may stop answering at any moment")
+            return evolve(host, text="a host that is shutting down may stop responding at any time")
         if not host.is_member and host.departed is not None and not host.departed.has_vanished:
             return host
         async with free.reserve():
@@ -357,7 +360,7 @@ async def _fetch_host_reports(
 
 
 async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport:
-    """Ask one host for its report, or find out why it gives none."""
+    """Fetch one host's health report, or determine why that fails."""
 
     async def call(channel: Channel) -> bytes:
         return await channel.unary(HEALTH, b"", timeout_ms=options["timeout_ms"])
@@ -367,7 +370,7 @@ async def _fetch_health(host: HostReport, options: dict[str, Any]) -> HostReport
         health = actors_pb2.HostHealth.FromString(reply)
     except StatusError as error:
         return evolve(host, unanswered=await _classify_failure(host.address, error), text=error.text)
-    except (ValueError, DecodeError) as error:  # no certificate can have its name, or its answer is no report
+    except (ValueError, DecodeError) as error:  # name too long for a certificate, or malformed response
         return evolve(host, text=str(error))
     if (health.namespace, health.name) != (host.namespace, host.name):
         return evolve(host, unanswered=Unanswered.OTHER, text=f"it is host {health.namespace}/{health.name}")
@@ -389,13 +392,13 @@ async def _classify_failure(address: str, error: StatusError) -> Unanswered:
 
 
 async def _probe_connection(address: str) -> OSError | None:
-    """Connect, and say nothing; servers do not log that. Returns the error if no connection comes about."""
+    """Open and close a TCP connection, which servers do not log. Return the error, if any."""
     try:
         async with TimeLimit(CONNECT_TIMEOUT_S):
             _, writer = await asyncio.open_connection(*parse_host_port(address))
     except OSError as error:
         return error
-    except ValueError as error:  # of the address
+    except ValueError as error:  # malformed address
         return OSError(str(error))
     writer.close()
     return None

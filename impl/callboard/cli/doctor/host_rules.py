@@ -1,7 +1,7 @@
-"""Finds what is wrong with hosts, from the leader's view of them and from their own answers to `callboard doctor`.
+"""Diagnostic rules for hosts, based on the leader's view and the hosts' own health reports.
 
-One finding joins a host's symptom (it is silent, has vanished, comes and goes, has no lease) and the cause that the
-call to the host has shown. Troubles that the symptom does not explain get findings of their own.
+A finding combines a symptom (silent, vanished, flapping, no lease) with the cause found by querying the host. Unrelated
+problems get separate findings.
 """
 
 from __future__ import annotations
@@ -21,29 +21,29 @@ from callboard.server.hosts.views import explain_fault
 from callboard.transport.identity import ANONYMOUS, Claim, HostIdentity, OperatorIdentity, ReplicaIdentity
 
 FINDINGS_MAX = 10
-"""Hosts that get findings of their own; one more finding names the others."""
+"""Maximum number of hosts reported individually. The rest share one finding."""
 STALLED_MS = 5000
-"""Stalls of less in ten minutes happen on any busy computer, and cost no lease."""
+"""Minimum stall time per ten minutes to report. Less is normal on a busy machine and does not cost a lease."""
 FAILED_SHARE = 0.05
 RAISED_SHARE = 0.5
-"""As in the alert CallboardCallsFail: actors may raise exceptions on purpose, and so their share may be larger."""
+"""Matches the CallboardCallsFail alert. The threshold is higher because actors may raise exceptions on purpose."""
 FAILED_MIN = 3
 REJECTED_WITHIN_S = 60
 REJECTED_MIN = 3
-"""Fewer refusals are a slip of somebody who has seen the error."""
+"""Fewer rejections suggest a one-off mistake that the caller has already noticed."""
 RENEW = (
     "Write a new certificate and its key to the same files, or repair a file that cannot be read. No restart is needed."
 )
 NOT_DRAINED = " It keeps its slots because too few other hosts are healthy, or the leader has --no-auto-drain."
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
-    "activation": ("actors could not be activated", "Look at their `on_activate` and their stored state."),
-    "store": ("the state store was unavailable", "Look at the database, and at the network to it."),
+    "activation": ("actors could not be activated", "Check their `on_activate` and their stored state."),
+    "store": ("the state store was unavailable", "Check the database and the network path to it."),
     "cancelled": ("their turns were cancelled", "Look for turns that outlast a move of their actor, or the lease."),
     "busy": ("too many calls were waiting", "Look for slow turns, or for one actor that gets most calls."),
     "bad_call": ("the host could not accept them", "Compare the callers' code with the actors' methods."),
 }
-"""For each reason by which hosts count failed calls: what it means, and the remedy."""
+"""Explanation and remedy for each call failure reason."""
 FAULT_REMEDIES: dict[str, str] = {
     HostFault.CPU: "Check its CPU limit, swapping, and blocking calls in its event loop.",
     HostFault.LEASE: "Check its links to the replicas, and whether its process pauses.",
@@ -53,23 +53,23 @@ FAULT_REMEDIES: dict[str, str] = {
 
 
 def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
-    """The findings about hosts."""
+    """Yield all findings about hosts."""
     hosts, members = found.hosts, [each for each in found.hosts if each.is_member]
     no_connection = all(each.unanswered in {Unanswered.CLOSED, Unanswered.NO_ROUTE} for each in members)
     if len(members) > 1 and no_connection and not all(_describe_symptom(each, found) for each in members):
         hosts = [
             evolve(each, unanswered=Unanswered.NOT_ASKED) for each in hosts
-        ]  # the calls have shown nothing of them
+        ]  # the failed probes say nothing about individual hosts
         yield Finding(
-            f"This computer cannot connect to any of the {len(members)} hosts, so it could not examine them.",
-            "Run callboard doctor where hosts can be reached. If callers cannot reach them either: a firewall?",
+            f"This machine cannot connect to any of the {len(members)} hosts, so it could not examine them.",
+            "Run callboard doctor where hosts are reachable. If callers cannot reach them either, check the firewall.",
         )
     unhealthy = [(each, findings) for each in hosts if (findings := list(_check_host(each, found)))]
     for _, findings in unhealthy[:FINDINGS_MAX]:
         yield from findings
     if unhealthy[FINDINGS_MAX:]:
         names = format_names([each.name for each, _ in unhealthy[FINDINGS_MAX:]])
-        yield Finding(f"These hosts have troubles too: {names}.", "See who is silent or was lost:", "callboard members")
+        yield Finding(f"These hosts also have problems: {names}.", "List silent and lost hosts:", "callboard members")
     yield from _check_stores(found.hosts)
     yield from _check_reachability(found)
 
@@ -86,10 +86,12 @@ def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
             remedy += " It is readmitted once its probes pass." if faulty.drained_for else NOT_DRAINED
         command = ""
         if host.departed is not None and host.departed.has_vanished:
-            remedy, command = f"{remedy} If it is not to come back:", format_remove_command(host.namespace, host.name)
+            remedy, command = f"{remedy} If it is gone permanently:", format_remove_command(host.namespace, host.name)
         elif host.silent is not None:
             left = format_duration(host.silent.removed_in_ms)
-            remedy = f"{remedy} Others get its slots in {left}, unless it comes back; if it is dead, sooner after:"
+            remedy = (
+                f"{remedy} Its slots are reassigned in {left} unless it returns. If it is dead, speed this up with:"
+            )
             command = format_remove_command(host.namespace, host.name)
         yield Finding(
             f"{_format_title(host)} {f'{symptom}. It ' if symptom and what else symptom}{what}.", remedy, command
@@ -105,7 +107,7 @@ def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
 
 
 def _find_faulty(host: HostReport, found: DiagnosticReport) -> admin_pb2.Member | None:
-    """Return the leader's entry of a faulty or drained host, unless `_check_stores` says all about it."""
+    """Return the leader's entry for a faulty or drained host, unless `_check_stores` already covers it."""
     for each in found.handoff.faulty if found.handoff is not None else ():
         if (each.namespace, each.name) == (host.namespace, host.name):
             is_reported = each.fault == HostFault.STORE and host.health is not None and host.health.store_error
@@ -118,111 +120,113 @@ def _format_title(host: HostReport) -> str:
 
 
 def _suggest_remedy(host: HostReport) -> str:
-    """Say where to look if the call to the host has shown nothing."""
+    """Suggest where to look when querying the host revealed no cause."""
     losses = [] if host.departed is None else list_recent_losses(host.departed)
     if losses and losses[-1].cause == Cause.REPLACED:
         return (
-            "See in the log of its service manager whether its process crashes or is killed, as for lack of memory. "
-            "If not, two processes use the same name, or the host's database has failed over."
+            "Check its service manager's log for crashes or out-of-memory kills. If there are none, two processes "
+            "use the same name, or the host's database has failed over."
         )
-    return "Its log, or that of its service manager, may say why."
+    return "Check its log and its service manager's log."
 
 
 def _describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
-    """What the cluster has seen of the host, as the rest of a sentence; empty if nothing unusual."""
+    """Describe the host's symptom as a phrase that follows its name, or return an empty string."""
     losses = [] if host.departed is None else list_recent_losses(host.departed)
     if len(losses) >= FLAPS:
         times = f"the cluster lost it {len(losses)} times in ten minutes"
-        return f"comes and goes: {times}, last {format_age(losses[-1].ago_s)}, when {losses[-1].reason}"
+        return f"is flapping: {times}, last {format_age(losses[-1].ago_s)}, when {losses[-1].reason}"
     if host.departed is not None and host.departed.has_vanished:
         last = host.departed.departures[-1]
         return f"vanished {format_age(last.ago_s)}: {last.reason}"
     if host.silent is not None:
-        return f"has not renewed its lease lately, and owns {host.silent.slots:,} slots"
+        return f"has not renewed its lease recently, and owns {host.silent.slots:,} slots"
     if losses and host.is_member:
-        return f"was lost {format_age(losses[-1].ago_s)}, when {losses[-1].reason}, and has joined again"
+        return f"was lost {format_age(losses[-1].ago_s)}, when {losses[-1].reason}, and has rejoined"
     if host.health is not None and not host.health.has_lease and not found.unconfirmed:
-        return "has no lease, and serves nothing"
+        return "has no lease and is not serving"
     return ""
 
 
 def _find_cause(host: HostReport, found: DiagnosticReport) -> tuple[str, str] | None:
-    """What the call to the host has shown, as a sentence without its subject, and the remedy."""
+    """Return the cause found by querying the host, as a phrase that follows its name, and the remedy."""
     if host.health is None:
         return _explain_no_response(host, renews=not _describe_symptom(host, found) and found.handoff is not None)
     health = host.health
     if health.no_contact and not health.has_lease and not found.unconfirmed:
-        what = f"runs, but no replica takes it (last attempt: {escape_unprintable(health.no_contact)})"
-        return what, "See whether the network lets it through to the replicas, and what their logs say of it."
+        last = escape_unprintable(health.no_contact)
+        what = f"is running but cannot register with the placement service (last attempt: {last})"
+        return what, "Check that it can reach the replicas, and search their logs for its name."
     return _explain_stalls(health.stalls) if sum(each.ms for each in health.stalls) >= STALLED_MS else None
 
 
 def _explain_no_response(host: HostReport, *, renews: bool) -> tuple[str, str] | None:
     match host.unanswered:
         case Unanswered.CLOSED | Unanswered.NO_ROUTE if renews:
-            what = f"has renewed its lease lately, but this computer cannot connect to its address {host.address}"
+            what = f"has renewed its lease recently, but this machine cannot connect to its address {host.address}"
             remedy = "Correct the address that it advertises (`advertise=` of Host), or open its port."
-            return what, f"{remedy} If it has only just ended, ask again."
+            return what, f"{remedy} If it has just exited, check again."
         case Unanswered.CLOSED:
-            what = f"does not run now: nothing listens at {host.address}"
-            return what, "The last lines of its log, or that of its service manager, say what ended it."
+            what = f"is not running: nothing listens at {host.address}"
+            return what, "Check the end of its log, or its service manager's log, for why it exited."
         case Unanswered.NO_ROUTE:
-            return f"cannot be reached at {host.address}", "See whether its computer runs, and is on the network."
+            return f"cannot be reached at {host.address}", "Check that its machine is up and on the network."
         case Unanswered.MUTE:
             what = (
-                f"accepts connections at {host.address}, but says nothing: it is frozen, or code blocks its event loop"
+                f"accepts connections at {host.address} but does not respond: it is frozen, or "
+                "code blocks its event loop"
             )
             process = host.process_id or f"$(fuser {host.address.rpartition(':')[2]}/tcp)"
             return what, (
-                f"On its computer, run `ps -o stat,pcpu -p {process}`. In state T it was stopped, and `kill -CONT` "
-                "lets it go on; in any other state, look for code that blocks."
+                f"On its machine, run `ps -o stat,pcpu -p {process}`. State T means that it is stopped: resume it "
+                "with `kill -CONT`. In any other state, look for blocking code."
             )
         case Unanswered.HANGS_UP if host.is_member:
-            what = f"ends the connections of this computer at {host.address} without an answer: "
+            what = f"closes connections to {host.address} without responding: "
             what += escape_unprintable(host.text)
-            return what, "Its /healthz and its log say why. If it has only just ended, ask again."
+            return what, "Check its /healthz and its log. If it has just exited, check again."
         case Unanswered.CERTIFICATE if renews:
-            what = f"has renewed its lease lately, but for this computer {escape_unprintable(host.text)}"
-            return what, f"See that --tls-ca-file has its authority. If so: w{RENEW[1:]}"
+            what = f"has renewed its lease recently, but from this machine {escape_unprintable(host.text)}"
+            return what, f"Check that --tls-ca-file contains its CA. If it does, w{RENEW[1:]}"
         case Unanswered.CERTIFICATE:
-            return f"runs, but {escape_unprintable(host.text)}", RENEW
+            return f"is running, but {escape_unprintable(host.text)}", RENEW
         case Unanswered.OTHER if host.is_member:
-            what = f"is not the process that answers at {host.address}: {escape_unprintable(host.text)}"
+            what = f"is not the process listening at {host.address}: {escape_unprintable(host.text)}"
             return what, "Correct the address that it advertises (`advertise=` of Host), or its certificate."
         case _:
             return None
 
 
 def _explain_stalls(stalls: Sequence[actors_pb2.Stall]) -> tuple[str, str]:
-    """Name the cause that took the most time."""
+    """Describe the cause responsible for the most stall time, and its remedy."""
     times = Counter[tuple[str, str]]()
     for each in stalls:
         times[each.cause, each.method] += each.ms
     (cause, method), total_ms = times.most_common(1)[0]
     same = [each for each in stalls if (each.cause, each.method) == (cause, method)]
-    used = f"used {format_duration(sum(each.cpu_ms for each in same))} of processor time meanwhile"
-    what = f"stood still {format_times(len(same))} in ten minutes, for {format_duration(total_ms)} in all"
+    used = f"used {format_duration(sum(each.cpu_ms for each in same))} of CPU time meanwhile"
+    what = f"stalled {format_times(len(same))} in ten minutes, for {format_duration(total_ms)} in total"
     what += f", last {format_age(same[-1].ago_ms // 1000)}"
     if cause == "turn":
         remedy = "Move the blocking work of that method into asyncio.to_thread."
         return f"{what}: turns of {escape_unprintable(method)} blocked its event loop", remedy
     if cause == "computing":
-        remedy = "Move that work to a thread or another process; PYTHONASYNCIODEBUG=1 has asyncio log slow callbacks."
-        return f"{what}, and {used}: code outside of turns computes in its event loop", remedy
-    remedy = "Look for SIGSTOP, a paused virtual machine, swapping or a limit of processor time."
-    remedy += " If there is none, code outside of turns waits in a blocking call."
-    return f"{what}, and {used}: the process was frozen, or got no processor", remedy
+        remedy = "Move that work to a thread or another process; PYTHONASYNCIODEBUG=1 makes asyncio log slow callbacks."
+        return f"{what}, and {used}: CPU-bound code outside of turns blocked its event loop", remedy
+    remedy = "Look for SIGSTOP, a paused virtual machine, swapping or a CPU limit."
+    remedy += " Otherwise, look for a blocking call outside of turns."
+    return f"{what}, and {used}: the process was frozen or starved of CPU", remedy
 
 
 def _check_failed_calls(host: HostReport, health: actors_pb2.HostHealth, explained: set[str]) -> Iterator[Finding]:
-    """`explained`: the reasons of failed calls for which another finding names the cause."""
+    """Report frequent call failures, except for the reasons in `explained`, which other findings cover."""
     for failed in health.failed:
         share = RAISED_SHARE if failed.reason == "exception" else FAILED_SHARE
         if failed.count >= max(FAILED_MIN, share * health.turns) and failed.reason not in explained:
-            unknown = f"of '{escape_unprintable(failed.reason)}'", "Look at its log."  # of a newer host
+            unknown = f"of '{escape_unprintable(failed.reason)}'", "Check its log."  # from a newer host
             meaning, remedy = FAILURES.get(failed.reason, unknown)
             if failed.store_taken and not health.store_error:
-                remedy = "If you have just run `callboard namespace take-store`, ask again in a minute."
+                remedy = "If you have just run `callboard namespace take-store`, check again in a minute."
             yield Finding(
                 f"{_format_title(host)} ran {health.turns:,} turns in the last minute, and {failed.count:,} calls "
                 f"failed because {meaning}. The last was {escape_unprintable(failed.last)}.",
@@ -231,7 +235,7 @@ def _check_failed_calls(host: HostReport, health: actors_pb2.HostHealth, explain
 
 
 def _check_stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
-    """One finding for each namespace, since its hosts share one state store."""
+    """Report store errors once per namespace, since its hosts share one state store."""
     failing: dict[str, dict[str, actors_pb2.HostHealth]] = defaultdict(dict)
     for host in hosts:
         if host.health is not None and host.health.store_error:
@@ -240,20 +244,20 @@ def _check_stores(hosts: Sequence[HostReport]) -> Iterator[Finding]:
         store, first = f"The state store of namespace {namespace}", next(iter(reasons.values()))
         if first.store_taken:
             yield Finding(
-                f"{store} belongs to another cluster, and refuses {format_names(list(reasons))}.",
-                "If this cluster is to have the store, stop the hosts of the other cluster, and then:",
+                f"{store} belongs to another cluster and rejects {format_names(list(reasons))}.",
+                "To move the store to this cluster, stop the other cluster's hosts and run:",
                 f"callboard namespace take-store {namespace}",
             )
         else:
             yield Finding(
                 f"{store} has failed within the last minute, at {format_names(list(reasons))}: "
                 f"{escape_unprintable(first.store_error)}.",
-                "Look at the database, and at the network to it. Calls that load or save state fail meanwhile.",
+                "Check the database and the network path to it. Until it recovers, calls that load or save state fail.",
             )
 
 
 def _check_reachability(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report hosts that answer this computer, but not other hosts."""
+    """Report hosts that are reachable from this machine but not from other hosts."""
     callers: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
     for host in found.hosts:
         for name, reason in host.health.unreached.items() if host.health is not None else ():
@@ -262,16 +266,19 @@ def _check_reachability(found: DiagnosticReport) -> Iterator[Finding]:
         reasons = callers.get((host.namespace, host.name))
         if reasons and host.health is not None and _find_cause(host, found) is None:
             yield Finding(
-                f"{_format_title(host)} answers this computer, but calls from {format_names(list(reasons))} "
+                f"{_format_title(host)} is reachable from this machine, but calls from {format_names(list(reasons))} "
                 f"do not reach it: {next(iter(reasons.values()))}.",
-                f"See that the network lets these hosts through to {host.address}.",
+                f"Check that these hosts can connect to {host.address}.",
             )
 
 
 def describe_rejections(found: DiagnosticReport) -> Iterator[tuple[str, bool]]:
-    """Yield a sentence for each caller that replicas refused in the last day, the newest first, and whether this is a
-    finding: it goes on, the caller has a name, and no other finding is about the caller. An operator's refusals are
-    no finding: one command is refused many times, and then ends with an error of its own."""
+    """Describe the callers that replicas rejected in the last day, most recent first.
+
+    Yields:
+        A description, and whether it counts as a finding. It does if the rejections are ongoing, the caller is not
+        anonymous, and no other finding covers it. Operators never count, since their commands report the error.
+    """
     seen: dict[tuple[str, str, Claim], list[tuple[int, int, str]]] = defaultdict(list)
     for name, reply in sorted(found.replies.items()):
         for each in reply.health.rejections:
@@ -286,5 +293,5 @@ def describe_rejections(found: DiagnosticReport) -> Iterator[tuple[str, bool]]:
         repeats = max(count for _, count, _ in cases) >= REJECTED_MIN  # one attempt may ask each replica once
         lasts = ago_s <= REJECTED_WITHIN_S and repeats and claim.role != OperatorIdentity.role
         replicas = ", ".join(name for _, _, name in cases)
-        text = f"{replicas} refused {caller} {format_times(times)}, last {format_age(ago_s)}: {reason}"
+        text = f"{replicas} rejected {caller} {format_times(times)}, last {format_age(ago_s)}: {reason}"
         yield escape_unprintable(text), claim != ANONYMOUS and lasts and not explained

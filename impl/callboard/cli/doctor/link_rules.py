@@ -34,7 +34,7 @@ def _check_etcd_contact(found: DiagnosticReport) -> Iterator[Finding]:
     """Report replicas that cannot reach etcd while others can."""
     apart = sorted(name for name, reply in found.replies.items() if reply.engine_unreachable)
     for name in apart if len(apart) < len(found.replies) else ():
-        yield Finding(f"Replica {name} runs, but does not reach etcd, or is refused there.", "Its log says why.")
+        yield Finding(f"Replica {name} is running, but cannot reach etcd or is rejected by it.", "Check its log.")
 
 
 def _check_bootstrap(found: DiagnosticReport) -> Iterator[Finding]:
@@ -44,9 +44,9 @@ def _check_bootstrap(found: DiagnosticReport) -> Iterator[Finding]:
     is_empty = all(reply.term == 0 and reply.commit_index <= 1 for reply in replies)
     if is_empty and len(replies) > count_replicas(found) // 2 and codes & {*DIRECTORY_CODES, LinkCode.CLUSTER_MISMATCH}:
         yield Finding(
-            "The replicas have no data, and refuse each other: a data directory has changed since some of them met.",
+            "The replicas have no data and reject each other: a data directory changed after they first connected.",
             "If this is the cluster's first start, stop all replicas, move all their data directories away, and start "
-            "them again. Otherwise start them with their former directories, or restore a backup.",
+            "them again. Otherwise start them with their original directories, or restore a backup.",
         )
 
 
@@ -77,19 +77,19 @@ def _check_pairs(found: DiagnosticReport) -> Iterator[Finding]:
             if peer.connected or peer.replica_id not in replies or pair & explained or pair in reported:
                 continue
             if reply.health.never_met and peer.replica_id not in reply.health.never_met:
-                continue  # they have met, and begin to use their link when the group is complete
+                continue  # the handshake succeeded, but the link is unused until the group is complete
             reported.add(pair)
             other = next((each for each in replies[peer.replica_id].health.peers if each.replica_id == name), peer)
             witness = peer if peer.last_error else other
-            reason = witness.last_error or "neither of them knows why"
+            reason = witness.last_error or "neither reports an error"
             advice = (
-                f"{name} dials {peer.replica_id} at {peer.address}: see that the network lets it through, and that "
-                "both have the same --initial-cluster. If one of them has just started, ask again."
+                f"{name} dials {peer.replica_id} at {peer.address}: check that this address is reachable and that "
+                "both have the same --initial-cluster. If one of them has just started, check again."
             )
             if witness.code == LinkCode.PEER_SET_MISMATCH:
                 advice = f"If `callboard replica replace` was interrupted, repeat it. {advice}"
             yield Finding(
-                f"Replicas {' and '.join(sorted(pair))} both run, but have no link to each other: {reason}.", advice
+                f"Replicas {' and '.join(sorted(pair))} are running but have no link to each other: {reason}.", advice
             )
 
 
@@ -110,7 +110,7 @@ def _find_bad_certificates(found: DiagnosticReport) -> set[str]:
 
 
 def _lacks_ticket(reply: admin_pb2.StatusReply) -> bool:
-    """After `callboard replica replace` the others have a higher peer set than any new directory."""
+    """Return whether a new directory is behind the group's peer set, which `callboard replica replace` raises."""
     return bool(reply.health.never_met) and _has_other_peer_set(reply)
 
 
@@ -123,15 +123,15 @@ def _report_isolation(reply: admin_pb2.StatusReply) -> Finding:
     reasons = "; ".join(sorted({peer.last_error for peer in reply.health.peers if peer.last_error}))
     if _has_other_peer_set(reply):
         return Finding(
-            f"The others refuse replica {name}: its data directory does not fit the last `callboard replica replace`.",
+            f"The others reject replica {name}: its directory does not match the last `callboard replica replace`.",
             f"If that command was interrupted, repeat it. If it replaced {name}, stop {name}, move its data directory "
-            "away, and run on its computer, with the last ticket:",
+            "away, and run on its machine, with the last ticket:",
             f"callboard replica create --data-dir {data_dir} ticket",
         )
     return Finding(
-        f"Replica {name} runs, but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
+        f"Replica {name} is running but has no link to any other replica{f' ({reasons})' if reasons else ''}. "
         "The others have links to each other.",
-        "See that the network lets links between the consensus ports through, and compare --initial-cluster.",
+        "Check connectivity between the consensus ports, and that all replicas have the same --initial-cluster.",
     )
 
 
@@ -145,15 +145,22 @@ def _is_cut_off(reply: admin_pb2.StatusReply, found: DiagnosticReport) -> bool:
 
 
 def _report_lost_directory(found: DiagnosticReport, name: str, *, lost: int, replaced: bool) -> Finding:
-    """Report one of `lost` replicas that run on new directories. `replaced`: the group has accepted a ticket before."""
+    """Return the finding for a replica that is running on a new data directory.
+
+    Args:
+        found: The collected reports.
+        name: The replica's id.
+        lost: How many replicas are in this state.
+        replaced: Whether the group has accepted a ticket before.
+    """
     what = (
-        f"Replica {name} came back with another data directory than the one that the others remember, so they "
-        "refuse it: it has forgotten what it had acknowledged."
+        f"Replica {name} restarted with a different data directory. The others reject it because it has lost the "
+        "writes it acknowledged."
     )
-    wrong_flag = "If only --data-dir was wrong, start it with the former directory."
+    wrong_flag = "If only --data-dir was wrong, start it with the original directory."
     empty = {each for each, reply in found.replies.items() if reply.health.never_met} | find_non_voters(found)
     if len(empty) > count_replicas(found) // 2:
-        restore = "restore the state of a replica that is left, or else your last backup"
+        restore = "restore the state of a surviving replica, or else your last backup"
         return Finding(what, f"{wrong_flag} A majority of the replicas cannot be replaced: {restore}.")
     if lost > 1:  # `replica replace` needs all other replicas
         return Finding(what, f"{wrong_flag} If several disks are lost, move the cluster:", "callboard resize --help")
@@ -175,6 +182,6 @@ def _report_lost_directory(found: DiagnosticReport, name: str, *, lost: int, rep
         return Finding(what, f"{wrong_flag} If its disk was lost:", replace)
     return Finding(
         f"{what} Its new directory {cause}.",
-        f"{first}, and run on its computer:",
+        f"{first}, and run on its machine:",
         f"callboard replica create --data-dir {found.replies[name].health.data_dir} ticket",
     )

@@ -1,7 +1,6 @@
-"""Finds what is wrong with a cluster in the reports of its replicas, and names a remedy for each finding.
+"""Diagnostic rules that turn replica reports into findings and remedies.
 
-`callboard doctor` gathers the reports. Each finding has a cause of its own: a replica that does not run is not reported
-again as a missing link of the others.
+Each root cause is reported once. For example, a stopped replica is not also reported as a missing link.
 """
 
 from __future__ import annotations
@@ -35,18 +34,18 @@ from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 from callboard.server.leader.fitness import Condition
 
-SERVES = "The cluster serves:"
+SERVES = "The cluster is serving:"
 SLOW_SYNC_MS = 100
-"""As in the alert CallboardDiskSlow."""
+"""Matches the CallboardDiskSlow alert."""
 BLOCKED_LOG_MS = 5000
-"""As in the alert CallboardLogBlocked."""
+"""Matches the CallboardLogBlocked alert."""
 CLOCK_SKEW_MS = 1000
 NOTES_MAX = 5
-"""Of one kind."""
+"""Maximum number of entries of each kind."""
 LONG_WAIT_MS = 2000
-"""Slots that wait for less are not reported."""
+"""Minimum slot wait to report."""
 STALE_BACKUP_MS = 26 * 3_600_000
-"""As in the alert CallboardBackupOld: a day, and two hours for a daily job to run."""
+"""Matches the CallboardBackupOld alert: one day, plus two hours for a daily job to finish."""
 UNFIT_REMEDIES = {
     Condition.PORT_UNREACHABLE: "Check its --advertise-address, and the firewall and latency in front of its --port.",
     Condition.SLOW_QUORUM: "Check its disk, its CPU, and its latency to the other replicas or to etcd.",
@@ -57,8 +56,14 @@ UNFIT_REMEDIES = {
 
 @frozen
 class NoReceiver:
-    """Actor types of one namespace whose hosts are all cordoned or draining. Such hosts keep the slots that they have;
-    `has_slots`: whether they have any."""
+    """Actor types whose hosts are all cordoned or draining.
+
+    Attributes:
+        namespace: The namespace of the types.
+        types: The affected actor types.
+        hosts: The hosts that offer them.
+        has_slots: Whether these hosts still own slots, which they keep until another host can take over.
+    """
 
     namespace: str
     types: Sequence[str]
@@ -67,13 +72,15 @@ class NoReceiver:
 
     def __str__(self) -> str:
         types = f"{', '.join(self.types)} in namespace {self.namespace}"
-        effect = "they keep their actors, but nobody serves those of stopped hosts" if self.has_slots else "none serves"
+        effect = (
+            "they keep their actors, but cannot take over from stopped hosts" if self.has_slots else "none is serving"
+        )
         return f"All hosts of {types} are cordoned or draining ({format_names(self.hosts)}): {effect}"
 
 
 def diagnose(found: DiagnosticReport) -> list[Finding]:
-    """All problems, the worst first."""
-    if separate := list(_check_separate_clusters(found)):  # the other rules would mix what several clusters say
+    """Return all findings, most severe first."""
+    if separate := list(_check_separate_clusters(found)):  # the other rules assume a single cluster
         return [*separate, *_check_silent_replicas(found)]
     quorum_rules = (
         _check_stalled_disks,
@@ -107,10 +114,10 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
 
 
 def list_skipped_checks(found: DiagnosticReport) -> list[str]:
-    """Say what the findings leave open, because nobody could be asked."""
+    """List what could not be checked, and why."""
     skipped = []
     if found.replies and not found.unconfirmed and found.handoff is None and not _is_closed(found):
-        skipped.append("slots that wait and hosts that are silent: the leader did not answer, or was not asked")
+        skipped.append("waiting slots and silent hosts: the leader did not respond or was not queried")
     if found.lacks_members and not _is_closed(found):
         skipped.append("all hosts: no replica listed them")
     if 0 < _count_queried(found) < count_replicas(found):
@@ -118,16 +125,16 @@ def list_skipped_checks(found: DiagnosticReport) -> list[str]:
             *find_missing_replicas(found),
             *(name for reply in found.replies.values() for name in reply.peers_connected),
         }
-        skipped.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: --address does not name them")
+        skipped.append(f"replicas {', '.join(sorted(unnamed - found.replies.keys()))}: not listed in --address")
     unasked = [each for each in found.hosts if each.unanswered is Unanswered.NOT_ASKED and each.is_member]
     if unasked:
         skipped.append(f"hosts {format_names([each.name for each in unasked])}: {unasked[0].text}")
     if any(
         each.policy == Policy.BARRIER and each.members for reply in found.replies.values() for each in reply.namespaces
     ):
-        skipped.append("Dapr sidecars: they answer no questions of callboard")
+        skipped.append("Dapr sidecars: they do not report their health to callboard")
     return skipped + [
-        f"further actor types without hosts in namespace {each.name}: a replica names at most {UNSERVED_TYPES_MAX}"
+        f"further actor types without hosts in namespace {each.name}: a replica reports at most {UNSERVED_TYPES_MAX}"
         for each in _find_newest(found).namespaces
         if each.members and len(each.unserved_types) >= UNSERVED_TYPES_MAX
     ]
@@ -139,13 +146,13 @@ def _find_newest(found: DiagnosticReport) -> admin_pb2.StatusReply:
 
 
 def _is_closed(found: DiagnosticReport) -> bool:
-    """Whether the group admits nobody. A replica that lags or has no data cannot tell."""
+    """Return whether the group is closed to hosts, according to the most up-to-date replica."""
     newest = _find_newest(found)
     return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
 
 
 def list_recent_events(found: DiagnosticReport) -> list[str]:
-    """Say what has happened in the last day, and is no finding now: hosts that were lost, and refused callers."""
+    """List the last day's host losses and rejected callers that are not current findings."""
     losses = [
         f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
         f"{lost[-1].reason}"
@@ -163,22 +170,24 @@ def _report_missing_quorum(found: DiagnosticReport) -> Finding:
     """Report a missing quorum that no finding about the replicas or etcd explains."""
     needs = next((reply.engine_needs for reply in found.replies.values()), "")
     if needs:
-        return Finding(f"No quorum confirms a read: {found.unconfirmed}.", f"Look at the engine: {needs}.")
+        return Finding(f"Quorum reads are failing: {found.unconfirmed}.", f"Check the engine: {needs}.")
     return Finding(
-        f"No quorum confirms a read, perhaps because a leader is being elected: {found.unconfirmed}.",
-        "Ask again in ten seconds. If this lasts, look at the logs of the replicas.",
+        f"Quorum reads are failing, perhaps because a leader is being elected: {found.unconfirmed}.",
+        "Retry in ten seconds. If this persists, check the replica logs.",
     )
 
 
 def _writes_fail(found: DiagnosticReport) -> bool:
-    """Whether the elected replica has failed for long to write the entries on which all leases depend."""
+    """Return whether the elected replica persistently fails to write the entries that all leases depend on."""
     not_following = (reply for reply in found.replies.values() if reply.leader in {"", reply.replica_id})
     return any(reply.health.epoch_writes_fail for reply in not_following)
 
 
 def _is_leaderless(found: DiagnosticReport) -> bool:
-    """Whether all replicas on etcd answered, and none of them led, then or when asked for its slots. etcd confirms
-    reads also without a leader of the replicas."""
+    """Return whether all replicas on etcd responded and none of them is the leader.
+
+    A successful read does not rule this out, because etcd confirms reads even when no replica leads.
+    """
     replies = found.replies.values()
     if found.unconfirmed or found.handoff is not None or len(replies) < count_replicas(found):
         return False
@@ -186,7 +195,7 @@ def _is_leaderless(found: DiagnosticReport) -> bool:
 
 
 def _is_leader_unreachable(found: DiagnosticReport) -> bool:
-    """Whether neither the leader nor a member answered `doctor`, although `doctor` asked all replicas."""
+    """Return whether neither the leader nor any host responded, although all replicas were queried."""
     if found.handoff is not None or not len(found.replies) < count_replicas(found) <= _count_queried(found):
         return False
     has_members = any(each.is_member and each.health is not None for each in found.hosts)
@@ -194,7 +203,7 @@ def _is_leader_unreachable(found: DiagnosticReport) -> bool:
 
 
 def is_serving(found: DiagnosticReport) -> bool:
-    """Whether the answers show that the cluster serves."""
+    """Return whether the reports show that the cluster is serving."""
     return _explain_outage(found) is None
 
 
@@ -205,62 +214,66 @@ def _name_leader(found: DiagnosticReport) -> str:
 
 
 def _explain_outage(found: DiagnosticReport) -> str | None:
-    """Say why the cluster does not serve, or why that is unknown; None if it serves."""
+    """Explain why the cluster is not serving or its status is unknown. Return None if it is serving."""
     replies, size = found.replies, count_replicas(found)
     if not replies:
-        return "No replica answered: whether the cluster serves is not known. --address names its replicas."
+        return "No replica responded, so the cluster's status is unknown. Check --address."
     if any(_check_separate_clusters(found)):
-        return "Whether the cluster serves is not known: replicas of several clusters answered."
+        return "The cluster's status is unknown: replicas of several clusters responded."
     if found.unconfirmed:
-        needed = f"{size // 2 + 1} of its {size} replicas have to run and to be connected"
+        needed = f"{size // 2 + 1} of its {size} replicas must be running and connected"
         if all(reply.health.never_met for reply in replies.values()):
             new = "if the cluster is new, it" if _others_may_serve(found) else "it is new, and"
-            needed = f"{new} begins when all {size} replicas run and are connected. Later a majority is enough"
+            needed = (
+                f"{new} starts once all {size} replicas are running and connected. After that, a majority is enough"
+            )
         else:
             needed = next(iter(replies.values())).engine_needs or needed
         if voteless := ", ".join(sorted(find_non_voters(found))):
             needed += f", not counting {voteless}: a replacement has no vote until a leader has sent it the log"
         if _others_may_serve(found):
             return (
-                f"No quorum answered: {needed}. Whether the cluster serves is not known: other replicas may serve "
-                f"without {', '.join(sorted(replies))}. Run `callboard doctor` on their computers."
+                f"No quorum responded: {needed}. The cluster's status is unknown: other replicas may serve "
+                f"without {', '.join(sorted(replies))}. Run `callboard doctor` on their machines."
                 f"{_suggest_salvage(found)}"
             )
-        effect = "Without it hosts lose their leases, and calls to actors fail."
-        return f"The cluster does not serve: {needed}. {effect}{_suggest_salvage(found)}"
+        effect = "Without a quorum, hosts lose their leases and calls to actors fail."
+        return f"The cluster is not serving: {needed}. {effect}{_suggest_salvage(found)}"
     if _is_closed(found):
-        return "This group of replicas runs, but serves nobody."
+        return "This replica group is running but not serving."
     if _writes_fail(found):
-        return "The cluster does not serve: its leader cannot write. Hosts lose their leases, and calls to actors fail."
+        return "The cluster is not serving: its leader cannot write. Hosts lose their leases, and calls to actors fail."
     if _is_leaderless(found):
-        return "The cluster does not serve: no replica leads. Hosts lose their leases, and calls to actors fail."
+        return "The cluster is not serving: no replica leads. Hosts lose their leases, and calls to actors fail."
     if _is_leader_unreachable(found):
         leader = _name_leader(found)
         return (
-            f"Whether the cluster serves is not known: no leader answered. If {leader} leads, and hosts cannot reach "
+            f"The cluster's status is unknown: no leader responded. If {leader} leads, and hosts cannot reach "
             "its --port either, stop that replica, so that another one leads."
         )
     return None
 
 
 def summarize(found: DiagnosticReport) -> str:
-    """Say in one sentence whether the cluster serves, and which replica leads."""
+    """Summarize whether the cluster is serving and which replica leads."""
     if outage := _explain_outage(found):
         return outage
     replies, size, leader = found.replies, count_replicas(found), _name_leader(found)
     members = [each for each in found.hosts if each.is_member]
-    answered = sum(each.health is not None for each in members)
-    hosts = f" and {answered} of {len(members)} hosts" if members else ""
+    responded = sum(each.health is not None for each in members)
+    hosts = f" and {responded} of {len(members)} hosts" if members else ""
     vanished = sum(each.departed is not None and each.departed.has_vanished for each in found.hosts)
-    lost = f" Besides, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
+    lost = (
+        f" In addition, {'one host has' if vanished == 1 else f'{vanished:,} hosts have'} vanished." if vanished else ""
+    )
     if _count_queried(found) < size:
         asked = f"{_count_queried(found)} of {size} replicas{hosts}"
-        return f"{SERVES} {leader} leads. Asked: {asked}; name the others in --address.{lost}"
-    return f"{SERVES} {leader} leads, and {len(replies)} of {size} replicas{hosts} answered.{lost}"
+        return f"{SERVES} {leader} leads. Queried {asked}; list the others in --address.{lost}"
+    return f"{SERVES} {leader} leads; {len(replies)} of {size} replicas{hosts} responded.{lost}"
 
 
 def _others_may_serve(found: DiagnosticReport) -> bool:
-    """Return whether the replicas that this computer has not heard could serve alone, as beyond a partition."""
+    """Return whether the unreachable replicas could be serving on their own, for example behind a partition."""
     size = count_replicas(found)
     unheard = size - len(found.replies) - sum(report.is_down for report in found.reports)
     one_is_enough = any(reply.engine_needs for reply in found.replies.values())  # the quorum is etcd's
@@ -268,7 +281,7 @@ def _others_may_serve(found: DiagnosticReport) -> bool:
 
 
 def _suggest_salvage(found: DiagnosticReport) -> str:
-    """Name the remedy for a quorum that is lost for good, if a replica with its own data answered; else nothing."""
+    """Suggest how to recover from permanent quorum loss, if a replica with intact data responded."""
     left = [
         (reply.applied_index, name, reply.health.data_dir)
         for name, reply in found.replies.items()
@@ -279,18 +292,18 @@ def _suggest_salvage(found: DiagnosticReport) -> str:
         return ""
     _, name, directory = max(left)
     return (
-        f" Only if the disks of the others are lost for good: stop {name}, save its state with `callboard backup FILE "
+        f" Only if the other disks are permanently lost: stop {name}, save its state with `callboard backup FILE "
         f"--data-dir {directory}`, and restore FILE into new replicas."
     )
 
 
 def _count_queried(found: DiagnosticReport) -> int:
-    """Count the replicas that were asked. One replica may have answered at several addresses."""
+    """Count the queried replicas, counting one that responded at several addresses only once."""
     return len(found.replies) + sum(report.reply is None for report in found.reports)
 
 
 def _check_silent_replicas(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report replicas that did not answer. If all did, report others that no replica has a link to."""
+    """Report replicas that did not respond or, if all did, unqueried replicas that have no peer links."""
     missing = find_missing_replicas(found)
     silent = [report for report in found.reports if report.reply is None]
     for report in silent:
@@ -305,13 +318,13 @@ def _check_silent_replicas(found: DiagnosticReport) -> Iterator[Finding]:
         if reasons is not None:
             because = f" ({reasons})" if reasons else ""
             yield Finding(
-                f"Replica {replica_id} was not asked, and no other replica is connected with it{because}.",
-                "Look whether it runs, and give its address in --address to have it examined too.",
+                f"Replica {replica_id} was not queried, and no other replica is connected to it{because}.",
+                "Check that it is running, and add it to --address to examine it.",
             )
 
 
 def _guess_id(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: Mapping[str, str]) -> str | None:
-    """Guess the id of the replica that did not answer; None if several are possible."""
+    """Guess the id of an unresponsive replica. Return None if it is ambiguous."""
     if len(silent) == len(missing) == 1:
         return next(iter(missing))
     here = [name for name, host in missing.items() if host == report.address.rpartition(":")[0]]
@@ -319,12 +332,12 @@ def _guess_id(report: ReplicaReport, silent: Sequence[ReplicaReport], missing: M
 
 
 def _check_etcd(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report the alarms of etcd, which then takes no writes. Without an alarm, report if no replica leads.
+    """Yield a finding for etcd alarms, which block writes, or otherwise for a missing leader.
 
-    Only NOSPACE gets a command: clearing CORRUPT would let a damaged member of etcd serve the log again.
+    Only NOSPACE comes with a command, since clearing CORRUPT would let a damaged etcd member serve the log again.
     """
     alarms = sorted({alarm for reply in found.replies.values() for alarm in reply.engine_alarms})
-    what = f"etcd has raised the alarm {', '.join(alarms)}, and takes no writes."
+    what = f"etcd has raised the alarm {', '.join(alarms)} and is rejecting writes."
     if alarms == ["NOSPACE"]:
         remedy = "Its quota is used up: raise the quota, or compact and defragment. Then clear the alarm:"
         yield Finding(what, remedy, "etcdctl alarm disarm")
@@ -333,7 +346,7 @@ def _check_etcd(found: DiagnosticReport) -> Iterator[Finding]:
     elif found.replies and _is_leaderless(found):
         yield Finding(
             "No replica leads, perhaps because a leader is being elected.",
-            "Ask again in ten seconds. If this lasts, look at the logs of the replicas.",
+            "Retry in ten seconds. If this persists, check the replica logs.",
         )
 
 
@@ -364,16 +377,16 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
     if newest.admission == admin_pb2.ADMISSION_MOVED:
         addresses = ",".join(newest.successor_addresses)
         yield Finding(
-            f"This group of replicas has ended, for a move of the cluster to {addresses}.",
-            "If the new group still waits for its data, repeat `callboard resize` at once. Stop these replicas "
-            "only when the new group serves, and hosts, sidecars and routers were restarted with its addresses. "
-            "Ask there:",
+            f"This replica group is retired: the cluster has moved to {addresses}.",
+            "If the new group is still waiting for its data, rerun `callboard resize` immediately. Stop these "
+            "replicas only after the new group is serving and all hosts, sidecars and routers have been restarted "
+            "with its addresses. Check the new group:",
             f"callboard doctor --address {addresses}",
         )
     elif newest.admission == admin_pb2.ADMISSION_AWAITING_RESTORE:
         yield Finding(
-            "This group is empty and waits for its data.",
-            "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To begin a new "
+            "This group is empty and waiting for a restore.",
+            "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To start a new "
             "cluster, start all replicas without --await-restore and with empty directories, on etcd also with a new "
             "--etcd-prefix. After a disaster:",
             "callboard restore FILE",
@@ -381,17 +394,17 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
     else:
         what = "A restore into this group is not complete, and no host may join."
         yield Finding(
-            what, "If `callboard resize` was interrupted, repeat that. Else repeat:", "callboard restore FILE"
+            what, "If `callboard resize` was interrupted, rerun it. Otherwise rerun:", "callboard restore FILE"
         )
 
 
 def _check_backups(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report backups that have stopped. A cluster that never had one may be a trial; only the alert reports that."""
+    """Report a stale backup. A cluster that was never backed up may be a test cluster, so that is left to the alert."""
     newest = _find_newest(found)
     if 0 < newest.last_backup_ms < newest.health.wall_ms - STALE_BACKUP_MS and not _is_closed(found):
         yield Finding(
             f"The last backup was made at {format_timestamp(newest.last_backup_ms)}, more than a day ago.",
-            "See in the log of your backup job why it fails. Meanwhile:",
+            "Check the log of your backup job. To take a backup now:",
             "callboard backup FILE",
         )
 
@@ -429,7 +442,7 @@ def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:
         health = reply.health
         if health.lost_files:
             yield Finding(
-                f"Replica {name} runs, but loses its data when it ends: somebody has deleted "
+                f"Replica {name} will lose its data when it exits, because these files were deleted: "
                 f"{format_names(list(health.lost_files))}.",
                 "Make a backup before any restart. Then replace the replica, or restore the backup if most replicas "
                 "have lost their data:",
@@ -439,14 +452,14 @@ def _check_disks(found: DiagnosticReport) -> Iterator[Finding]:
             free = health.disk_free_bytes / 2**20
             yield Finding(
                 f"The disk of replica {name} is nearly full: {free:,.0f} MiB are free in {health.data_dir}. "
-                "A replica that cannot write ends.",
-                "Delete what does not belong there, or enlarge the file system. Leave the replica's own files alone.",
+                "A replica exits if it cannot write.",
+                "Delete unrelated files or enlarge the file system. Do not touch the replica's own files.",
             )
         if health.sync_ms > SLOW_SYNC_MS:
             yield Finding(
                 f"The disk of replica {name} is slow: each of its last writes to {health.data_dir} took "
                 f"{health.sync_ms:,} ms or longer. Leases and changes wait for the disks of a majority.",
-                "See what else uses that disk, or move the data directory to a faster one.",
+                "Check what else uses that disk, or move the data directory to a faster one.",
             )
 
 
@@ -456,7 +469,7 @@ def _check_stalled_disks(found: DiagnosticReport) -> Iterator[Finding]:
             yield Finding(
                 f"The disk of replica {name} has been stalled for {stalled_ms // 1000:,} s. The replica acknowledges "
                 "nothing, and does not count towards the quorum.",
-                "Check the volume and the kernel log. The replica rejoins by itself when the disk responds.",
+                "Check the volume and the kernel log. The replica rejoins automatically when the disk responds.",
             )
 
 
@@ -475,27 +488,25 @@ def _check_open_files(found: DiagnosticReport) -> Iterator[Finding]:
         health = reply.health
         if health.open_files_max and health.open_files > 0.8 * health.open_files_max:
             yield Finding(
-                f"Replica {name} has {health.open_files:,} files and connections open, of {health.open_files_max:,} "
-                "that it may have. It refuses further hosts soon.",
+                f"Replica {name} is using {health.open_files:,} of {health.open_files_max:,} file descriptors and "
+                "will soon reject new hosts.",
                 "Raise the limit of its service (systemd: LimitNOFILE=) and restart it.",
             )
 
 
 def _check_rejected_callers(found: DiagnosticReport) -> Iterator[Finding]:
     for text in [text for text, is_finding in describe_rejections(found) if is_finding][:NOTES_MAX]:
-        yield Finding(f"A caller keeps trying in vain: {text}.", "Remove that cause, or stop the caller.")
+        yield Finding(f"A caller is repeatedly rejected: {text}.", "Fix the cause or stop the caller.")
 
 
 def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
-    """Pass on the problems that hosts report."""
+    """Yield the problems that hosts have reported to the leader."""
     for problem in found.handoff.problems if found.handoff is not None else ():
-        yield Finding(
-            f"{problem[0].upper()}{problem[1:]}.", "See in the logs of the hosts that have gone what ended them."
-        )
+        yield Finding(f"{problem[0].upper()}{problem[1:]}.", "Check the logs of the lost hosts for why they exited.")
 
 
 def _check_missing_hosts(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report namespaces and actor types without hosts, but not those of sidecars: only their members call actors."""
+    """Report namespaces and actor types without hosts. An empty sidecar namespace has no callers, so it is skipped."""
     if found.unconfirmed or _is_closed(found):
         return
     newest = _find_newest(found)
@@ -509,19 +520,19 @@ def _check_missing_hosts(found: DiagnosticReport) -> Iterator[Finding]:
             options = " ".join(f"`--retired {namespace.name}/{name}`" for name in types)
             yield Finding(
                 f"No host serves {format_names(types)} in namespace {namespace.name}: calls to such actors fail.",
-                f"Start a host for them. If nobody calls them any more, run `doctor` with {options} from now on.",
+                f"Start a host for them. If they are no longer used, run `doctor` with {options} from now on.",
             )
         if namespace.policy != Policy.BARRIER and not namespace.members and namespace.name not in joined:
             yield Finding(
                 f"Namespace {namespace.name} has no host: calls to its actors fail.",
-                "Start its hosts. If they run, ask again in a few seconds, and then see in their logs why they reach "
-                "no replica. Only if nobody needs it:",
+                "Start its hosts. If they are running and this persists, check their logs for connection errors. "
+                "Only if the namespace is no longer needed:",
                 f"callboard namespace delete {namespace.name}",
             )
 
 
 def find_types_without_receiver(members: Iterable[admin_pb2.Member]) -> list[NoReceiver]:
-    """Return the actor types all of whose hosts an operator has cordoned or drained."""
+    """Return the actor types whose hosts have all been cordoned or drained by an operator."""
     hosts: dict[tuple[str, str], list[admin_pb2.Member]] = defaultdict(list)
     for member in members:
         for actor_type in member.host.actor_types if member.host.address else ():
@@ -544,7 +555,7 @@ def _check_receivers(found: DiagnosticReport) -> Iterator[Finding]:
 
 
 def describe_fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]:
-    """Say how many slots of each namespace wait for the leader, and for how long."""
+    """Describe how many slots in each namespace are waiting for the leader, and for how long."""
     slots: dict[str, int] = defaultdict(int)
     waited_ms: dict[str, int] = defaultdict(int)
     for item in waiting:
@@ -553,24 +564,24 @@ def describe_fence_waits(waiting: Iterable[admin_pb2.WaitingSlots]) -> list[str]
             waited_ms[item.namespace] = max(waited_ms[item.namespace], item.waited_ms)
     return [
         f"In namespace {name}, {count:,} slots have waited {format_duration(waited_ms[name])} "
-        "for new fences from the leader, after their hosts had lost their leases"
+        "for new fencing tokens from the leader after their hosts lost their leases"
         for name, count in sorted(slots.items())
     ]
 
 
 def waits_for_leader(item: admin_pb2.WaitingSlots) -> bool:
-    """Whether the slots wait until the leader raises their fences, and not for an earlier owner."""
+    """Return whether the slots are waiting for new fencing tokens from the leader rather than for a previous owner."""
     return any(giver.is_leader for giver in item.givers)
 
 
 def _check_slots(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report slots that wait until an earlier owner releases them, by this owner."""
+    """Report slots that a previous owner has not released, grouped by that owner."""
     slots: dict[tuple[str, str, str], int] = defaultdict(int)
     givers: dict[tuple[str, str, str], admin_pb2.SlotGiver] = {}
     for item in found.handoff.waiting if found.handoff is not None else ():
         if item.waited_ms < LONG_WAIT_MS or waits_for_leader(item):
             continue
-        longest = {  # several leases of former hosts have one name and one cause
+        longest = {  # several old leases may share a host name and cause
             (item.namespace, giver.host or f"incarnation {giver.incarnation}", giver.cause): giver
             for giver in sorted(item.givers, key=lambda giver: giver.remaining_ms)
         }
@@ -581,45 +592,42 @@ def _check_slots(found: DiagnosticReport) -> Iterator[Finding]:
         giver = givers[namespace, host, why]
         left_ms = giver.remaining_ms if giver.HasField("remaining_ms") else None
         if left_ms == 0:
-            continue  # the leader gives them to their new owners now
+            continue  # the leader is about to reassign them
         remedy: tuple[str, ...]
         if left_ms is not None:
-            remedy = (f"Wait: they are served in {format_duration(left_ms)} at the latest.",)
+            remedy = (f"No action is needed: they will be served within {format_duration(left_ms)}.",)
         elif giver.retained:
-            remedy = ("`callboard cancel` cancels such a turn. This names them:", "callboard handoff")
+            remedy = ("Use `callboard cancel` to cancel a blocking turn. To list them:", "callboard handoff")
         else:
-            remedy = (
-                f"Look at the log of {host}. If it does not run any more:",
-                format_remove_command(namespace, host),
-            )
-        who = "hosts that served it, or its state store, before" if host == FORMER_LIFE else f"{host}: {why}"
+            remedy = (f"Check the log of {host}. If it is no longer running:", format_remove_command(namespace, host))
+        who = "hosts that previously used the namespace or its state store" if host == FORMER_LIFE else f"{host}: {why}"
         whose = "the actors of these turns" if giver.retained else "their actors"
         yield Finding(f"In namespace {namespace}, {count:,} slots wait for {who}. Calls to {whose} wait too.", *remedy)
 
 
 def _check_failing_work(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report work that replicas repeat without success, and slots that wait for the leader."""
+    """Report operations that keep failing on a replica, and slots that are waiting for the leader."""
     waiting = found.handoff.waiting if found.handoff is not None else ()
     late = describe_fence_waits(item for item in waiting if item.waited_ms >= LONG_WAIT_MS)
     effect = "".join(f" {each}. Calls to their actors fail." for each in late)
     failing = [(name, work) for name, reply in sorted(found.replies.items()) for work in reply.health.failing_work]
     for name, work in failing:
         yield Finding(
-            f"Replica {name} repeats work that fails each time: {work}.{effect}",
-            f"If the reason names a limit or an address, correct that. Else report a defect, with the log of {name}.",
+            f"Replica {name} keeps retrying a failing operation: {work}.{effect}",
+            f"If the error names a limit or an address, correct it. Otherwise report a bug, with the log of {name}.",
         )
     if effect and not failing:
-        yield Finding(effect.strip(), "Look whether the disks of the replicas are slow, and at the log of the leader.")
+        yield Finding(effect.strip(), "Check the leader's log, and check the replicas for slow disks.")
 
 
 def _check_clocks(found: DiagnosticReport) -> Iterator[Finding]:
-    """Report clocks that differ from most others. Placement needs no equal clocks; certificates and reminders do."""
-    clocks = {"this computer": (0, 0)}
+    """Report clocks that differ from the majority. Skew affects certificates and reminders, but not placement."""
+    clocks = {"this machine": (0, 0)}
     clocks |= {f"replica {each.reply.replica_id}": each.clock_ms for each in found.reports if each.reply is not None}
     clocks |= {f"host {each.full_name}": each.clock_ms for each in found.hosts if each.health is not None}
 
     def ahead_ms(clock: tuple[int, int], of: tuple[int, int]) -> int:
-        """By how much a clock surely differs from another one; negative if it is behind."""
+        """Return the smallest offset consistent with both measurements; negative if `clock` is behind."""
         return max(0, clock[0] - of[1]) + min(0, clock[1] - of[0])
 
     usual = sorted(clocks.values(), key=sum)[len(clocks) // 2]
@@ -629,8 +637,8 @@ def _check_clocks(found: DiagnosticReport) -> Iterator[Finding]:
     for name, ms in wrong[:NOTES_MAX]:
         yield Finding(
             f"The clock of {name} is {abs(ms) / 1000:,.0f} s {'ahead of' if ms > 0 else 'behind'} the others. "
-            "Certificates, reminders and restores are judged by it.",
-            "Let that computer set its clock by NTP (timedatectl shows whether it does).",
+            "Certificates, reminders and restores depend on it.",
+            "Enable NTP on that machine (check with timedatectl).",
         )
 
 
@@ -645,9 +653,9 @@ def _check_versions(found: DiagnosticReport) -> Iterator[Finding]:
     for name, reply in sorted(replies.items()):
         if reply.health.feature_level_awaits:
             yield Finding(
-                f"The leader {name} raises the feature level to {reply.health.feature_level_wanted} when all replicas "
-                f"know it, and waits for {', '.join(reply.health.feature_level_awaits)}.",
-                f"Run the version of {name} there. Until then the cluster works at level {reply.feature_level}.",
+                f"The leader {name} will raise the feature level to {reply.health.feature_level_wanted} once all "
+                f"replicas support it, and is waiting for {', '.join(reply.health.feature_level_awaits)}.",
+                f"Upgrade them to the version of {name}. Until then, the cluster stays at level {reply.feature_level}.",
             )
             return
     if len(replies) < count_replicas(found) or found.unconfirmed:
@@ -656,6 +664,6 @@ def _check_versions(found: DiagnosticReport) -> Iterator[Finding]:
     level = max((reply.feature_level for reply in replies.values()), default=0)
     if 0 < level < known:
         yield Finding(
-            f"The cluster works at feature level {level}; all of its replicas know level {known}.",
-            f"Once no return to the former version is wanted, restart the replicas with --feature-level {known}.",
+            f"The cluster is at feature level {level}, but all replicas support level {known}.",
+            f"Once you no longer need to roll back, restart the replicas with --feature-level {known}.",
         )

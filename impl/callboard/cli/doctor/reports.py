@@ -1,4 +1,4 @@
-"""The records of `callboard doctor`: what replicas and hosts have answered, and the findings that follow from it."""
+"""Data types for `callboard doctor`: replica and host reports, and the findings derived from them."""
 
 from __future__ import annotations
 
@@ -12,51 +12,51 @@ from callboard.protos.generated import actors_pb2, admin_pb2
 
 @frozen
 class Finding:
-    """One problem and its remedy, in sentences."""
+    """A problem and its remedy, written for the operator."""
 
     what: str
     remedy: str
     command: str = ""
-    """What the last sentence of the remedy says to run, as it can be pasted."""
+    """A ready-to-paste command, introduced by the remedy's last sentence."""
 
 
 @frozen
 class ReplicaReport:
-    """The status of one replica, or why it did not answer."""
+    """A replica's status, or the reason it did not respond."""
 
     address: str
     """host:port of its gRPC services."""
     reply: admin_pb2.StatusReply | None = None
     problem: str = ""
-    """Why the replica did not answer, worded so that it follows the replica's name in a sentence; empty if it did."""
+    """Why the replica did not respond, as a phrase that follows its name. Empty if it responded."""
     remedy: str = ""
     clock_ms: tuple[int, int] = (0, 0)
-    """How much the replica's clock is ahead of this computer's: at least, at most."""
+    """Lower and upper bounds on how far the replica's clock is ahead of ours."""
     is_down: bool = False
-    """Whether nothing listens at its address. A replica that is silent for another reason may still serve hosts."""
+    """Whether the connection was refused. A replica that is unreachable for another reason may still be serving."""
 
 
 class Unanswered(Enum):
-    """Why a host gave no report."""
+    """The reason a host's health report is missing."""
 
     CLOSED = auto()
     """Nothing listens at its address."""
     NO_ROUTE = auto()
     MUTE = auto()
-    """The host accepts connections, and says nothing."""
+    """The host accepts connections but does not respond."""
     HANGS_UP = auto()
-    """The host accepts connections, and ends them without an answer."""
+    """The host accepts connections but closes them without responding."""
     CERTIFICATE = auto()
-    """This computer refuses the certificate that it shows."""
+    """The host's certificate failed verification."""
     OTHER = auto()
-    """Another process has its address."""
+    """A different process is listening at its address."""
     NOT_ASKED = auto()
-    """It does not answer this caller or this question, or there are too many hosts to ask all."""
+    """The host was skipped, or it rejected this caller or request."""
 
 
 @frozen
 class HostReport:
-    """One member, or one host that was lost: what the replicas know of it, and its own answer or why there is none."""
+    """A current or lost host: the replicas' view of it, and its health report or the reason that is missing."""
 
     namespace: str
     name: str
@@ -69,18 +69,18 @@ class HostReport:
     health: actors_pb2.HostHealth | None = None
     unanswered: Unanswered | None = Unanswered.NOT_ASKED
     text: str = ""
-    """The error of the call."""
+    """The error message, if the health query failed."""
     clock_ms: tuple[int, int] = (0, 0)
-    """How much the host's clock is ahead of this computer's: at least, at most."""
+    """Lower and upper bounds on how far the host's clock is ahead of ours."""
 
     @property
     def full_name(self) -> str:
-        """The host's name in a sentence: hosts of different namespaces may have the same name."""
+        """The host's display name, including its namespace unless that is the default."""
         return self.name + (f" of namespace {self.namespace}" if format_namespace_flag(self.namespace) else "")
 
     @property
     def was_examined(self) -> bool:
-        """Whether the call has shown the host's certificate."""
+        """Whether the query got far enough to check the host's certificate."""
         return self.health is not None or self.unanswered is Unanswered.CERTIFICATE
 
 
@@ -90,7 +90,7 @@ class DiagnosticReport:
 
     reports: Sequence[ReplicaReport]
     unconfirmed: str = ""
-    """Why no quorum confirms anything; empty if one does."""
+    """Why linearizable reads fail. Empty if they succeed."""
     handoff: admin_pb2.HandoffReply | None = None
     """The leader's report of waiting slots and silent hosts."""
     members: Sequence[admin_pb2.Member] = field(factory=tuple)
@@ -107,30 +107,30 @@ class DiagnosticReport:
 
 
 def format_remove_command(namespace: str, host: str) -> str:
-    """The command that removes a host."""
+    """Return the command that removes a host."""
     return f"callboard remove {host}{format_namespace_flag(namespace)}"
 
 
 def format_namespace_flag(name: str) -> str:
-    """The end of a command for a namespace."""
+    """Return the --namespace suffix for a command, or an empty string for the default namespace."""
     return "" if name == "default" else f" --namespace {name}"
 
 
 def find_non_voters(found: DiagnosticReport) -> set[str]:
-    """Return the replacements that have no vote, and cannot get one since no quorum answers."""
+    """Return the replacement replicas that cannot become voters because there is no quorum."""
     replies = found.replies.items() if found.unconfirmed else ()
     return {name for name, reply in replies if reply.non_voting}
 
 
 def count_replicas(found: DiagnosticReport) -> int:
-    """With etcd, a replica's --initial-cluster need not name the others."""
+    """Return the group size. Connected peers count too, since --initial-cluster may omit them on etcd."""
     named = {peer.replica_id for reply in found.replies.values() for peer in reply.health.peers}
     connected = {name for reply in found.replies.values() for name in reply.peers_connected}
     return len(named | connected | found.replies.keys()) or len(found.reports)
 
 
 def find_missing_replicas(found: DiagnosticReport) -> dict[str, str]:
-    """Return the ids of replicas without a status, with the hosts of their consensus ports."""
+    """Map the id of each replica that reported no status to its consensus host."""
     peers = [peer for reply in found.replies.values() for peer in reply.health.peers]
     named = {peer.replica_id: peer.address.rpartition(":")[0] for peer in peers}
     return {name: host for name, host in sorted(named.items()) if name not in found.replies}

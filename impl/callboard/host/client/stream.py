@@ -132,7 +132,7 @@ class CallStream:
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
             if not self._opened.done():
-                raise _make_unsent_error("the server accepts no connection")
+                raise _make_unsent_error("timed out connecting to the server")
         self._opened.result()
         if self.over:
             raise _make_unsent_error("the host takes no more calls")
@@ -245,7 +245,7 @@ class CallStream:
                 if reply is None:
                     raise StatusError(Code.UNAVAILABLE, "the host takes no calls")
             except TimeoutError:
-                raise StatusError(Code.UNAVAILABLE, "the server accepts no connection") from None
+                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server") from None
             except StatusError as error:
                 fail(self._opened, StatusError(error.code, error.text, sent=False, failure=error.failure))
                 raise
