@@ -98,8 +98,8 @@ async def _leader_dies_while_the_successor_catches_up(messages: int) -> None:
         await cluster.start(lost)
         await asyncio.sleep(1)
         await cluster.kill(leader)
-        cluster.links.heal_all()
         await asyncio.sleep(5)
+        cluster.links.heal_all()  # not earlier, or the dead leader's delayed messages would complete the log
         await cluster.start(leader)
         assert await settled(cluster) == [b"held by all", b"acknowledged"]
 
