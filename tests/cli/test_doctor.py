@@ -135,7 +135,7 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         third.start()
         lost = r"replica-3 restarted with a different data directory.* If its disk was lost: callboard replica replace"
         await says(cluster.addresses, 1, lost)
-        assert await find_firing(cluster.servers) == {"CallboardReplicaIsolated"}
+        assert await find_firing(cluster.servers) == {"CallboardReplicaDegraded", "CallboardReplicaIsolated"}
         await second.suspend()
         await says(cluster.addresses, 3, lost, f"replica-2 {frozen}")
         second.resume()
