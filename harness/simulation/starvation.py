@@ -30,8 +30,9 @@ from harness.simulation.transport import CountingNetwork
 REPLICAS = ("r1", "r2", "r3")
 NAMESPACE = "shop"
 CALLBACK_MS = 0.75
-"""At this cost per callback, 400 hosts saturate the CPU."""
-SLOWDOWN, SLOW_S, WATCH_S = 10, 20, 10
+"""At this cost per callback, 400 hosts nearly saturate the CPU."""
+SLOWDOWN = 10
+BEFORE_S, SLOW_S, RECOVERY_S = 20, 20, 20
 
 
 @define(eq=False)
@@ -128,35 +129,39 @@ class StarvedCluster:
         served = sum(run.count for host in self.hosts for run in host.protocol.live_runs())
         return 100 * served >> HostServiceSettings().slot_bits
 
+    async def watch_served_percent(self, duration_s: int) -> int:
+        """Sample the share of served slots every second, and return the lowest."""
+        lowest = 100
+        for _ in range(duration_s):
+            await asyncio.sleep(1)
+            lowest = min(lowest, self.measure_served_percent())
+        return lowest
+
 
 @frozen
 class Recovery:
-    """The lowest share of served slots during `WATCH_S`, and the number of hosts that had to rejoin."""
+    """The lowest share of served slots after `RECOVERY_S`, and the number of hosts that had to rejoin."""
 
     served_percent: int
     evictions: int
 
 
-async def starve(hosts: int, callback_ms: float, recovery_s: float) -> Recovery:
-    """Slow the replicas down for `SLOW_S`, give them `recovery_s`, and then watch them."""
+async def starve(hosts: int, callback_ms: float, watch_s: int) -> Recovery:
+    """Slow the replicas down for `SLOW_S`, give them `RECOVERY_S`, and then watch them for `watch_s`."""
     cluster = StarvedCluster()
     try:
         cluster.processor.callback_ms = 0.01
         await cluster.start(hosts)
-        await asyncio.sleep(8)  # the leader hands its hosts over to relays
+        await asyncio.sleep(10)  # the leader hands its hosts over to relays
         cluster.processor.callback_ms = callback_ms
-        await asyncio.sleep(WATCH_S)
-        assert cluster.measure_served_percent() == 100, "too many hosts even without a fault"
+        assert await cluster.watch_served_percent(BEFORE_S) == 100, "too many hosts even without a fault"
         cluster.processor.callback_ms = callback_ms * SLOWDOWN
         await asyncio.sleep(SLOW_S)
         assert cluster.measure_served_percent() < 100, "the fault had no effect"
         cluster.processor.callback_ms = callback_ms
-        await asyncio.sleep(recovery_s)
-        served = []
-        for _ in range(WATCH_S):
-            await asyncio.sleep(1)
-            served.append(cluster.measure_served_percent())
-        return Recovery(min(served), sum(host.protocol.incarnation > hosts for host in cluster.hosts))
+        await asyncio.sleep(RECOVERY_S)
+        served = await cluster.watch_served_percent(watch_s)
+        return Recovery(served, sum(host.protocol.incarnation > hosts for host in cluster.hosts))
     finally:
         for process in cluster.processes:
             process.kill()

@@ -11,20 +11,15 @@ from harness.simulation.starvation import CALLBACK_MS, Recovery, starve
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 RECOVERED = Recovery(served_percent=100, evictions=0)
-SATURATED = pytest.mark.xfail(
-    reason="400 hosts use 99% of the CPU without a fault, so recovery can relapse", strict=False
-)
 
 
-@pytest.mark.parametrize(
-    ("hosts", "callback_ms", "recovery_s"), [(100, 1.5, 20), pytest.param(400, CALLBACK_MS, 50, marks=SATURATED)]
-)
-def test_all_hosts_serve_again_and_none_is_evicted(hosts: int, callback_ms: float, recovery_s: int) -> None:
-    assert run(starve(hosts, callback_ms, recovery_s)) == RECOVERED
+@pytest.mark.parametrize(("hosts", "callback_ms", "watch_s"), [(100, 2, 10), (400, CALLBACK_MS, 40)])
+def test_all_hosts_serve_again_and_none_is_evicted(hosts: int, callback_ms: float, watch_s: int) -> None:
+    assert run(starve(hosts, callback_ms, watch_s)) == RECOVERED
 
 
 @pytest.mark.control
 def test_probes_without_backoff_prolong_the_overload(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (connection, quorum_probe):
         monkeypatch.setattr(module, "probe_backoff_ms", lambda _view: 0)
-    assert run(starve(100, 1.5, 20)) != RECOVERED
+    assert run(starve(100, 2, 10)) != RECOVERED

@@ -243,13 +243,14 @@ async def test_a_host_that_stops_waits_for_seconds_for_an_answer_to_its_farewell
 
 
 async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
+    blocked = SimpleNamespace(write=lambda _: asyncio.Future())
     sidecar, host = (
         SidecarStream(1, report_of()),
-        HostStream(cast("ServerCall", None), 3, LeaderContact(), ChangeNotifier()),
+        HostStream(cast("ServerCall", blocked), 3, LeaderContact(), ChangeNotifier()),
     )
     streams: list[tuple[int, Callable[[], None], asyncio.Future[Status]]] = [
         (WAITING_ORDERS_MAX, lambda: sidecar.send(OutgoingOrder(Phase.LOCK, 1, b"")), sidecar.status),
-        (3, lambda: host.deliver(b""), host._ended),
+        (1 + 3, lambda: host.deliver(b""), host._ended),  # one is being written
     ]
     for limit, send, status in streams:
         for _ in range(limit + 1):
@@ -304,6 +305,21 @@ async def test_a_leader_sends_few_hosts_on_in_a_second(monkeypatch: pytest.Monke
         assert len(service._sent_on) == 1
         await cluster.advance(1001)
         assert len(service._sent_on) == 2
+
+
+async def test_redirects_slow_down_while_followers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
+        leader = cluster.log.leader or ""
+        service = cluster.replicas[leader]._host_service
+        assert service is not None
+        await cluster.advance(4000)
+        assert cluster.replicas[leader].fitness.prober.has_fit_peer()
+        monkeypatch.setattr("callboard.server.leader.fitness.FitnessMonitor._is_saturated", lambda _: True)
+        await cluster.advance(2000)
+        assert len(service._host_streams) > 1
+        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
+        cluster.processes[leader].call(service._shed_hosts)
+        assert len(service._sent_on) == 1
 
 
 async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkeypatch: pytest.MonkeyPatch) -> None:

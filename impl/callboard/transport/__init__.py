@@ -125,6 +125,8 @@ class ServerCall(Protocol):
     async def write(self, message: bytes) -> None:
         """Send a message, and wait until there is room for another.
 
+        This may run outside a task, so it must not use `asyncio.timeout` or `asyncio.current_task`.
+
         Raises:
             StatusError: The client has disconnected.
         """

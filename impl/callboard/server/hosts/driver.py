@@ -101,6 +101,7 @@ class LeaderRunner:
         self._streams: dict[int, _Stream] = {}
         self._repeated: list[RenewalReceived] = []
         """Repeated renewals that wait, for RENEWALS_GATHERED_S at most, to go to the protocol together."""
+        self._gathering: asyncio.TimerHandle | None = None
         self._gathered_log = BatchedLog(log)
         self._members = namespace.members
         self._loads: dict[int, host_pb2.Load | None] = _retain_loads(namespace.members, {})
@@ -148,12 +149,14 @@ class LeaderRunner:
         stream.renewal = evolve(stream.renewal, number=number, base_number=stream.renewal.number)
         if stream.renewal.incarnation in self._loads:
             self._loads[stream.renewal.incarnation] = load
-        if not self._repeated:
-            asyncio.get_running_loop().call_later(RENEWALS_GATHERED_S, self._take_repeated)
+        if self._gathering is None:
+            self._gathering = asyncio.get_running_loop().call_later(RENEWALS_GATHERED_S, self._take_repeated)
         self._repeated.append(RenewalReceived(stream_id, stream.renewal))
 
     def _take_repeated(self) -> None:
-        if self._repeated:
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
             repeated, self._repeated = self._repeated, []
             self._dispatch(RenewalsReceived(tuple(repeated)))
 

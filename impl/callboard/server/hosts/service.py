@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import islice
 
@@ -56,6 +56,8 @@ DIRECT_HOSTS_MAX = 10
 """A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
 the leader takes for relayed ones."""
 REDIRECTS_PER_SECOND = 20
+"""The highest rate. A new stream costs a relay as much as many renewals, so the rate drops to one while all followers
+are saturated or unfit, and then rises by one each second."""
 GATHERED_PART_OF_TICK = 0.4
 """For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
@@ -77,6 +79,7 @@ class HostService:
         contact: LeaderContact,
         admissions: AdmissionQueue,
         probes: QuorumProbes,
+        has_fit_peer: Callable[[], bool],
         tls: CertificateReloader | None,
     ) -> None:
         self._group = group
@@ -90,6 +93,8 @@ class HostService:
         self._contact = contact
         self._admissions = admissions
         self._probes = probes
+        self._has_fit_peer = has_fit_peer
+        self._redirect_rate = REDIRECTS_PER_SECOND
         self._no_route = ""
         """Why a stream last found no route to the leader."""
         self._unrouted = 0
@@ -314,12 +319,13 @@ class HostService:
         self._sending_on = None
         own = [each for each in self._host_streams if each.is_of_leader]
         others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - DIRECT_HOSTS_MAX)]
-        for host_stream in others[:REDIRECTS_PER_SECOND]:
+        self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 1
+        for host_stream in others[: self._redirect_rate]:
             self._sent_on[host_stream.host] = None
             if len(self._sent_on) > self._settings.streams_max:
                 del self._sent_on[next(iter(self._sent_on))]
             host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
-        if len(others) > REDIRECTS_PER_SECOND:
+        if len(others) > self._redirect_rate:
             self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
 
     # -- relayed streams ---------------------------------------------------------------------------------

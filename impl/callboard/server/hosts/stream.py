@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
 from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.hosts.outbox import Outbox
 from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
 from callboard.transport import OK, Code, ServerCall, Status
@@ -168,9 +169,8 @@ class HostStream:
         self._leader_changes = changes
         self._call = call
         self._contact = contact
-        self._waiting: asyncio.Queue[bytes] = asyncio.Queue(waiting_max)
-        """Messages to write to the host."""
         self._ended: asyncio.Future[Status] = asyncio.get_running_loop().create_future()
+        self._outbox = Outbox(call, waiting_max, self._ended)
         self._hello: host_pb2.Hello | None = None
         self._route: LeaderRoute | None = None
         self._attached = 0
@@ -212,7 +212,10 @@ class HostStream:
         async def ended() -> Status:
             return await self._ended
 
-        return await wait_first_status(ended(), self._relay(attach), self._read(check), self._write())
+        try:
+            return await wait_first_status(ended(), self._relay(attach), self._read(check))
+        finally:
+            await self._outbox.close()
 
     async def _relay(self, attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]]) -> Status:
         pause_s = 0.0125  # quadrupled before the first pause
@@ -236,7 +239,7 @@ class HostStream:
             if status.code != GONE_ELSEWHERE:
                 with suppress(TimeoutError):  # what the leader sent before it ended the route
                     async with TimeLimit(1):
-                        await self._waiting.join()
+                        await self._outbox.flush()
                 return status
             log.debug("the route to the leader ended", reason=status.text)
             self._contact.record_failure(status.text)
@@ -255,9 +258,9 @@ class HostStream:
                 while len(self._digests) > 64:
                     self._digests.pop(next(iter(self._digests)))
         try:
-            self._waiting.put_nowait(payload)
+            self._outbox.put(payload)
         except asyncio.QueueFull:
-            text = f"more than {self._waiting.maxsize} messages wait for this stream"
+            text = f"more than {self._outbox.waiting_max} messages wait for this stream"
             self.end(Status(Code.RESOURCE_EXHAUSTED, text))
 
     async def _read(self, check: Callable[[host_pb2.Hello], Status | None]) -> Status:
@@ -307,8 +310,3 @@ class HostStream:
             if now != before:
                 return Status(Code.INVALID_ARGUMENT, f"host {what} changed from {before} to {now} on one stream")
         return None
-
-    async def _write(self) -> Status:
-        while True:
-            await self._call.write(await self._waiting.get())
-            self._waiting.task_done()

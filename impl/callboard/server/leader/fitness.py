@@ -86,7 +86,7 @@ class FitnessMonitor:
     ) -> None:
         self.problems: Problems = {}
         self.step_downs = 0
-        self.prober = PortProber(group, settings, system.transport, certificates, lambda: not self.problems)
+        self.prober = PortProber(group, settings, system.transport, certificates, lambda: self._eligible)
         self._engine = engine
         self._group = group
         self._epochs = epochs

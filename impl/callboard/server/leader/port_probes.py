@@ -88,6 +88,10 @@ class PortProber:
         leader = self._peers.get(self._group.leader_id() or "")
         return leader is not None and leader.is_fit
 
+    def has_fit_peer(self) -> bool:
+        """Whether another replica reported no problem in its last reply. A follower also reports saturation."""
+        return any(peer.is_fit for peer in self._peers.values())
+
     def advance(self, elapsed_s: float, status: EngineStatus, tasks: asyncio.TaskGroup) -> None:
         """Let time pass, update `unreachable`, and keep one probing task in `tasks` for each connected peer."""
         connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
