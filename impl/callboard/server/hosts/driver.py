@@ -34,6 +34,7 @@ from callboard.core.hosts.leader_events import (
     StateChanged,
     StreamEnded,
 )
+from callboard.core.hosts.leases import NEVER_MS, reply_timeout_ms
 from callboard.core.hosts.messages import Renewal, RenewalReply, Tick
 from callboard.core.hosts.tables import TableDelta
 from callboard.core.hosts.views import LeaseState, PendingHandoff
@@ -113,6 +114,8 @@ class LeaderRunner:
         self._timer = TickTimer(lambda: self._dispatch(Tick()))
         self._due_ms: int | None = None
         """When the protocol wanted to act next."""
+        self._check_late_ms = NEVER_MS
+        """When the running quorum check makes this leader late. Hosts that get no replies fall silent or reconnect."""
         self._proposals: set[asyncio.Task[None]] = set()
         self._ports = PortProbe(epoch.transport, epoch.certificates, name)
         self._probes: dict[str, asyncio.Task[None]] = {}
@@ -249,8 +252,10 @@ class LeaderRunner:
             return
         self._take_repeated()  # first, because a host's next message builds on its renewal
         now = now_ms()
-        if self._due_ms is not None and now - self._due_ms >= LATE_MS:
+        if now >= self._check_late_ms or (self._due_ms is not None and now - self._due_ms >= LATE_MS):
             self._protocol.was_late(now)
+        if isinstance(event, (QuorumConfirmed, QuorumCheckFailed)):
+            self._check_late_ms = NEVER_MS
         for effect in self._protocol.handle(event, now):
             self._execute(effect)
         self._due_ms = self._protocol.next_deadline_ms()
@@ -266,6 +271,8 @@ class LeaderRunner:
                     self._gathered_log.info("host streams closed", namespace=self.name, status=status, text=text)
                     stream.link.end(Status(status, text))
             case RequestQuorumCheck(check_id):
+                namespace = self._protocol.namespace
+                self._check_late_ms = now_ms() + reply_timeout_ms(namespace.policy, namespace.settings)
                 self._epoch.quorum_checks.request(lambda confirmed: self._on_check_ended(check_id, confirmed))
             case Propose(proposal_id, command):
                 task = asyncio.ensure_future(self._propose(proposal_id, command))
