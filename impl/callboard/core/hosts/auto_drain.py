@@ -266,5 +266,7 @@ class DrainPolicy:
         return changes
 
     def _is_free_of(self, name: str, fault: HostFault, now_ms: int) -> bool:
+        if fault is HostFault.LEASE and now_ms < self._resumed_ms + SETTLE_PERIODS * self.period_ms:
+            return False  # the leader's stall delayed every lease, but only some hosts have reported that yet
         evidence = self._evidence[name]
         return now_ms >= evidence.settled_ms and fault not in evidence.recent and not self._is_late(evidence, now_ms)
