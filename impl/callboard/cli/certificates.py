@@ -77,7 +77,7 @@ class CertificateAuthority:
 @click.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @click.option("--replica", "replicas", multiple=True, type=ReplicaId(), help="Issue a replica certificate.")
-@click.option("--host", "hosts", multiple=True, metavar="Issue a host certificate.", help="For a host.")
+@click.option("--host", "hosts", multiple=True, metavar="NAMESPACE/NAME", help="Issue a host certificate.")
 @click.option(
     "--client", "clients", multiple=True, metavar="NAMESPACE/NAME", help="Issue a router or monitoring certificate."
 )
