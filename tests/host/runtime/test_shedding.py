@@ -210,6 +210,18 @@ async def test_stuck_turns_do_not_keep_others_from_the_store(prefix: str, second
         await stuck
 
 
+async def test_one_locked_row_does_not_shed_a_later_burst() -> None:
+    class FastStore(MemoryStore):
+        async def commit(self, commit: Commit) -> int:
+            await asyncio.sleep(4 if commit.key.actor_id == "locked" else 0.002)
+            return await super().commit(commit)
+
+    async with ActorTestCluster([Worker], store=FastStore()) as cluster:
+        for name in ("a", "locked"):
+            await cluster.client.actor(Worker, name).write()
+        await asyncio.gather(*(cluster.client.actor(Worker, str(number)).write_later(5) for number in range(100)))
+
+
 async def test_a_throttled_call_does_not_keep_a_failed_turn_from_rolling_back() -> None:
     async with create_cluster() as cluster:
         actor = cluster.client.actor(Worker, "a")

@@ -10,9 +10,10 @@ import itertools
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from heapq import heappop, heappush
+from statistics import median_low
 
 from callboard.host.common.demand import GAIN, OverloadMeter, Ticket
 from callboard.host.common.errors import BusyError
@@ -181,6 +182,8 @@ class StoreThrottle(Throttle):
         self.latency_ms = 0.0
         self._unloaded_latency_ms = 0.0
         self._concurrency = 0.0
+        self._samples: deque[tuple[int, int]] = deque(maxlen=3)
+        """Recent latencies and concurrencies. Their median counts, so that one locked row does not lower the limit."""
         self._in_flight = 0
         """Includes the accesses of timers, reminders and background tasks, which are not throttled."""
         self._holders: set[Ticket] = set()
@@ -198,7 +201,9 @@ class StoreThrottle(Throttle):
     def end_access(self, ticket: Ticket | None, began_ms: int, concurrency: int) -> None:
         """Record an access, whatever its outcome, and release its place."""
         self._in_flight -= 1
-        latency_ms, gain = self._clock.now_ms() - began_ms, GAIN if self._concurrency else 1
+        self._samples.append((self._clock.now_ms() - began_ms, concurrency))
+        latency_ms, concurrency = median_low(self._samples)
+        gain = GAIN if self._concurrency else 1
         if concurrency <= ACCESSES_MIN or latency_ms < self._unloaded_latency_ms:
             self._unloaded_latency_ms += gain * (latency_ms - self._unloaded_latency_ms)
         self.latency_ms += gain * (latency_ms - self.latency_ms)
