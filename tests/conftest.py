@@ -1,4 +1,4 @@
-"""Hooks and fixtures of the whole suite. HYPOTHESIS_PROFILE=nightly draws 100 times as many examples."""
+"""Shared hooks and fixtures. HYPOTHESIS_PROFILE=nightly generates 100 times as many examples."""
 
 from __future__ import annotations
 

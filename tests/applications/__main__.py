@@ -1,10 +1,10 @@
-"""`python -m tests.applications`: what the callers of three applications see while their hosts and PostgreSQL fail.
+"""Measures what callers of three applications observe during host and PostgreSQL failures.
 
-Each application runs in three workers of a web server, beside one replica and PostgreSQL, all with default times. While
-twelve callers use it, a worker is killed, one is frozen, all are replaced, and PostgreSQL crashes and restarts: once
-alone, and once together with a worker. In the end all workers are killed, and new ones read what is stored.
+Run it with `python -m tests.applications`. Each application has three web workers, one replica and PostgreSQL, with
+default timeouts. Under load from twelve callers, one worker is killed, one is frozen, and all are replaced. PostgreSQL
+crashes twice, once together with a worker. Finally all workers are killed, and new ones read the stored state.
 
-The exit code is 1 if an acknowledged change is lost, if a change was done twice or although it was refused, or if the
+The exit code is 1 if an acknowledged change is lost, a change is applied twice or despite a rejection, or the
 application does not recover.
 """
 

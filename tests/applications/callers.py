@@ -1,5 +1,7 @@
-"""Callers use the three applications by HTTP, and note what they see. `Seen.wrong` compares their notes with what is
-stored. Each change has a text of its own, by which it is recognised there."""
+"""HTTP callers for the three applications.
+
+Every change carries a unique text, so `Seen.wrong` can compare what the callers observed with what was stored.
+"""
 
 from __future__ import annotations
 

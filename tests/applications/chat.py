@@ -1,6 +1,6 @@
 """A chat with an AI model behind FastAPI: `uvicorn chat:app --workers 3`, with DATABASE_URL.
 
-A reminder writes each answer, and readers only follow. So an answer goes on if its reader leaves or its host dies.
+A reminder writes each answer, and readers only follow. So an answer continues if its reader leaves or its host dies.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""The actors of the three applications survive their hosts. `python -m tests.applications` runs the whole programs."""
+"""Tests that the three applications' actors survive host failures.
+
+`python -m tests.applications` runs the complete programs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each worker of a web server imports this module: the application in APPLICATION, with the seeded bug in BUG."""
+"""Web worker entry point: loads the application named in APPLICATION, with the seeded bug named in BUG."""
 
 import os
 from contextlib import ExitStack

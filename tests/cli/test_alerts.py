@@ -1,5 +1,7 @@
-"""Each alert fires for its trouble, and none in planned work. promtool evaluates the shipped rules on metrics of
-real replicas and hosts on virtual time where these can have the trouble."""
+"""Tests that each alert fires for its fault, and none during planned maintenance.
+
+promtool evaluates the shipped rules. Where possible, the metrics come from real replicas and hosts on virtual time.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +93,7 @@ async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
     links = scrape({replica: 'callboard_peer_connected{peer="a"} 1\ncallboard_peer_connected{peer="b"} 0\n'})
     assert lasting(well | links) - lasting(well) == {"CallboardReplicaIsolated"}
     two = {name: value for name, value in well.items() if f'"{gone}"' not in name}
-    assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod that is made anew is no target meanwhile"
+    assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod is not a target while it is recreated"
 
 
 async def test_the_leader_of_a_second_cluster_is_alerted() -> None:

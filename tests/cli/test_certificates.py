@@ -1,4 +1,4 @@
-"""`callboard certificates`: every process accepts what it makes, used as it prints."""
+"""Tests that every process accepts the output of `callboard certificates`."""
 
 from __future__ import annotations
 

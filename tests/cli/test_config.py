@@ -1,4 +1,4 @@
-"""`callboard serve --config FILE`: what a file may hold, and how mistakes in it are named."""
+"""Tests config file parsing and validation for `callboard serve --config FILE`."""
 
 from __future__ import annotations
 

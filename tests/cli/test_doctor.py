@@ -1,6 +1,6 @@
-"""`callboard doctor` names the cause and the remedy of troubles that are made here on real replicas and hosts.
+"""Tests that `callboard doctor` reports the cause and remedy of faults injected into real replicas and hosts.
 
-`pytest -rP tests/cli/test_doctor.py` shows what it says of each, alone and of two at once.
+`pytest -rP tests/cli/test_doctor.py` prints the reports.
 """
 
 from __future__ import annotations
@@ -278,12 +278,12 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In another namespace than the default one."""
-    calling, at_once = set[str](), list[int]()
+    calling, concurrency = set[str](), list[int]()
 
     async def health(host: HostReport, _options: object) -> HostReport:
         calling.add(host.name)
         await asyncio.sleep(0)
-        at_once.append(len(calling))
+        concurrency.append(len(calling))
         calling.remove(host.name)
         return evolve(host, unanswered=Unanswered.CLOSED)
 
@@ -296,7 +296,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
         await join(replica, "h1", "h2", "h3", "h4")
         await callboard(replica, "cordon", "--label=zone=a", "--namespace=carts")
         result = await callboard(replica, "doctor", "--output=json")
-        assert (len(at_once), max(at_once)) == (3, 2)
+        assert (len(concurrency), max(concurrency)) == (3, 2)
         assert "doctor queries at most 3 hosts" in result.stdout
         commands = [each["command"].split()[1:] for each in json.loads(result.stdout)["findings"] if each["command"]]
         assert {command[0] for command in commands} == {"remove", "uncordon"}
@@ -543,7 +543,7 @@ def test_doctor_says_what_it_has_seen_and_no_more() -> None:
     (clock,) = diagnose(evolve(found, hosts=[evolve(well, clock_ms=(9000, 9000)), evolve(well, namespace="b")]))
     assert clock.what.startswith("The clock of host h of namespace a is 9 s ahead")
 
-    for unanswered in (Unanswered.CERTIFICATE, Unanswered.NO_ROUTE):  # the cause may be at the operator's computer
+    for unanswered in (Unanswered.CERTIFICATE, Unanswered.NO_ROUTE):  # the cause may be at the operator's machine
         (finding,) = diagnose(evolve(found, hosts=[evolve(well, health=None, unanswered=unanswered)]))
         assert "this machine" in finding.what
 

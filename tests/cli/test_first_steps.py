@@ -1,4 +1,4 @@
-"""`callboard dev` and `callboard new`: the first steps of a newcomer, with real processes."""
+"""Tests `callboard dev` and `callboard new` with real processes."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def has_ended(host: Host, streams: int) -> bool:
 
 
 async def test_a_host_is_dead_also_after_many_connections() -> None:
-    """A leader refuses a farewell on a connection that is older than the host's last one."""
+    """A leader rejects a deregistration on a connection that is older than the host's last one."""
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with serving(settings) as replica:
         leader = await replica.wait_for_leader_epoch()
@@ -249,7 +249,7 @@ async def test_a_look_for_dead_hosts_may_come_before_the_leader_has_followed_the
 
 
 async def test_a_host_that_stands_still_is_not_taken_for_dead() -> None:
-    """`callboard dev` says farewell for hosts at whose addresses nobody listens."""
+    """`callboard dev` deregisters hosts whose addresses refuse connections."""
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # accepts nothing
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
         assert await is_listening(address)

@@ -1,5 +1,6 @@
-"""Commands name the mistakes of operators: one that did nothing, or does not know, never says that all is well.
-Exit codes: 0 done, 1 refused, 2 wrong usage, 3 unknown.
+"""Tests that commands report operator errors, and never report success after a failed or uncertain change.
+
+Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome.
 """
 
 from __future__ import annotations

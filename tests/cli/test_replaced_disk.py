@@ -1,4 +1,4 @@
-"""Operators replace a lost disk by commands, and save the state of the last replica if most disks are lost."""
+"""Tests the commands that replace a lost disk, and that salvage the last replica's state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`callboard run` on real processes: actors of a killed host do not wait for its lease, and no process stays behind."""
+"""Tests that `callboard run` deregisters a killed host early and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def run(*command: str) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("goes_on", [False, True])
 async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path, *, goes_on: bool) -> None:
-    """The lease is ten minutes: without a farewell the test would not end in time. `goes_on`: the command does, as a
+    """The lease is ten minutes: without deregistration the test would time out. `goes_on`: the command does, as a
     web server whose worker was killed."""
     lease = PortLease(1)
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))

@@ -1,4 +1,4 @@
-"""`callboard serve`: upstream's flags with their defaults, and wrong ones answered by one clear line."""
+"""Tests the flags of `callboard serve`: Dapr-compatible defaults and one-line validation errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real `callboard serve` processes: signals, and starts that must fail with one line and exit code 1."""
+"""Tests signal handling and startup failures of real `callboard serve` processes."""
 
 from __future__ import annotations
 

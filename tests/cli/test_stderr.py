@@ -1,4 +1,4 @@
-"""Real processes whose standard error is a pipe that nobody reads."""
+"""Tests real processes whose standard error is a blocked pipe."""
 
 from __future__ import annotations
 

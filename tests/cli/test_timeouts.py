@@ -1,4 +1,4 @@
-"""Commands wait for a group that is not ready, take long answers, and name the files that they cannot use."""
+"""Tests how commands handle unready replicas, streamed responses and unusable files."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_only_a_refused_connection_proves_that_a_host_is_dead(monkeypatch:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
-        monkeypatch.setattr(asyncio, "wait_for", lambda work, _: work)  # no time limit on a busy computer
+        monkeypatch.setattr(asyncio, "wait_for", lambda work, _: work)  # no time limit on a busy machine
         assert not await dev_server.is_listening(address)
     monkeypatch.setattr(asyncio, "open_connection", AsyncMock(side_effect=TimeoutError))
     assert await dev_server.is_listening(address)

@@ -1,4 +1,4 @@
-"""Traces find seeded bugs."""
+"""Tests that trace validation catches seeded bugs."""
 
 from __future__ import annotations
 

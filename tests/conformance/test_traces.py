@@ -1,4 +1,4 @@
-"""Traces of the code are behaviours of the specification, and traces of seeded bugs are not."""
+"""Tests that TLC accepts the implementation's traces and rejects invalid ones."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The conformance suite of the contract in `callboard.consensus.interface`, for every engine.
+"""Conformance suite for the engine contract in `callboard.consensus.interface`.
 
-To test an engine, subclass `Cluster` (how to run n replicas of it) and `EngineConformance` (in a `test_*.py` module,
-with a fixture `cluster`). What an engine cannot do by nature (the memory engine is not durable and has one replica)
-it leaves out of `Cluster.abilities`; the tests that need it are then skipped.
+To test an engine, subclass `Cluster` to run its replicas, and subclass `EngineConformance` in a `test_*.py` module with
+a `cluster` fixture. Tests that need a capability missing from `Cluster.abilities`, such as durability, are skipped.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ class Cluster(abc.ABC):
         """A new engine object for `replica_id` with `LIMITS`, over the files that this replica left."""
 
     async def kill(self, replica_id: str) -> None:
-        """End the replica with as little ceremony as the engine allows: no farewell, no last write."""
+        """Stop the replica as abruptly as the engine allows, without a final message or write."""
         raise NotImplementedError
 
     async def isolate(self, replica_id: str) -> None:
@@ -524,7 +523,7 @@ def assert_outcomes(
     ends: Sequence[ApplyResult | NotApplied | OutcomeUnknown],
     others: Sequence[bytes] = (),
 ) -> None:
-    """Applied means once in the log, surely-not means never, unknown means at most once; nothing else is there."""
+    """Applied means once in the log, rejected means never, unknown means at most once; nothing else is there."""
     for command, end in zip(commands, ends, strict=True):
         count = log.count(command)
         if isinstance(end, ApplyResult):

@@ -56,7 +56,7 @@ class EngineCluster(ProcessCluster):
     """Replicas with the embedded engine. One that dies in the middle of a write is started again by itself.
 
     `async with` starts and stops all replicas. Raft's properties are checked after each sync, and a violation ends the
-    body of `async with` at once.
+    body of `async with` immediately.
 
     `options`: of `PysyncobjOptions`, but for names and addresses.
     """

@@ -1,4 +1,4 @@
-"""Clusters whose replicas are processes on virtual time, and random walks that disturb them."""
+"""Clusters of simulated replica processes, and random walks that inject faults into them."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class ProcessCluster(Cluster):
         return [name for name in self.replica_ids if name not in names]
 
     def propose(self, replica_id: str, commands: Sequence[bytes]) -> list[Awaitable[Outcome]]:
-        """Propose commands in this order, at once."""
+        """Propose commands in this order, without waiting for results."""
         engine = self.engines[replica_id]
         return [asyncio.ensure_future(outcome(engine.propose(each, timeout_ms=TIMEOUT_MS))) for each in commands]
 

@@ -1,4 +1,4 @@
-"""A small deterministic state machine for tests of engines: it remembers every command in order."""
+"""A deterministic state machine for engine tests that records every command in order."""
 
 from __future__ import annotations
 

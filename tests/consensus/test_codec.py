@@ -1,4 +1,4 @@
-"""Messages between replicas: a closed set of records, and nothing else gets through."""
+"""Tests that the peer codec accepts only the defined message types."""
 
 from __future__ import annotations
 

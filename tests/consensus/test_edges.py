@@ -1,4 +1,4 @@
-"""Parts of the engines refuse what they cannot use, and say whether a later attempt may succeed."""
+"""Tests edge cases and error reporting in the consensus engines' components."""
 
 from __future__ import annotations
 

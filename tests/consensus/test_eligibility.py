@@ -1,4 +1,4 @@
-"""When an ineligible replica of the embedded engine campaigns."""
+"""Tests when an ineligible replica of the embedded engine starts an election."""
 
 from __future__ import annotations
 

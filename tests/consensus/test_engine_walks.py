@@ -1,4 +1,4 @@
-"""Random walks of the embedded engine alone: its answers are true, whatever links, disks and processes do."""
+"""Tests the embedded engine's outcomes under random network, disk and process faults."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Well-formed messages with arbitrary values, as from a member that lost its mind: refused or survived, never a crash.
+"""Tests well-formed Raft messages with arbitrary values from a faulty member.
 
-A member can stop a replica (two leaders in one term, a log that contradicts what is committed): that is on purpose,
-and the reason says so. What must not happen is an exception that nobody thought of.
+A replica may stop deliberately, for example if it sees two leaders in one term or a conflict with a committed entry. It
+must never raise an unexpected exception.
 """
 
 from __future__ import annotations

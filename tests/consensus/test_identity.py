@@ -1,4 +1,4 @@
-"""Directories: who may use them, and whom their owner talks to."""
+"""Tests data directory identity, group formation and peer admission."""
 
 from __future__ import annotations
 

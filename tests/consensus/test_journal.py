@@ -1,4 +1,4 @@
-"""The journal: what was synced is there after a crash at any byte, torn tails are cut, damage is refused."""
+"""Tests that the journal keeps synced data after any crash, truncates torn tails and rejects corruption."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links between replicas against intruders: nothing but an accepted peer's frames reaches Raft."""
+"""Tests that only frames from accepted peers reach Raft."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The memory engine passes the conformance suite; engines that break one promise each are caught by the test of it."""
+"""Runs the conformance suite against the memory engine, and against broken engines that it must catch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The embedded engine keeps the contract, with one, three and five replicas."""
+"""Runs the conformance suite against the embedded engine with one, three and five replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The embedded engine on real sockets and disks: a group with TLS, directories, and what it refuses to start with."""
+"""Tests the embedded engine on real sockets and disks, including TLS and startup validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replacing a lost directory by ticket."""
+"""Tests replacing a lost data directory with a replacement ticket."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ async def test_a_survivor_that_did_not_accept_is_left_out() -> None:
 async def test_the_entry_that_only_the_lost_and_one_survivor_had(
     votes_immediately: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A successor that voted at once would elect the survivor that was away, and the entry would be gone."""
+    """A successor that voted immediately would elect the survivor that was away, and the entry would be gone."""
     monkeypatch.setattr(Directory, "note_peer_active", lambda *_: True)  # as if it had met both survivors
     if votes_immediately:
         monkeypatch.setattr(GuardedRaft, "joining", property(lambda _: False, lambda *_: None), raising=False)

@@ -1,4 +1,4 @@
-"""The simulated engine of `callboard.testing.shared_log`: everything that may go wrong does, and the contract holds."""
+"""Tests that the simulated engine in `callboard.testing.shared_log` satisfies the contract under all faults."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ async def test_an_engine_that_fails_says_why_and_ends_what_waits() -> None:
     await cluster.leader(others)
 
 
-# -- everything at once ------------------------------------------------------------------------------------------------
+# -- all faults combined -----------------------------------------------------------------------------------------------
 
 
 class LogWalk(Walk):
@@ -241,7 +241,7 @@ def read_what_is_there(patched: pytest.MonkeyPatch) -> None:
 
 
 def deny_what_is_unknown(patched: pytest.MonkeyPatch) -> None:
-    """Proposals of unknown outcome are reported as surely without effect."""
+    """Proposals of unknown outcome are reported as definite failures."""
     patched.setattr(shared_log, "OutcomeUnknown", NotApplied)
 
 

@@ -1,4 +1,4 @@
-"""Snapshots: whole or refused, on disk and in chunks."""
+"""Tests snapshot integrity, on disk and during chunked transfer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes the fixture of the newest feature level: logs that must replay to the same states for ever.
+"""Writes the fixture for the newest feature level: logs that every later release must replay to the same states.
 
     python -m tests.core.feature_level_fixture
 

@@ -1,4 +1,4 @@
-"""One native host's protocol, driven by hand: what a leader would send, as single calls."""
+"""Drives one host's protocol directly, with the test acting as the leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One leader of native hosts, driven by hand over the real replicated state: what hosts and the log would send."""
+"""Drives one leader's protocol over the real replicated state, with the test acting as the hosts and the log."""
 
 from __future__ import annotations
 

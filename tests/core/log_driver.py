@@ -1,4 +1,4 @@
-"""The replicated state, driven by hand: commands commit one after the other, encoded as they are in the log."""
+"""Drives the replicated state directly by committing encoded commands in sequence."""
 
 from __future__ import annotations
 

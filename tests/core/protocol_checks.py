@@ -1,4 +1,4 @@
-"""Properties of a `ProtocolNetwork`: safety at every moment, liveness once nothing fails any more."""
+"""Checks a `ProtocolNetwork` for safety at every step, and for liveness after faults stop."""
 
 from __future__ import annotations
 

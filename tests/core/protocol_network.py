@@ -1,9 +1,9 @@
-"""Leader and host protocols against each other, over the real replicated state, in a model network with real time.
+"""A timed model network that connects the leader and host protocols over the real replicated state.
 
-`ProtocolNetwork` carries effects out, keeps true time and a clock with its own rate for each process, and checks the
-properties after every step. Words on one connection keep their order or are lost; those of several connections, and
-those of a deposed leader, come whenever they like. What a leader put into the log commits late, or never, also after
-it was deposed. `PropertyViolation` names the property that a step broke.
+`ProtocolNetwork` applies effects and gives each process a clock with its own rate. Messages on one connection arrive in
+order or are lost; messages on different connections, or from a deposed leader, arrive in any order. A proposal may
+commit late, even after its leader was deposed, or never. Every step is checked, and a violation raises
+`PropertyViolation`.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ from tests.support.log_entries import check_fits
 class ProtocolNetwork:
     """Everything there is. `policy` and `settings` are those of its one namespace.
 
-    `random` draws clocks, and the streams that relays move to a new leader at once. Without it all clocks agree, and
+    `random` picks clocks, and the streams that relays move to a new leader immediately. Without it clocks agree, and
     relays move all streams.
     """
 
@@ -159,7 +159,7 @@ class ProtocolNetwork:
         del self.leader_epochs[:-3]
 
     def start_epoch(self, *, follows: bool = False) -> None:
-        """Another leader. Relays move some connections over at once; the others break some time.
+        """Another leader. Relays move some connections over immediately; the others break some time.
 
         `follows`: the old one goes on following the log.
         """

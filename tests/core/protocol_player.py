@@ -1,12 +1,12 @@
-"""Gives the commands of transcripts to the protocols of hosts and their leader, and writes down what they say.
+"""Runs transcript commands against the host and leader protocols and records their messages.
 
-Leader, hosts and replicated state are the real ones. Messages arrive at once and in order, all clocks agree, and times
+Leader, hosts and replicated state are the real ones. Messages arrive instantly and in order, clocks agree, and times
 are the defaults of a new namespace. Each line of the output begins with the time in milliseconds.
 
     given a,b cart              these hosts have started three seconds ago, and serve
     start a cart,user           a process starts as host a, with these actor types; an earlier one of the name goes on
     turn a cart/3 ada           a call begins a turn of actor ada in slot 3; `end a ada` ends it
-    leave a | drain a           host a stops in good order | an operator drains it
+    leave a | drain a           host a stops gracefully | an operator drains it
     kill a                      the process dies
     freeze a | thaw a           the process stands still | goes on
     cut a | connect a           its network fails | it opens a new stream
@@ -135,7 +135,7 @@ class ProtocolPlayer(ProtocolNetwork):
     def do_wait(self, milliseconds: str) -> None:
         self.advance(int(milliseconds), settle=True)
 
-    # -- messages arrive at once, and time passes from one deadline to the next
+    # -- messages arrive immediately, and time passes from one deadline to the next
 
     def _next_ms(self, until_ms: int) -> int:
         self.flow_all()
@@ -252,7 +252,7 @@ def _text(event: LeaderEvent | HostEvent) -> str:
         case RenewalReceived(_, renewal):
             return _news(renewal)
         case DeregistrationReceived(_, deregistration):
-            return f"farewell from incarnation {deregistration.incarnation}"
+            return f"deregistration from incarnation {deregistration.incarnation}"
         case TableRequested():
             return "send me the whole table"
         case WelcomeReceived(_, welcome):

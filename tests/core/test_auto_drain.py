@@ -1,4 +1,4 @@
-"""The limits of automatic drains against the reference model, and their place in the replicated state."""
+"""Tests automatic drain limits in the replicated state against the reference model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every bound of the replicated state, at the bound and one beyond it; and the words of each refusal."""
+"""Tests each limit of the replicated state at and just beyond its boundary, including the error message."""
 
 from __future__ import annotations
 

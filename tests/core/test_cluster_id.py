@@ -1,4 +1,4 @@
-"""Where a cluster's id comes from, and when a host or router adopts another one."""
+"""Tests how a cluster id is assigned, and when a host or router adopts a new one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules C1 to C4: which replica a host talks to, when it leaves that replica, and who has its farewell."""
+"""Tests rules C1 to C4: how a host selects a replica, switches replicas and deregisters."""
 
 from __future__ import annotations
 
@@ -431,7 +431,7 @@ def test_a_fault_ends_the_host() -> None:
     assert driver.connection.has_left
 
 
-# ---- C4: the farewell
+# ---- C4: deregistration
 
 
 def test_a_removed_host_joins_again_and_the_next_leader_hears_its_farewell_once() -> None:
@@ -445,7 +445,7 @@ def test_a_removed_host_joins_again_and_the_next_leader_hears_its_farewell_once(
         EndStream(reason),
     ]
     driver.gone()
-    assert driver.effects == [], "the answer to the farewell, on a stream that ends"
+    assert driver.effects == [], "the deregistration response, on a stream that ends"
     driver.end()
     hello = driver.connect()
     assert (hello.incarnation, hello.host.process) == (0, "2")

@@ -1,4 +1,4 @@
-"""A log entry takes every command that a leader proposes, whatever its numbers and names are."""
+"""Tests that every command that a leader proposes fits into one log entry."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_an_entry_takes_the_largest_record_of_a_host() -> None:
 
 
 def ask_for_every_other_slot(kinds: int) -> int:
-    """After a restore, a host whose lease ended asks for new fences of every other slot of `kinds` actor types at once.
+    """After a restore, a host whose lease ended requests new tokens for every other slot of `kinds` actor types.
     Returns how many commands it takes until all have one; `LeaderDriver` compares the size of each with the limit."""
     driver = LeaderDriver(slot_bits=10)
     driver.add(RaiseGeneration(MAX_GENERATION))

@@ -1,4 +1,4 @@
-"""Old logs and snapshots must mean the same for ever: replicas that upgrade replay them."""
+"""Tests that old logs and snapshots still replay to the same state, as upgrades require."""
 
 from __future__ import annotations
 

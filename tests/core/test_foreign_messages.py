@@ -1,4 +1,4 @@
-"""A leader counts a message that names an incarnation only if that incarnation sent it."""
+"""Tests that a leader accepts a message about an incarnation only from that incarnation."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""What a leader puts into the log: the next batch of hosts, who is to blame if it is refused, and how much one command
-holds."""
+"""Tests how a leader batches host changes, retries rejected batches and limits command size."""
 
 from __future__ import annotations
 

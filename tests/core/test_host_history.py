@@ -1,4 +1,4 @@
-"""The replicated state says for a day who joined, who departed and why, as the model does; and it is bounded."""
+"""Tests the bounded history of host joins and departures against its model."""
 
 from __future__ import annotations
 

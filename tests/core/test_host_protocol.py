@@ -1,6 +1,6 @@
-"""A native host by itself, at the exact readings of its clock: rules H1 to H8.
+"""Tests the host protocol in isolation at exact clock readings (rules H1 to H8).
 
-What a host does when all goes well stands in protocol_transcripts.
+protocol_transcripts covers normal operation.
 """
 
 from __future__ import annotations
@@ -362,7 +362,7 @@ def test_an_orderly_stop_keeps_renewing_until_all_turns_are_done() -> None:
     driver.now_ms += GAP_MS
     driver.event(LeaveRequested("stop"))
     assert driver.of(StopAdmitting) == [StopAdmitting((SlotRun("cart", 0, 2),))]
-    assert [each.renewal.leaving for each in driver.of(SendRenewal)] == [True], "the next renewal says so at once"
+    assert [each.renewal.leaving for each in driver.of(SendRenewal)] == [True], "the next renewal says so immediately"
     assert not driver.of(Stopped)
     driver.now_ms += GAP_MS
     assert driver.event(LeaveRequested("stop")) == [], "said once"
@@ -475,7 +475,7 @@ def test_a_host_that_was_removed_before_it_was_welcomed_is_another_one_from_then
     assert driver.phase is HostPhase.JOINING, "that is another incarnation"
     driver.gone(NO_INCARNATION, replaced=replaced)
     assert driver.effects == [Stopped("not a member", returns=True, replaced=replaced)], (
-        "and there is nothing to say farewell to"
+        "and there is nothing to deregister"
     )
 
 

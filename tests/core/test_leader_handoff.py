@@ -1,4 +1,4 @@
-"""A leader of native hosts by itself: grants, fences, tombstones, late members (rules L1 to L4)."""
+"""Tests the leader's handling of grants, fencing tokens, tombstones and overdue members (rules L1 to L4)."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_an_actor_is_retained_also_while_no_host_has_its_type() -> None:
 
 
 def test_a_leader_answers_the_farewell_of_an_unknown_incarnation_only_when_it_surely_leads() -> None:
-    """The incarnation may be a member under a later leader, which has to hear the farewell."""
+    """The incarnation may be a member under a later leader, which has to receive the deregistration."""
     driver, first, _ = two_hosts()
     unknown = first + 50
     assert driver.deregistration(1, unknown) == [], "the stream's hello names another incarnation"
@@ -129,9 +129,9 @@ def test_a_leader_answers_the_farewell_of_an_unknown_incarnation_only_when_it_su
     driver.deregistration(9, unknown)
     driver.confirm_quorum()
     assert driver.replies()
-    assert not driver.of(SendGone), "this check began before the farewell came"
+    assert not driver.of(SendGone), "this check began before the deregistration came"
     driver.check_quorum()
-    assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown], "the host repeats its farewell once"
+    assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown], "the host deregisters once more"
 
 
 def test_a_host_that_repeats_its_farewell_hears_that_it_came_also_when_its_tombstone_is_gone() -> None:

@@ -1,4 +1,4 @@
-"""A leader of native hosts by itself, at the exact readings of its clock: streams, members, renewals (rule L5)."""
+"""Tests the leader's handling of streams, members and renewals at exact clock readings (rule L5)."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_what_piled_up_on_its_way_takes_no_name_from_a_member_that_is_connected(
     driver.end(2)
     driver.now_ms += 1
     driver.hello(3, other)
-    assert not driver.proposals, "another stream begins anew"
+    assert not driver.proposals, "another stream starts over"
     driver.end(3)
     driver.now_ms += TAKEOVER_AFTER_MS
     driver.hello(1, record("a"), incarnation, 2)

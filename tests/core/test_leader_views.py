@@ -1,4 +1,4 @@
-"""What operators see of native hosts: which slots wait for whom, who is overdue, and leases."""
+"""Tests the leader's operator views of pending handoffs, overdue hosts and leases."""
 
 from __future__ import annotations
 
@@ -128,4 +128,4 @@ def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -
     )
     other_store = evolve(record("b", "user"), store_id="db", store_floor=StoreOwnership(fence=1 << 32))
     driver.log(CommitHostBatch(1, NAME, (other_store,)))
-    assert driver.protocol.views.list_awaiting_fence(driver.now_ms) == [], "the namespace has begun anew, without carts"
+    assert driver.protocol.views.list_awaiting_fence(driver.now_ms) == [], "the namespace was reset and has no carts"

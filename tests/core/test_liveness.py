@@ -1,4 +1,4 @@
-"""Which silent members a leader removes after its own stalls, and when all members are silent."""
+"""Tests eviction of silent members after a leader stall, and when all members are silent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Log entries that are no commands, are of a newer callboard, or were applied before."""
+"""Tests log entries that are malformed, from a newer release, or already applied."""
 
 from __future__ import annotations
 

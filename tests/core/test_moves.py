@@ -1,4 +1,4 @@
-"""What the logs of two groups of replicas decide while a cluster moves from one into the other."""
+"""Tests the replicated state of both replica groups while a cluster moves between them."""
 
 from __future__ import annotations
 

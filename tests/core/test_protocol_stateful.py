@@ -1,7 +1,6 @@
-"""Random walks of leaders and hosts without a model: that they meet something, and what has no model.
+"""Tests the coverage of random protocol walks, and behavior that has no reference model.
 
-Walks of policy `exclusive` are in tests/properties/reference/exclusive_machine.py, with their model and the bugs that
-they find.
+Walks for policy `exclusive` are in tests/properties/reference/exclusive_machine.py.
 """
 
 from __future__ import annotations

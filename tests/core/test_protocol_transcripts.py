@@ -1,4 +1,4 @@
-"""Transcripts of hosts and their leader, one story per file: the shortest introduction to the protocol."""
+"""Replays host and leader transcripts, one scenario per file. They are the shortest introduction to the protocol."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`ApplyOnce`: what comes again under a known request has no second effect, and gets the first answer.
+"""Tests `ApplyOnce`: a repeated request has no further effect and returns the original response.
 
 tests/properties/reference/membership_machine.py compares sessions and operators' requests with a model.
 """

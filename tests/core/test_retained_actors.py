@@ -1,5 +1,4 @@
-"""A native host by itself: it releases moved slots but for busy actors, finishes their turns, and leaves in order; the
-slots' next owner serves all other actors (rules H3, H5, H6 and H8)."""
+"""Tests how a host retains busy actors of a moved slot while the next owner serves the rest (H3, H5, H6 and H8)."""
 
 from __future__ import annotations
 
@@ -311,7 +310,7 @@ def test_a_host_that_stops_without_a_connection_only_finishes_its_turns(loses_co
 
 
 def test_a_host_that_stood_still_reports_its_last_turns_before_anybody_counts_their_time() -> None:
-    """Found in web workers: two seconds without processor time after a slot had moved ended their hosts for good."""
+    """Found in web workers: two seconds without CPU time after a slot had moved ended their hosts for good."""
     driver = serving()
     grant = driver.held_grant(0)
     lose_slot_0(driver)

@@ -1,11 +1,9 @@
-"""Assignments that stay what they are: forty of them, in one history, written out in slot_assignments.txt.
+"""Compares forty consecutive slot assignments with the golden file slot_assignments.txt.
 
-Every replica works the tables out for itself when it applies a command, and works them out again from the log when it
-starts. So `assign` has to come to the same table in every release, on every version of Python. From the first release
-on, a changed assignment would make replicas of two releases disagree while a cluster is upgraded: it has to wait for a
-new feature level (`KNOWN_FEATURE_LEVEL`), below which the old assignment goes on; then this file stays, and the new
-assignment gets one of its own. Balance and movement are compared with the model in
-tests/properties/reference/table_machine.py.
+Each replica computes tables from the log, so `assign` must return the same table in every release and Python version.
+Otherwise replicas would diverge during an upgrade. After the first release, changing it requires a new feature level
+(`KNOWN_FEATURE_LEVEL`) and a second golden file. tests/properties/reference/table_machine.py checks balance and
+movement.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The index of slots names whom a move of slots concerns."""
+"""Tests that the slot index identifies the hosts affected by a slot move."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What batches do to members, tables, rights and fences of a native namespace: promises that are worth a name.
+"""Tests how batches change a namespace's members, tables, grants and fencing tokens.
 
 `tests/properties/reference/table_machine.py` compares all of this with a model.
 """

@@ -1,4 +1,4 @@
-"""Hosts that stand still, as in a container whose processor time is used up: nobody takes a stall for anything else."""
+"""Tests that a host stall, such as CPU throttling in a container, is not mistaken for another failure."""
 
 from __future__ import annotations
 

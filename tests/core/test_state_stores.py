@@ -1,8 +1,8 @@
-"""State stores of native namespaces, as the log decides about them.
+"""Tests state store ownership in the replicated state.
 
-StoreHasOneCluster: fences of a cluster lie above those of the clusters before it, nothing is granted before their
-leases are over, and two clusters do not take a store from each other in turns. OneStore: hosts of policy `exclusive`
-keep state in one store, because fences are compared there.
+StoreHasOneCluster: a cluster's fencing tokens exceed those of earlier clusters, it grants nothing until their leases
+expire, and two clusters never alternate in taking a store. OneStore: all hosts of an `exclusive` namespace use the same
+store, because that is where tokens are compared.
 """
 
 from __future__ import annotations

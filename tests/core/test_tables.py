@@ -1,6 +1,6 @@
-"""Tables on the wire: digests that are the same on every computer for ever, deltas, and the feed that a leader keeps.
+"""Tests platform-independent table digests, deltas and the leader's table feed.
 
-tests/properties/reference/table_machine.py installs deltas in any order beside a model.
+tests/properties/reference/table_machine.py checks out-of-order deltas against a model.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def table(owner: int, since: int) -> SlotTable:
 
 
 def test_the_digest_is_of_little_endian_columns() -> None:
-    """Hosts and replicas of different computers compare digests."""
+    """Hosts and replicas of different machines compare digests."""
     columns = struct.pack(f"<{SLOTS}Q", *range(SLOTS)) + struct.pack(f"<{SLOTS}Q", *[7] * SLOTS)
     of_table = hashlib.blake2b(columns, digest_size=16).digest()
     host = HostEntry(3, "h", "h:1", (("zone", "x"),))

@@ -1,4 +1,4 @@
-"""Durations, versions and snapshots: what operators write and read, and what may never change on the wire."""
+"""Tests the stable formats of durations, versions and snapshots."""
 
 from __future__ import annotations
 

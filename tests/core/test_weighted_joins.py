@@ -1,4 +1,4 @@
-"""`MinimalMovement` for a join among hosts of unequal weights, which the model's function of that name leaves out."""
+"""Tests `MinimalMovement` for joins among hosts of unequal weight, which the reference model does not cover."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Transcripts: text files with commands to a player, each followed by everything that happened.
+"""Reads and checks transcripts: text files of commands and their expected output.
 
-A transcript has blocks, apart by empty lines: comment lines (#), one or more commands, a line `----`, the output. After
-a wanted change of behaviour write them anew with REWRITE_TRANSCRIPTS=1 and read the diff.
+Blank lines separate blocks. Each block has comments (#), one or more commands, a `----` line and the output. After an
+intended behavior change, regenerate the files with REWRITE_TRANSCRIPTS=1 and review the diff.
 """
 
 from __future__ import annotations

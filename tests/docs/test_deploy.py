@@ -1,4 +1,4 @@
-"""The files in impl/deploy: their own tools accept them, and the commands of their containers work as processes."""
+"""Validates the files in impl/deploy with their own tools, and runs their container commands as processes."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_the_prometheus_operator_gets_the_same_alerts() -> None:
 
 
 def placed(text: str, places: Mapping[str, str]) -> str:
-    """The text of a manifest with the paths and addresses of this computer."""
+    """The text of a manifest with the paths and addresses of this machine."""
     return re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], text)
 
 

@@ -1,4 +1,4 @@
-"""The guide and README.md: their Python runs, their commands exist, their links lead somewhere.
+"""Tests the Python examples, commands and links in the guide and README.md.
 
 All Python blocks of a page run in their order, as one program. A block that begins with `# NAME.py` can be imported by
 later ones. Functions `main` run against a real server until they wait for a signal; functions `test_...` run as tests.

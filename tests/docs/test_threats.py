@@ -1,4 +1,4 @@
-"""Tries each kind of certificate at each port of replicas and hosts, and at each of their clients.
+"""Tests every kind of certificate against every replica and host port, and against their clients.
 
 The table in spec/guide/threats.md says what this test finds.
 """
@@ -97,7 +97,7 @@ class Certifier:
     numbers: Iterator[int] = field(factory=itertools.count)
 
     def write(self, *names: Name, ca: CertificateAuthority | None = None) -> HostTls:
-        """Files of a new certificate, and the authority that everybody trusts. All have the address of one computer."""
+        """Files of a new certificate, and the authority that everybody trusts. All have the address of one machine."""
         files = (ca or self.ca).write(self.directory / f"tls-{next(self.numbers)}", *names, HERE)
         files.ca.write_bytes(self.ca.certificate_pem)
         return files
@@ -272,7 +272,7 @@ def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
         try:
             return await dial(channel, certificates)
         except StatusError as error:
-            if "its certificate" in error.status.text:  # a busy computer may let a connection run out of time
+            if "its certificate" in error.status.text:  # a busy machine may let a connection run out of time
                 found.rejections.append(channel._address)
             raise
 

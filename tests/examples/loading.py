@@ -1,4 +1,4 @@
-"""Imports examples, which are programs of their own, into tests."""
+"""Imports standalone example programs into tests."""
 
 from __future__ import annotations
 

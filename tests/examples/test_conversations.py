@@ -1,4 +1,4 @@
-"""The web service in impl/examples/conversations: each process answers for conversations of the others."""
+"""Tests the web service in impl/examples/conversations, where any process can serve any conversation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease
 from tests.examples.loading import example
 
 LONG_TIMEOUTS = ("--lease=3m", "--drain=1m", "--margin=10s", "--failure-timeout=10m")
-"""No host is removed, and no turn cancelled, because the computer is slow."""
+"""No host is removed, and no turn cancelled, because the machine is slow."""
 ANSWER = "You want to know: why? "
 
 

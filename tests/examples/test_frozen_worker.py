@@ -1,4 +1,4 @@
-"""A worker of a real web server freezes: spec/guide/from-a-lock.md says what callers see."""
+"""Freezes a real web worker and checks the results described in spec/guide/from-a-lock.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The example impl/examples/scheduler: jobs call their web hooks whatever happens to hosts and to the hooks."""
+"""Tests that jobs in impl/examples/scheduler call their webhooks despite host and webhook failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The example impl/examples/shop: no order is half done, whatever happens to hosts."""
+"""Tests that host failures never leave an order in impl/examples/shop half completed."""
 
 from __future__ import annotations
 

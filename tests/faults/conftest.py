@@ -1,4 +1,4 @@
-"""Options of live runs that belong to pytest."""
+"""pytest options for live fault runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small histories for the tests of checkers: written by hand, or drawn from a simulated object."""
+"""Small histories for checker tests, handwritten or generated from a simulated object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every checker passes right histories, catches seeded bugs, and says "not exercised" of an empty history."""
+"""Tests that each checker accepts valid histories, catches seeded bugs and reports empty ones as not exercised."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of linearizability against brute force, and against simulated services with seeded bugs."""
+"""Tests the linearizability checker against brute force, and on simulated services with seeded bugs."""
 
 from __future__ import annotations
 

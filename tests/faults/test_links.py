@@ -1,4 +1,4 @@
-"""Links pass data on, or let nothing through, refuse and reset connections: by a real toxiproxy server."""
+"""Tests link faults through a real toxiproxy server."""
 
 from __future__ import annotations
 

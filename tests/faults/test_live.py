@@ -1,5 +1,4 @@
-"""Live runs: stored scenarios, drawn schedules, and controls. They run only when a marker asks for them: see
-harness/README.md."""
+"""Live runs of stored scenarios, generated schedules and controls. Select them by marker; see harness/README.md."""
 
 from __future__ import annotations
 

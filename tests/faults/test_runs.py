@@ -1,4 +1,4 @@
-"""Schedules, gates, reports and pages decide what a run says, and what a campaign does."""
+"""Tests the fault suite's schedules, gates, reports and campaigns."""
 
 from __future__ import annotations
 

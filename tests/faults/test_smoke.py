@@ -1,4 +1,4 @@
-"""The whole fault suite once, in small: real replicas, hosts and links, a few faults, all checkers."""
+"""A short end-to-end fault run with real replicas, hosts and links, and all checkers."""
 
 from __future__ import annotations
 

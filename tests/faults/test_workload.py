@@ -1,4 +1,4 @@
-"""Callers, actors and disks under test say what happened, and no more."""
+"""Tests that the fault suite's callers, actors and disks record events accurately."""
 
 from __future__ import annotations
 

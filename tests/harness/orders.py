@@ -1,4 +1,4 @@
-"""Orders of a placement server, for tests of those who read them."""
+"""Builds Dapr placement orders for tests."""
 
 from __future__ import annotations
 

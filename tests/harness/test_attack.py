@@ -1,4 +1,4 @@
-"""The attacks on a replica run, and newcomers are served; how fast is not a test's business."""
+"""Tests that a replica serves new clients during an attack. Speed is not asserted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The benchmarks run and measure something; how fast is not a test's business, but for the bytes of tables."""
+"""Smoke tests for the benchmarks. They assert table sizes, but not speed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests each judgement of the demo with results that must fail. tests/conformance/test_traces.py runs the demo."""
+"""Tests the demo's checks with results that must fail. tests/conformance/test_traces.py runs the demo."""
 
 from __future__ import annotations
 

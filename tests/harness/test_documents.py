@@ -1,4 +1,4 @@
-"""Commands write sections of documents, and nothing beside them. Documents for developers name only what exists."""
+"""Tests generated document sections, and that developer documents refer only to things that exist."""
 
 from __future__ import annotations
 

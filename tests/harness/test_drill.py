@@ -1,4 +1,4 @@
-"""A drill notices a doctor that misses a fault, names another victim, or blames something else."""
+"""Tests that a drill fails if doctor misses a fault, or reports the wrong process or cause."""
 
 from __future__ import annotations
 

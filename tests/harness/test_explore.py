@@ -1,4 +1,4 @@
-"""The page that steps through the specification, in a real browser."""
+"""Tests the specification explorer in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sidecars of benchmarks speak the real protocol, and agree only when their table is complete."""
+"""Tests that benchmark sidecars use the real protocol and converge only on complete tables."""
 
 from __future__ import annotations
 

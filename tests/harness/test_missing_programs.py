@@ -1,4 +1,4 @@
-"""A test that this computer lacks a program for is not run, and the end of the tests names it; with CI set it fails."""
+"""Tests that a missing program causes a reported skip locally, and a failure in CI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes under control: ends that nobody asked for are noticed, whatever hides them, and those asked for are not."""
+"""Tests that the process supervisor reports every unexpected exit, and no requested one."""
 
 from __future__ import annotations
 

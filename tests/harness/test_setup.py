@@ -1,7 +1,6 @@
-"""harness/setup.sh installs what is needed and no more, tries twice what fails, and takes no half-made .venv for a
-whole one. It may run several times at once.
+"""Tests harness/setup.sh: minimal installs, retries, interrupted runs and concurrent runs.
 
-It runs in a checkout of its own, with a Python that only writes down what is installed.
+The script runs in a separate checkout, with a fake Python that records what would be installed.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ case "$*" in
     *"-m venv"*) mkdir -p .venv/bin && cp "$0" .venv/bin/python ;;
     *"pip --version"*) ;;
     *install*)
-        mkdir installing 2>/dev/null || echo "two at once" >>log
+        mkdir installing 2>/dev/null || echo "two concurrently" >>log
         line="$*"
         echo "${line##*constraints.txt }" >>log
         sleep 0.01

@@ -1,4 +1,4 @@
-"""The checks on orders: silent on what the protocol allows, and each rule has seeded faults that it names."""
+"""Tests that the placement order checkers accept valid sequences and catch a seeded fault for each rule."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Simulated sidecars are as unforgiving as real ones, and independent of the server that they check.
+"""Tests that simulated sidecars are as strict as real ones, and independent of the server under test.
 
-The simulator and tests/server/dapr/test_real_replicas.py show that they get on with a server that keeps to the
-protocol.
+The simulator and tests/server/dapr/test_real_replicas.py run them against a correct server.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real host on virtual time, with the test in the leader's place."""
+"""A real host on virtual time, with the test acting as the leader."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class LoneRunner(HostRunner):
 
 
 class LoneHost(Host):
-    """See the module's description. `replies`: whether renewals are answered, at once. The tables name another host,
+    """See the module's description. `replies`: whether renewals get instant replies. The tables name another host,
     which does not exist."""
 
     def __init__(

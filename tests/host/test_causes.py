@@ -1,4 +1,4 @@
-"""An error names its true cause, and nothing waits in silence: newcomers' mistakes, and turns that are cancelled."""
+"""Tests that common mistakes and cancelled turns are reported promptly, with their actual cause."""
 
 from __future__ import annotations
 

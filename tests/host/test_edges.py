@@ -1,4 +1,4 @@
-"""The last value that a check of the host accepts, the first one that it refuses, and small sums."""
+"""Tests boundary values of host validation, and small calculations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes that a program forks beside a host, a router or a client, as `multiprocessing` does by default on Linux."""
+"""Tests forking a process that has a host, router or client, as `multiprocessing` does by default on Linux."""
 
 from __future__ import annotations
 

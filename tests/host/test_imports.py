@@ -1,4 +1,4 @@
-"""Programs with actors, and commands that start a server, import little before they begin."""
+"""Tests that actor programs and server commands import no large libraries at startup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ UNUSED = {"aiohttp", "asyncpg", "grpc", "prometheus_client", "pysyncobj", "rich"
 
 @pytest.mark.parametrize(("module", "also"), [("callboard.host", "click"), ("callboard.cli.dev", "msgspec")])
 def test_what_programs_and_commands_begin_with_imports_no_large_library(module: str, also: str) -> None:
-    """`callboard dev` says at once what it starts."""
+    """`callboard dev` immediately prints what it starts."""
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     imported = subprocess.run(command, cwd=REPOSITORY / "impl", capture_output=True, text=True, check=True).stdout
     assert not (UNUSED | {also}) & set(imported.split())

@@ -1,4 +1,4 @@
-"""Hosts can be observed from outside by metrics, spans of calls and warnings."""
+"""Tests host metrics, call spans and warnings."""
 
 from __future__ import annotations
 

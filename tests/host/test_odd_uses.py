@@ -1,4 +1,4 @@
-"""Legal ways to use actors that few applications have: each goes as its author expects."""
+"""Tests valid but uncommon ways to use actors."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ except RuntimeError as error:
 }
 """Programs, and all that each one prints, with its exit status."""
 STALL = re.compile(r"the event loop stood still|a turn held the event loop")
-"""What hosts log on a busy computer."""
+"""What hosts log on a busy machine."""
 
 
 @pytest.mark.process

@@ -1,4 +1,4 @@
-"""No program looks healthy while its host is out: its calls reach other hosts, and its host joins again, or it ends."""
+"""Tests that a removed host either rejoins or stops its program, and that its calls reach other hosts meanwhile."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def is_removed(cluster: ActorTestCluster) -> None:
 
 
 async def stalls(cluster: ActorTestCluster) -> None:
-    """The process has no processor time until the cluster has removed the host."""
+    """The process has no CPU time until the cluster has removed the host."""
     cluster.processes[OUT].freeze()
     await cluster.advance(10_000)
     cluster.processes[OUT].thaw()

@@ -1,4 +1,4 @@
-"""Calls from programs without an event loop, and routers that wait until they know where actors are."""
+"""Tests synchronous calls and router readiness."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts with certificates: a certificate names namespace and host, towards replicas and towards other hosts."""
+"""Tests that a host's certificate identifies its namespace and name to replicas and other hosts."""
 
 from __future__ import annotations
 

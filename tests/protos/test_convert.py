@@ -1,4 +1,4 @@
-"""Messages are read back as they were written, and nonsense is refused with field and value."""
+"""Tests that messages round-trip, and that errors name the invalid field and value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Put seeded bugs into callboard, one at a time, and let finders look for each.
+"""Inject seeded bugs one at a time, and run detectors on each.
 
 python -m tests.seeded_bugs --detector simulator --seeds 50 grant_ignores_pending
 """

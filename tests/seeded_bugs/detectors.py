@@ -1,10 +1,8 @@
-"""Runs the checks that can find a seeded bug, each with a limit: machines beside models, traces, scenarios, the
-simulator, the fault matrix, fault runs of real processes, TLC.
+"""Seeded bug detectors: model machines, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
 
-A finder gets one bug, puts it in, looks for a failure, and says how much work that took. The same finders pass without
-the bug (that is what `make test` shows). Machines and TLC have to name a property that the bug is registered to break.
-In whole clusters one broken property leads to others, so that any counts. Traces name none: TLC compares them with the
-specification step by step. Nor do scenarios: each was written for its bug.
+A detector injects one bug, searches for a failure within a budget, and reports the effort. `make test` shows that the
+same detectors pass without the bug. Machines and TLC must name a property that the bug is registered to violate. In
+whole clusters any property counts, because violations cascade. Traces and scenarios name no property.
 """
 
 from __future__ import annotations

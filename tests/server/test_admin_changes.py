@@ -1,4 +1,4 @@
-"""Operators change a real replica through the command line and the admin service."""
+"""Tests operator changes to a real replica through the CLI and the admin service."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The web console: in a browser, over HTTP, and for people who should not use it."""
+"""Tests the web console in a browser and over HTTP, including access control."""
 
 from __future__ import annotations
 

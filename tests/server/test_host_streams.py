@@ -1,4 +1,4 @@
-"""Host streams with a real replica: both sides of the native protocol over gRPC."""
+"""Tests both sides of the host protocol over gRPC with a real replica."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def host(replica: Replica, name: str, store_id: str = "store", **options: Any) -
 
 
 async def test_a_removed_host_comes_back_as_another_incarnation() -> None:
-    """Its slots do not wait for its lease, since it says farewell on its next stream, too: the end of the former stream
-    often takes the farewell along."""
+    """Its slots do not wait for its lease, since it also deregisters on its next stream: closing the former stream
+    often loses the deregistration."""
     async with ActorTestCluster([Cart]) as cluster:
         began_ms, runner = cluster.clock.now_ms(), cluster.hosts["host-1"].runner
         for _ in range(5):

@@ -1,4 +1,4 @@
-"""Replicas learn the address of the leader's gRPC services, and one that cannot know it says so."""
+"""Tests how replicas discover the leader's gRPC address."""
 
 from __future__ import annotations
 

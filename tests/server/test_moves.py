@@ -27,7 +27,7 @@ from tests.server.support import LONG_TIMEOUTS, callboard, host_of, memory_setti
 
 
 class Counter(Actor):
-    """Counts in memory, so that a new activation would begin anew."""
+    """Counts in memory, so that a new activation would start over."""
 
     count = 0
 
@@ -76,11 +76,11 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             address = f"127.0.0.1:{new.grpc_port}"
             await until(lambda: host.runner.connection.address == address and host.runner.connected, "the host follows")
             await until(lambda: router.watched is not None and router.watched.replica == address, "the router follows")
-            assert await router.client.actor(Counter, "a").add() == 2, "the actor was activated anew"
+            assert await router.client.actor(Counter, "a").add() == 2, "the actor was reactivated"
             assert new.state.native["default"].members["h1"] == member
 
             assert host.runner.protocol.incarnation == member.incarnation
-            await until(lambda: told[-1][0] == address, "callboard run would say farewell to the new group")
+            await until(lambda: told[-1][0] == address, "callboard run would deregister with the new group")
             moved = f"the cluster moved into another group of replicas: {address}"
             assert former.explain_not_ready() == moved
             rejected = await callboard(former, "namespace", "create", "other")

@@ -1,7 +1,4 @@
-"""Hosts whose leases all ended at once get new fences, however scattered their slots are and whatever was restored.
-
-Operators see it if they do not.
-"""
+"""Tests that hosts get new fencing tokens after all leases expire together, even with scattered slots or a restore."""
 
 from __future__ import annotations
 

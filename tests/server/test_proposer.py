@@ -1,4 +1,4 @@
-"""The leader's way into the log: what a proposal answers, and what comes after one that was given up."""
+"""Tests the leader's proposer: outcomes, retries and ordering after an abandoned proposal."""
 
 from __future__ import annotations
 

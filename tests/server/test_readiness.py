@@ -1,4 +1,4 @@
-"""Probes say whether a process serves. With TLS, one whose socket in $TMPDIR was deleted accepts nobody."""
+"""Tests health probes, including a TLS process whose socket in $TMPDIR was deleted."""
 
 from __future__ import annotations
 

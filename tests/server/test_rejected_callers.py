@@ -1,4 +1,4 @@
-"""Logs and `callboard doctor` say whose certificate is refused, and doctor itself leaves no line in any log."""
+"""Tests that logs and `callboard doctor` report rejected certificates, and that doctor causes no log lines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Relayed host streams between a relay and the leader, of this release and of earlier ones."""
+"""Tests relaying of host streams to the leader."""
 
 from __future__ import annotations
 

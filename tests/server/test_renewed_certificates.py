@@ -1,4 +1,4 @@
-"""Files of TLS that are replaced while replicas and hosts run: new connections use them, old streams live on."""
+"""Tests certificate rotation: new connections use the new files, and existing streams stay open."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bad and missing requests: one line for the caller, and nothing in the log."""
+"""Tests that invalid or missing requests return a one-line error and log nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Backups: written by one engine, restored into another, always above every number that hosts may have seen."""
+"""Tests that backups restore across engines, above every version and fencing token that hosts may have seen."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         assert namespace.version > before.version
         assert min(namespace.grants["Cart"].fences) > max(before.grants["Cart"].fences)
         [former_life] = namespace.tombstones
-        assert set(namespace.grants["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted at once"
+        assert set(namespace.grants["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted immediately"
 
 
 async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_operator_allows_it() -> None:

@@ -1,4 +1,4 @@
-"""A replica that starts before everything is there that others provide waits for it, and says so."""
+"""Tests that a starting replica waits for its dependencies and reports the wait."""
 
 from __future__ import annotations
 

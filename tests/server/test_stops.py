@@ -1,4 +1,4 @@
-"""A replica that stops gives up leadership first, and no stream of a host or router holds it up."""
+"""Tests that a stopping replica gives up leadership first, and that open streams do not delay it."""
 
 from __future__ import annotations
 

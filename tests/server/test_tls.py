@@ -1,4 +1,4 @@
-"""TLS on every port: who may connect, whose name counts, and files that cannot be used."""
+"""Tests TLS on every port: authorization, identities and unusable files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trace files: lines that merge, a bound, and a clear line when they cannot be written."""
+"""Tests trace files: their size limit and write failures."""
 
 from __future__ import annotations
 

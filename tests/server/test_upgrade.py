@@ -1,4 +1,4 @@
-"""The leader raises the feature level only when all replicas know it. The next level is invented here."""
+"""Tests that the leader raises the feature level only when all replicas support it, using a fictitious level."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What operators see of a replica: the console's views, metrics, members, and the reasons why it waits or fails."""
+"""Tests a replica's console views, metrics, member lists and status messages."""
 
 from __future__ import annotations
 

@@ -13,7 +13,9 @@ from harness.simulation.run import Result, run_plan
 
 
 def test_goals_that_no_run_has_met_are_named() -> None:
-    summary = Totals(results=[Result(7, rare={Goal.TWIN.value: 5}), Result(8, "TurnBased", "two at once")]).summary()
+    summary = Totals(
+        results=[Result(7, rare={Goal.TWIN.value: 5}), Result(8, "TurnBased", "two concurrently")]
+    ).summary()
     assert Goal.TWIN not in summary["never met"]
     assert Goal.REJOINED in summary["never met"]
 

@@ -1,4 +1,4 @@
-"""The simulated disk forgets what was not synced, and only that; the real one has the kernel sync it."""
+"""Tests that the simulated disk loses only unsynced data, and that the real disk syncs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The perturbed loop keeps what asyncio promises, and cancels exactly between the end of a wait and the next step."""
+"""Tests that the perturbed loop preserves asyncio's guarantees, and can cancel a task just as its wait completes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The judge of planned changes excuses only the errors that spec/README.md names."""
+"""Tests that the planned change checker allows only the errors listed in spec/README.md."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_calls_may_fail_only_while_nobody_can_serve_them(condition: str, serves_
         assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.VALID
     for at_ns in (begins_ns - 1, ENDS_NS + RECOVERY_NS + 1):
         assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.INVALID
-    assert checked(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, "such calls surely did not run"
+    assert checked(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, "such calls definitely did not run"
 
 
 def test_leases_outlast_a_short_time_without_most_replicas() -> None:

@@ -1,4 +1,4 @@
-"""Each checker sees what it is for, and nothing in a run that is right."""
+"""Tests that each Raft checker catches its violation and accepts a valid run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Seeds with which the simulator has found bugs of the product or of its own, as what is left of them."""
+"""Regression tests for product and simulator bugs that the simulator found."""
 
 from __future__ import annotations
 

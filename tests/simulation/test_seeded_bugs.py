@@ -1,8 +1,7 @@
-"""Each checker of the simulator finds a bug in the code that it watches.
+"""Tests that each simulator checker catches a seeded bug.
 
-Every change of the code changes what a seed does. So a test begins with the seed of seeds.json, and searches further
-ones if that does not show the bug any more. `python -m tests.simulation.test_seeded_bugs` writes the file anew, which
-saves the time of these searches.
+Any code change alters what a seed does, so a test tries the seed in seeds.json first and then searches. `python -m
+tests.simulation.test_seeded_bugs` regenerates the file to avoid these searches.
 """
 
 from __future__ import annotations

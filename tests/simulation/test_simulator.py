@@ -1,4 +1,4 @@
-"""The simulator of real clusters: one seed gives one run, and everything holds in a dozen of them."""
+"""Tests that the cluster simulator is deterministic, and that all properties hold for a sample of seeds."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_every_property_holds(seed: int) -> None:
 
 
 def test_a_caller_keeps_no_stream_to_an_incarnation_of_a_former_cluster() -> None:
-    """In this run a cluster begins anew, and gives the incarnations of two hosts to each other."""
+    """In this run a cluster starts over, and gives the incarnations of two hosts to each other."""
     result = run_seed(3501)
     assert not result.violated, result.text
 
@@ -112,7 +112,7 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
 
 
 def test_faults_bear_each_other() -> None:
-    """A lost host was frozen before and stays lost; two sidecars that start at once are two, and so are the requests
+    """A lost host was frozen before and stays lost; two sidecars that start together are two, and so are the requests
     of two operators."""
     frozen, lost = Fault(500, "freeze_host", for_ms=1000), Fault(600, "lose_host", other=1)
     sidecars = (Fault(700, "start_sidecar"),) * 2

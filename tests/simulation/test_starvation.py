@@ -1,4 +1,4 @@
-"""An overload of the replicas ends with its cause."""
+"""Tests that replicas recover from overload once its cause is gone."""
 
 from __future__ import annotations
 

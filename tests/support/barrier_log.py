@@ -1,4 +1,4 @@
-"""The replicated state of one `barrier` namespace, for those who drive core's barrier protocol without a server."""
+"""Replicated state of one `barrier` namespace, for tests that drive the protocol without a server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.log_entries import check_fits
 
 
 class BarrierLog:
-    """Commands commit one after the other, at once. The first leader is leading from the beginning."""
+    """Commands commit one after the other, immediately. The first leader is leading from the beginning."""
 
     def __init__(self, namespace_name: str = "default") -> None:
         self.namespace_name = namespace_name

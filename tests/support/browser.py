@@ -1,4 +1,4 @@
-"""A real browser: Debian's Chromium without a window."""
+"""Runs headless Chromium for browser tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The actor of tests that need one with state."""
+"""A stateful actor for tests."""
 
 from __future__ import annotations
 

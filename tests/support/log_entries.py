@@ -1,7 +1,6 @@
-"""A law for all who drive the leaders of core without a server: a log entry takes every command that a leader proposes.
+"""Checks that every proposed command fits into a log entry, for tests that drive a leader without a server.
 
-Whole replicas need no such check: `server/leader/proposer.py` logs an error, and no test or simulation may end with
-one.
+Full replicas need no such check: `server/leader/proposer.py` logs an error, which fails the test or simulation.
 """
 
 from __future__ import annotations

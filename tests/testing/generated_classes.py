@@ -1,4 +1,4 @@
-"""Draws two releases of an actor class, for the checks of `callboard.testing.property_checks`."""
+"""Generates two releases of an actor class to test `callboard.testing.property_checks`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A running loop of asyncio keeps virtual time while somebody needs it; threads and sockets get the time they need."""
+"""Tests switching a running asyncio loop to virtual time, while threads and sockets still get real time."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ async def test_calls_do_not_time_out_while_a_socket_waits_for_an_answer(opened: 
 
 
 async def test_the_rest_of_a_large_answer_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "REST_S", 60)  # on a busy computer too
+    monkeypatch.setattr(module, "REST_S", 60)  # on a busy machine too
     large = b"x" * module.LARGE_BYTES + b"\n"
     async with virtual_time(), Connection() as connection, asyncio.timeout(YEAR_S):
         connection.writer.write(large + b"rest\n")

@@ -1,4 +1,4 @@
-"""Reaches those bounds of spec/guide/limits.md, with shortened limits, that no test of another subject reaches."""
+"""Tests the limits in spec/guide/limits.md that no other test reaches, usually with lower values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The cluster for applications' tests: it behaves as the real one, and the same each time."""
+"""Tests that the test cluster is deterministic and behaves like a real one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of a test cluster: what a simulator does to real replicas and hosts on virtual time."""
+"""Tests fault injection into a test cluster's replicas and hosts on virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of the simulated network, beside what test_contract.py asks of every wire. All times are virtual."""
+"""Tests simulated network faults on virtual time. test_contract.py covers the general transport contract."""
 
 from __future__ import annotations
 

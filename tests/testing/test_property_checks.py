@@ -1,4 +1,4 @@
-"""Laws for every class that can be registered, tried on drawn ones; and what users' checks of their own classes say."""
+"""Tests serialization invariants on generated classes, and the property checks offered to applications."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The event loop on virtual time runs programs as asyncio's does, and its processes behave as those of a system."""
+"""Tests that the virtual time loop behaves like asyncio's, and its simulated processes like real ones."""
 
 from __future__ import annotations
 

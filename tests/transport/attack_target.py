@@ -1,8 +1,8 @@
-"""A process with every kind of port that replicas and hosts have, for test_hostile_clients.py to attack.
+"""A process with every kind of replica and host port, for test_hostile_clients.py to attack.
 
-It has each port four times: with and without TLS, and with time-outs that are endless or short. It logs as `callboard
-serve` does. `python -m tests.transport.attack_target FOLDER` prints its ports as JSON, and serves until its input ends.
-While the file FOLDER/verbose exists, it logs each refusal and not only one a second.
+Each port exists four times: with and without TLS, and with short or unlimited timeouts. Logging matches `callboard
+serve`. `python -m tests.transport.attack_target DIRECTORY` prints the ports as JSON and serves until standard input
+closes. While DIRECTORY/verbose exists, rejection logs are not throttled.
 """
 
 from __future__ import annotations

@@ -157,7 +157,7 @@ async def test_a_method_that_awaits_something_cancelled_ends_its_call(world: Wor
 async def test_a_call_that_takes_too_long_ends_on_both_sides(world: World) -> None:
     endless = Endless()
     async with serving(world, unary={"Endless": endless.unary}) as channel:
-        while not endless.began.is_set():  # it does not on a computer that is too busy
+        while not endless.began.is_set():  # it does not on a machine that is too busy
             with pytest.raises(StatusError) as ended:
                 await channel.unary("/S/Endless", b"", timeout_ms=200)
         assert (ended.value.code, ended.value.sent) == (Code.DEADLINE_EXCEEDED, True)

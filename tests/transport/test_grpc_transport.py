@@ -1,4 +1,4 @@
-"""Effects on calls that only gRPC has."""
+"""Tests behavior specific to the gRPC transport."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def echo(message: bytes, _call: ServerCall) -> bytes:
 async def test_connections_ignore_proxies_and_name_a_server_without_tls(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Companies set these variables on all their computers, and gRPC obeys them."""
+    """Companies set these variables on all their machines, and gRPC obeys them."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
 
@@ -151,7 +151,7 @@ async def test_a_channel_keeps_no_connection_that_its_server_has_refused(tmp_pat
     await server.start()
     channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=expired)
     text = grpc_transport.NO_CONNECTION
-    while text == grpc_transport.NO_CONNECTION:  # a busy computer needs longer for the handshakes
+    while text == grpc_transport.NO_CONNECTION:  # a busy machine needs longer for the handshakes
         with pytest.raises(StatusError) as rejected:
             await channel.unary("/test.Echo/Say", b"", timeout_ms=60_000)
         text = rejected.value.text

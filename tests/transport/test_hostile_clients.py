@@ -1,5 +1,8 @@
-"""At each port of replicas and hosts a stranger costs a bounded number of files, seconds and lines of log, and what the
-stranger sends appears in the log only in quotes. Each attack is tried at each port."""
+"""Runs each attack against each replica and host port.
+
+An unauthenticated client must cost a bounded number of file descriptors, seconds and log lines, and its input must be
+quoted in logs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A certificate speaks for exactly one replica, host, client, operator or sidecar, or for nobody."""
+"""Tests that a certificate identifies at most one replica, host, client, operator or sidecar."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Listeners against callers that say nothing, and against a process without descriptors."""
+"""Tests listeners with silent clients and exhausted file descriptors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS of gRPC servers: every kind of key, and who is refused."""
+"""Tests TLS termination for gRPC servers: key types, rejected clients and limits."""
 
 from __future__ import annotations
 

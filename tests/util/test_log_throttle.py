@@ -1,4 +1,4 @@
-"""Warnings about something that goes on failing are due after a while, and then once a minute."""
+"""Tests that warnings about a persistent failure start after a delay and repeat once a minute."""
 
 from __future__ import annotations
 

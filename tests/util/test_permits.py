@@ -53,7 +53,7 @@ async def test_first_come_first_served() -> None:
 
 
 async def test_seeded_bug_without_turns_is_caught() -> None:
-    """A window that lets everybody in at once fails the first test's check."""
+    """A window that admits everybody fails the first test's check."""
 
     class Open(Permits):
         def _fits(self, count: int) -> bool:

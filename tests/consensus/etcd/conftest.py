@@ -1,6 +1,6 @@
-"""Real etcd clusters, one of each size for the tests of a file, which mend what they harm.
+"""Fixtures for real etcd clusters, shared within a module. Tests must undo the faults that they inject.
 
-Idle members use the processor too, so they do not stay until the end of the session.
+The fixtures are not session-scoped, because idle members also use CPU.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Replicas of the etcd engine in this process, each with its own cuttable way to a real etcd cluster."""
+"""In-process replicas of the etcd engine, each with its own breakable link to a real etcd cluster."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class EtcdReplicas(Cluster):
     async def compact(self, replica_id: str) -> None:
         """The leader writes the snapshot for all; etcd forgets its history as well."""
         written = False
-        while not written:  # on a busy computer a lease runs out, or etcd answers late
+        while not written:  # on a busy machine a lease runs out, or etcd answers late
             with suppress(EtcdUnreachable):
                 written = await self.engine(await self.leader()).write_snapshot()
         await asyncio.to_thread(self.etcd.compact)

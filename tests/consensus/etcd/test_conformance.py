@@ -1,4 +1,4 @@
-"""The etcd engine keeps the contract on an etcd cluster of three members."""
+"""Runs the engine conformance suite against a three-member etcd cluster."""
 
 from __future__ import annotations
 

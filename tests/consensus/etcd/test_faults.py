@@ -1,4 +1,4 @@
-"""Faults of etcd and of the way to it: members that die or stop, history that is compacted, leases that end."""
+"""Tests the etcd engine under member crashes, pauses, partitions, compaction and lease expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replicas refuse what is wrong at their start, and speak to etcd with TLS, users and several endpoints."""
+"""Tests the etcd engine's startup validation, TLS, authentication and endpoint selection."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""No outcome is ever wrong: two leaders over a store that loses requests, answers, and delays what it was sent.
+"""Tests proposal outcomes with two leaders and a store that drops and delays requests and responses.
 
-The store is a small model of etcd's transactions. `test_*_mutant_*` show that the check notices a broken proposer.
+The store is a small model of etcd transactions. The mutant tests show that the check catches a broken proposer.
 """
 
 from __future__ import annotations

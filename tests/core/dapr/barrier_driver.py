@@ -1,4 +1,4 @@
-"""Gives the commands of transcripts to the protocol of barrier rounds, and writes down its effects.
+"""Runs transcript commands against the barrier protocol and records its effects.
 
 Members live in the real replicated state, so incarnations and versions are those of a cluster.
 

@@ -1,8 +1,7 @@
-"""The barrier protocol in a model network: sidecars of both generations, slow links, faults, a check after every step.
+"""A model network for the barrier protocol, with old and new sidecars, slow links and faults.
 
-`BarrierNetwork` carries the protocol's effects out against model sidecars and has plain books of
-what was sent, written and acknowledged (harness/checkers/rounds.py). `PropertyViolation` names the property that a
-step broke.
+`BarrierNetwork` applies the protocol's effects to model sidecars and records what was sent, written and acknowledged
+(harness/checkers/rounds.py). It checks every step and raises `PropertyViolation` on a violation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Cases of the barrier protocol that transcripts do not show: misuse by the server, late and odd messages, batches."""
+"""Tests barrier protocol cases that transcripts omit: server misuse, late or unusual messages, and batching."""
 
 from __future__ import annotations
 

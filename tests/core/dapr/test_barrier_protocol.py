@@ -1,4 +1,4 @@
-"""Checks of sidecar messages: codes, texts, order, limits."""
+"""Tests sidecar message validation: status codes, error messages, check order and limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Dapr's ring: golden values, and hashes at the edges. tests/properties/reference/test_models.py has its properties."""
+"""Tests Dapr's hash ring with golden values and boundary hashes.
+
+Its property tests are in tests/properties/reference/test_models.py.
+"""
 
 from __future__ import annotations
 

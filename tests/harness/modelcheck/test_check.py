@@ -1,4 +1,4 @@
-"""The script tla/check checks what its caller names, or nothing."""
+"""Tests that tla/check checks exactly the requested model, or fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lint finds each way in which a module can let knowledge travel without a message."""
+"""Tests the TLA+ linter, which catches processes that read each other's state without a message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bad manifests get one line that names file, entry and field."""
+"""Tests that manifest errors name the file, entry and field in one line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reading what TLC prints: messages, values, configurations; and judging it."""
+"""Tests parsing of TLC messages, values and configurations, and the evaluation of results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The runner as a whole, with TLC itself, on a small specification of the tests' own."""
+"""Tests the model check runner end to end, with TLC and a small test specification."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, s
     assert runs["MCCounter"]["states_distinct"] == 8
     assert runs["MCCounter_ReachFull"]["violated"] == "NeverFull"
     assert runs["MCCounter_Live without fairness"]["violated"] == "Returns"
-    assert runs["never_starts_anew"]["violated"] == "Returns"
+    assert runs["never_starts_over"]["violated"] == "Returns"
     assert runs["MCCounter_Random"]["result"] == "pass"
     assert (tmp_path / "build" / "MCCounter.out").stat().st_size > 0
     assert json.loads((tmp_path / "build" / "results.json").read_text(encoding="utf-8")) == document

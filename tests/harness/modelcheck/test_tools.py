@@ -1,4 +1,4 @@
-"""A missing Java or TLC is named, with the remedy."""
+"""Tests the error messages for a missing Java or TLC."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The prover never proves what TLC refutes or refuses: small modules in which TLA+ is easy to misread."""
+"""Tests that the prover never proves what TLC refutes or rejects, using easily misread TLA+ modules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Placement.smt2 proves the page Placement: its actions are those of the page, and a dropped rule is noticed."""
+"""Tests that Placement.smt2 has the same actions as Placement.tla, and fails if a rule is dropped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The proofs read the modules as TLC does, and a rule that is dropped leaves a gap."""
+"""Tests that the prover interprets modules as TLC does, and fails if a rule is dropped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Actor classes and addresses that no call could reach are refused in one line, before a host starts."""
+"""Tests that invalid actor classes and addresses are rejected before a host starts."""
 
 from __future__ import annotations
 

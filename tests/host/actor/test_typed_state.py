@@ -1,4 +1,4 @@
-"""Persistent attributes of actors: loaded before the first turn, saved or undone after each."""
+"""Tests that persistent attributes load before the first turn, and are saved or rolled back after each turn."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class InModel(pydantic.BaseModel):
 
 
 class Cart(Actor):
-    """Made anew for each of the classes above."""
+    """Recreated for each of the classes above."""
 
     cart = persistent(InDataclass)
     reentrant = True

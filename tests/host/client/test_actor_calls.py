@@ -1,4 +1,4 @@
-"""Calls as applications make them: between actors, cancelled, streamed, beside a running turn, and too large."""
+"""Tests actor-to-actor, cancelled, streaming, interleaving and oversized calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a host keeps for a caller that reads slowly, or not at all."""
+"""Tests a host's buffering and backpressure for slow or stalled callers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Caller:
 
 
 class Actors:
-    """Answers calls by the name of their method: "large" and "small", at once or after a "slow" second; "stream"; those
+    """Answers calls by method name: "large" and "small", instantly or after a "slow" second; "stream"; those
     that "wait" for one that "wakes" them. `kept_bytes`: of results that were made."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Calls over gRPC: connections, routers, and tables that are old."""
+"""Tests calls over gRPC: connections, routers and stale tables."""
 
 from __future__ import annotations
 

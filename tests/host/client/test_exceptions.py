@@ -1,4 +1,4 @@
-"""Exceptions of actors keep class, text, plain values and traceback on their way to the caller."""
+"""Tests that an actor's exception reaches the caller with its class, message, attributes and traceback."""
 
 from __future__ import annotations
 

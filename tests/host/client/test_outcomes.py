@@ -1,5 +1,8 @@
-"""Every way in which a call can end without a result: the same error in the caller's host, in another one, and in
-`callboard.testing`; and `definite` exactly if the method did not begin."""
+"""Tests every way in which a call can fail.
+
+Local calls, remote calls and `callboard.testing` must raise the same error, and it must be `definite` if and only if
+the method did not start.
+"""
 
 from __future__ import annotations
 
@@ -236,7 +239,7 @@ async def ending(client: Client, expected: Ending) -> str:
 
 
 async def ending_as_expected(client: Client, expected: Ending) -> str:
-    """On a busy computer a host's answer may come after the caller's deadline: then another actor is called, since the
+    """On a busy machine a host's answer may come after the caller's deadline: then another actor is called, since the
     first one may still be busy with this call."""
     for _ in range(20):
         problem = await ending(client, expected)

@@ -1,4 +1,4 @@
-"""`batch_turns` beside deadlines, moves, timers and tasks. `test_atomic_turns` compares it with the model."""
+"""Tests `batch_turns` with deadlines, moves, timers and tasks. `test_atomic_turns` compares it with the model."""
 
 from __future__ import annotations
 

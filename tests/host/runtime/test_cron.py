@@ -1,4 +1,4 @@
-"""Times by the calendar, also where clocks are put forward and back."""
+"""Tests cron schedules, including daylight saving transitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A host that came back under its old address is called before it has a table: a pause for callers, not an error."""
+"""Tests that calls to a restarted host that has no table yet are retried instead of failing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reminders: at least once, under the owner's fence, never early, wherever the actor is."""
+"""Tests that reminders are delivered at least once, never early, and only by the actor's current owner."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class Hosts:
         Sleeper.woken, Sleeper.attempts, Sleeper.failures = [], [], 0
 
     def add(self, **reminders: int) -> LoneHost:
-        """One more, with a fence above the others'. It gets its slots at once."""
+        """One more, with a fence above the others'. It gets its slots immediately."""
         limits = RuntimeLimits(reminders=ReminderSettings(**reminders))
         fence = max((host.fence for host in self.hosts), default=0)
         host = LoneHost(Sleeper, Stuck, Deaf, store=self.store, limits=limits, fence=fence)

@@ -1,6 +1,6 @@
-"""Turns and last turns of actors that move: nobody cancels them, and nobody else waits for them.
+"""Tests that a moving actor finishes its turn and deactivation without delaying other actors.
 
-Calls that belong within or beside such a turn reach the actor at its former host; all others wait at its new one.
+Reentrant and interleaving calls reach the actor on its former host. All other calls wait on its new host.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class Talk(Actor):
     reentrant = True
     turns = 0
     most = 0
-    """Turns of all instances that ran at once."""
+    """Turns of all instances that ran concurrently."""
 
     async def on_activate(self) -> None:
         self.heard: list[str] = []

@@ -1,4 +1,4 @@
-"""A host's way to its replicas and into the cluster: what it waits for, when it goes elsewhere, and when it ends."""
+"""Tests how a host connects to replicas, joins, reconnects and stops."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ async def test_a_member_with_one_address_redials_it_and_waits_longer() -> None:
 
 async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store() -> None:
     """A deposed leader that still knows the host's former incarnation welcomes it, and names a former floor. The store
-    does not answer: the farewell of the former incarnation must not wait for that."""
+    does not answer: the deregistration of the former incarnation must not wait for that."""
     asked = asyncio.Event()
     former, newest = StoreOwnership("us/1", 0, 1), StoreOwnership("us/2", 2 << 32, 1)
 

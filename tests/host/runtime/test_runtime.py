@@ -1,4 +1,4 @@
-"""The runtime's promises, with the test in the place of the leader."""
+"""Tests the actor runtime's guarantees, with the test acting as the leader."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Worker(Actor):
     async def work(self, door: str) -> str:
         """Until the door opens."""
         me = self.context.actor_id
-        assert me not in Worker.inside, "two turns at once"
+        assert me not in Worker.inside, "two turns concurrently"
         Worker.inside.add(me)
         try:
             await self._door(door)
@@ -68,7 +68,7 @@ class Worker(Actor):
     @method
     async def quick(self) -> str:
         me = self.context.actor_id
-        assert me not in Worker.inside, "two turns at once"
+        assert me not in Worker.inside, "two turns concurrently"
         return "quick"
 
     @method
@@ -89,7 +89,7 @@ class Worker(Actor):
     @method
     async def tick_every(self, period_ms: int) -> None:
         async def tick() -> None:
-            assert self.context.actor_id not in Worker.inside, "two turns at once"
+            assert self.context.actor_id not in Worker.inside, "two turns concurrently"
             Worker.told.append("tick")
 
         self.context.start_timer("t", tick, due_ms=period_ms, period_ms=period_ms)
@@ -309,7 +309,7 @@ async def test_no_effect_passes_a_shut_gate(caplog: pytest.LogCaptureFixture) ->
 
 
 async def test_no_method_begins_after_its_right() -> None:
-    """The host was stopped while it activated the actor: the method surely did not run, and the client asks again."""
+    """The host was stopped while it activated the actor: the method definitely did not run, and the client retries."""
     host = host_of(Sleepy)
     call = await host.begin(host.actor(Sleepy).quick())
     compute(LATE_MS)
@@ -345,7 +345,7 @@ async def test_a_timer_that_is_replaced_just_as_it_is_due_does_not_fire() -> Non
     host = host_of()
     await host.actor(Worker).tick_every(100)
     await host.begin(host.actor(Worker).put_off_ticks(50, 1000))
-    compute(100)  # the busy loop finds both due at once
+    compute(100)  # the busy loop finds both due together
     await advance(500)
     assert Worker.told == []
     await advance(600)

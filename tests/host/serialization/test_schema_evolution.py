@@ -1,6 +1,6 @@
-"""Two releases of an application run beside each other. Values with newer fields pass through hosts of the older one.
+"""Tests that fields added by a newer application release survive hosts that run an older one.
 
-Each path of a value is tried: into the state, out of it, and from one actor to another one.
+The tests cover values that are saved, loaded and passed between actors.
 """
 
 from __future__ import annotations

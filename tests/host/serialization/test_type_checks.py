@@ -1,6 +1,8 @@
-"""Whatever is annotated comes back equal, or is refused with the name of the field: when the class is registered, or,
-if that depends on the value, when the value is saved or sent. tests/testing/test_property_checks.py tries drawn
-classes."""
+"""Tests that annotated values either round-trip or are rejected with the field name.
+
+Rejection happens at registration or, if it depends on the value, on save or send. tests/testing/test_property_checks.py
+covers generated classes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions of the application fail if another host has the actor, and keep other hosts out until they end."""
+"""Tests that `fence_check` fails a stale owner's transaction, and blocks other hosts until a transaction ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job that ends its reminder in its own transaction counts once, however the transaction and the handler end."""
+"""Tests that a job that finishes its reminder in its own transaction takes effect exactly once."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def _after_setting_itself_again(ending: Callable[[Job], Awaitable[None]]) -> Non
         await _sets_itself_again(job)
         await ending(job)
 
-    ENDS[f"anew and {ending.__name__}"] = both
+    ENDS[f"reschedules and {ending.__name__}"] = both
 
 
 for each in (commits, rolls_back_silently, gives_up_and_commits_late):
@@ -254,7 +254,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
     assert {name: await job.add(0) for name, job in jobs.items()} == once, "the activation knows what is stored"
     assert [await job.add(1) for job in jobs.values()] == [2] * len(ENDS), "and its version"
     left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
-    successors = {"anew and commits", "anew and commits_twice_without_state"}
+    successors = {"reschedules and commits", "reschedules and commits_twice_without_state"}
     successors |= {"rolls_back_and_sets_itself_again", "commits_and_sets_itself_again"}
     assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
     assert [each.attempts for each in left] == [0] * (len(ENDS) - 1 if period_ms else len(successors))

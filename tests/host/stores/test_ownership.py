@@ -1,4 +1,4 @@
-"""StoreHasOneCluster: placement clusters one after the other, or two that live at once, in front of one state store."""
+"""Tests StoreHasOneCluster with successive and concurrent clusters that use one state store."""
 
 from __future__ import annotations
 

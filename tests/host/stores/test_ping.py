@@ -1,4 +1,4 @@
-"""A ping tells a broken link to the store from an application that holds a lock."""
+"""Tests that a ping distinguishes a broken store connection from a lock held by the application."""
 
 from __future__ import annotations
 

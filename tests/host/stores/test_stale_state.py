@@ -1,4 +1,4 @@
-"""An activation that may remember something else than its store has ends after its turn; the next call loads anew."""
+"""Tests that an activation whose state may differ from the store ends after its turn, forcing a reload."""
 
 from __future__ import annotations
 

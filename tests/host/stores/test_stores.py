@@ -1,4 +1,4 @@
-"""All state stores do the same (store_scenarios.py), and say in one line what is wrong with what they stand on."""
+"""Runs store_scenarios.py against every state store, and tests how each reports database failures."""
 
 from __future__ import annotations
 

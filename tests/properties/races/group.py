@@ -1,4 +1,4 @@
-"""Real replicas on held engines and wires: the base of the machines for servers."""
+"""Base for server race machines: real replicas whose engine and transport operations can be suspended."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Stops the awaits of the code under test: a store, an engine and a wire hold each access until the test lets it go.
+"""Store, engine and transport wrappers that suspend operations until the test releases them.
 
-All three wrap the real thing, and share one `Gate`. An access passes the gate at once, unless its kind is `held`.
+All three wrap real implementations and share one `Gate`. An operation passes immediately unless its kind is `held`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A real client and the real ends of its streams, with hosts whose answers the machine decides."""
+"""Race tests for a real client and its call streams, with scripted host responses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ STREAMED = 3
 
 
 class Callers(Machine):
-    """A call runs at most once, gets its own reply, and surely did not run if its error says so. It fails only for a
+    """A call runs at most once, gets its own reply, and did not run if its error says so. It fails only for a
     cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's
     `TableSource`."""
 

@@ -1,4 +1,4 @@
-"""Parts of the consensus engines, while their questions are answered late, twice or never."""
+"""Race tests for consensus engine components with late, duplicate and missing responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whole hosts of one process, which start and stop in any order."""
+"""Race tests for hosts in one process that start and stop in any order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.cart import Cart
 
 
 class SharedStore(MemoryStore):
-    """Opens and closes at once, and says so when the test lets it."""
+    """Opens and closes immediately, and says so when the test lets it."""
 
     def __init__(self, gate: Gate) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The runtime of one host, while calls, turns, accesses to the store and rights begin and end in any order."""
+"""Race tests for one host's runtime, interleaving calls, turns, store operations and grant changes."""
 
 from __future__ import annotations
 
@@ -291,7 +291,7 @@ async def test_a_write_that_arrives_between_the_next_load_and_save_costs_no_call
 
 
 class Page(Actor):
-    """Keeps bytes, and accesses them by several tasks at once."""
+    """Keeps bytes, and accesses them from several concurrent tasks."""
 
     @method(interleave=True)
     async def load(self, _number: int) -> None:
@@ -416,7 +416,7 @@ class Turns(OneHost):
 
     async def turn(self, worker: Worker, kind: str) -> None:
         name = worker.context.actor_id
-        self.require(name not in self.running, f"actor {name} runs two turns at once")
+        self.require(name not in self.running, f"actor {name} runs two turns concurrently")
         self.running.add(name)
         try:
             await self.gate.access(kind, nothing)

@@ -1,4 +1,4 @@
-"""Real replicas, while proposals end in any order, leaders change, and streams are slow or break."""
+"""Race tests for real replicas with reordered proposals, leader changes and slow or broken streams."""
 
 from __future__ import annotations
 
@@ -364,7 +364,7 @@ class HostStreams(Group):
 
 @pytest.fixture
 def _small_relays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The relays of one script write more than may wait at once."""
+    """The relays of one script write more than the queue holds."""
     monkeypatch.setattr(relay, "WAITING_BYTES", 1000)
 
 

@@ -1,4 +1,4 @@
-"""Real replicas and sidecars that acknowledge every order, while leaders change and streams are slow."""
+"""Race tests for real replicas and sidecars during leader changes and with slow streams."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Sidecars(Group):
         yield from super().events()
         for number in range(3):
             for name in (name for name, replica in self.replicas.items() if replica.leads()):
-                yield "a sidecar connects anew", f"{number} to {name}", partial(self._connect, number, name)
+                yield "a sidecar reconnects", f"{number} to {name}", partial(self._connect, number, name)
             if number in self.sidecars:
                 yield "a sidecar disconnects", number, self.sidecars[number][1].cancel
 

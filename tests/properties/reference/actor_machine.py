@@ -1,7 +1,7 @@
-"""The actor runtime over the real host machine, on virtual time, beside `spec.model.actors`.
+"""Compares the actor runtime and host protocol with `spec.model.actors`, on virtual time.
 
-The test is the leader (`tests.host.lone_host`) and the callers; turns begin and end as drawn. After every step each
-call has the outcome that it has in the model, and the same calls run inside the same actors.
+The test acts as the leader (`tests.host.lone_host`) and the callers. After every step, call outcomes and running calls
+must match the model.
 """
 
 from __future__ import annotations

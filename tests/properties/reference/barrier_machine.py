@@ -1,7 +1,6 @@
-"""The barrier machine beside `spec.model.barrier`, in walks whose seeds Hypothesis draws: after each event both say the
-same.
+"""Compares the barrier protocol with `spec.model.barrier` after each event of a random walk.
 
-The network checks BarrierOrder, TableAgreement, TableMonotonic, SlowHostIsolation and Convergence besides.
+The network also checks BarrierOrder, TableAgreement, TableMonotonic, SlowHostIsolation and Convergence.
 """
 
 from __future__ import annotations

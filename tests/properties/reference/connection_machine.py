@@ -1,6 +1,7 @@
-"""The connection of a host to replicas that freeze, end, forget, and lose messages.
+"""Tests a host's connection to replicas that freeze, crash, lose state and drop messages.
 
-Its leader only knows members and farewells. When the faults are over, the host is a member, or has left: `Convergence`.
+The model leader tracks only members and deregistrations. After faults stop, the host must be a member or have left
+(`Convergence`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Leaders and hosts of policy `exclusive` beside `spec.model.exclusive`, in walks whose seeds Hypothesis draws."""
+"""Compares leaders and hosts of policy `exclusive` with `spec.model.exclusive` in random walks."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The network of tests/core with `spec.model.exclusive` beside it: every party has a shadow that hears what it hears.
+"""Extends the tests/core network with a shadow from `spec.model.exclusive` for each participant.
 
-The replicated state and the hosts must be what their shadows are, after every event. A leader may do less than its
-shadow allows, never more: what it confirms, buries, answers and grants is checked when it does it.
+A shadow receives the same inputs. The replicated state and the hosts must match their shadows after every event. A
+leader may do less than its shadow allows, but never more.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class ShadowedNetwork(ProtocolNetwork):
             ):
                 shadow.deregistrations.add(
                     deregistration.incarnation
-                )  # walks lose hellos, and then a farewell proves nothing
+                )  # walks lose hellos, and then a deregistration proves nothing
         super().tell_leader(leader_epoch, event)
 
     def _carry_out_leader(self, leader_epoch: LeaderEpoch, effect: LeaderEffect) -> None:

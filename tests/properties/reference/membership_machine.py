@@ -1,9 +1,9 @@
-"""The replicated state machine beside `spec.model.membership`.
+"""Compares the replicated state machine with `spec.model.membership`.
 
-The log is a list; one replica applies each entry at once, another lags, both crash and restart from snapshots. Limits
-of sessions are small here, so that they are reached. Checked after every step: ApplyOnce, GenerationExact,
-ReplicaAgreement, LinearizableMembership (each answer is the model's at its place in the log), DurableMembership (a
-restart from a snapshot and the log after it is where it was before).
+The log is a list. One replica applies entries immediately, another lags, and both crash and restart from snapshots.
+Session limits are low so that tests reach them. Every step checks ApplyOnce, GenerationExact, ReplicaAgreement,
+LinearizableMembership (each response matches the model at its log position) and DurableMembership (a restart recovers
+the same state).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Examples in which Hypothesis machines show seeded bugs that take long to find.
+"""Recorded Hypothesis examples for seeded bugs that take long to find.
 
-`make test` tries the recorded example of a bug first. If the example shows the bug no more, since the machine has
-changed, the machine searches as long as it takes. Then this command records all examples anew:
+`make test` tries the recorded example of a bug first. If it no longer reproduces the bug because the machine has
+changed, the test falls back to a full search. To record all examples again, run:
 
     python -m tests.properties.reference.recorded_examples
 """
@@ -22,7 +22,7 @@ from tests.seeded_bugs.detectors import REQUIRED_DETECTORS, Limits, machine_of
 
 FILE = Path(__file__).with_name("recorded_examples.json")
 LONG_S = 0.5
-"""Processor time of a search after which its example is worth to be recorded."""
+"""Minimum CPU time of a search for its example to be recorded."""
 
 
 def shows(bug: Bug) -> bool:

@@ -1,7 +1,7 @@
-"""Logs of several placement clusters and two state stores beside `spec.model.stores`.
+"""Compares several clusters that share two state stores with `spec.model.stores`.
 
-Hosts do what real ones do: they say which floor they found, and set the one of their welcome. Every fence that a
-cluster ever granted is tried again after each change, as zombies would.
+Like real hosts, the hosts report the store's ownership record and write the one from their welcome. After each change,
+every fencing token ever granted is retried, as a stale host would.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class StoreMachine(SideBySide):
     @precondition(lambda self: len(self.logs) < CLUSTERS_MAX)
     @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)), takes_store=st.booleans())
     def cluster_begins(self, generation: int, takes_store: bool) -> None:
-        """Made anew, on another engine, restored, or after its clock was put back."""
+        """Recreated, on another engine, restored, or after its clock was put back."""
         log = Log(Cluster(may_take=takes_store))
         log.apply(StartEpoch("r", str(len(self.logs) + 1)))
         if generation:

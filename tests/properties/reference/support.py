@@ -1,4 +1,4 @@
-"""The base of all state machines in this directory: it counts their work, and tells Hypothesis what they aim at."""
+"""Base for the state machines in this directory. It counts their work and sets Hypothesis targets."""
 
 from __future__ import annotations
 

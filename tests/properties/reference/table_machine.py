@@ -1,8 +1,7 @@
-"""Slot tables, their deltas and those who hold them, beside `spec.model.exclusive`, `slots` and `deltas`.
+"""Compares slot tables, deltas and their receivers with `spec.model.exclusive`, `slots` and `deltas`.
 
-A native namespace changes through the real `apply`; a leader's feed sends deltas to hosts, which get
-lost, damaged, repeated and out of order. The model has the same members and rights (rules S2 to S6), and says which
-facts each version consists of.
+The real `apply` changes a namespace, and the leader's deltas are lost, corrupted, duplicated and reordered. The model
+tracks the same members and grants (rules S2 to S6) and defines the content of each version.
 """
 
 from __future__ import annotations
@@ -171,7 +170,7 @@ class TableMachine(SideBySide):
             agree("MinimalMovement", moves, True)
             slots = zip(then.owners, now.owners, then.since, now.since, strict=True)
             renewed = [slot for slot, (old, new, since, later) in enumerate(slots) if old == new and since != later]
-            agree("MinimalMovement", renewed, [])  # an owner that stays gets its slot anew
+            agree("MinimalMovement", renewed, [])  # an owner that stays gets its slot again
 
     def _owners(self, kind: str) -> list[int]:
         return list(self.namespace.tables[kind].owners)

@@ -1,4 +1,4 @@
-"""Runs drawn turns on real hosts and stores beside `spec.model.turns`, with failures and lost responses."""
+"""Compares generated turns on real hosts and stores with `spec.model.turns`, under failures and lost responses."""
 
 from __future__ import annotations
 

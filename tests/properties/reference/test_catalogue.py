@@ -1,4 +1,4 @@
-"""The catalogue of properties is the one that the code makes, and notices when it is not."""
+"""Tests that the property catalogue is current, and that drift is detected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Implementation and models side by side after every step, and all seeded bugs that a machine has to find.
+"""Runs the reference model machines, and checks that they catch their seeded bugs.
 
 A failure prints the steps that lead to it, and `@reproduce_failure(...)`; the seed of the run is at the top of pytest's
 output (`--hypothesis-seed`).

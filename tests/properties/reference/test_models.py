@@ -1,4 +1,4 @@
-"""Models that need no machine: rings and leases, beside the implementation."""
+"""Compares rings and lease deadlines with their stateless reference models."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The registry of seeded bugs, and its command. That bugs are found is shown by the tests of each finder."""
+"""Tests the seeded bug registry and its command. Each detector's own tests show that it catches bugs."""
 
 from __future__ import annotations
 

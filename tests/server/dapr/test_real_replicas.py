@@ -1,4 +1,4 @@
-"""Simulated sidecars of both generations at real replicas."""
+"""Tests simulated old and new sidecars against real replicas."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from harness.dapr.tables import TableHost, build_tables
 from spec.model import ring
 
 LONG_TIMEOUTS = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
-"""For a computer that is busy with other tests: neither time-out is what this test is about."""
+"""For a machine that is busy with other tests: neither time-out is what this test is about."""
 QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_pause_s=0.1)
 
 
@@ -74,7 +74,7 @@ async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_l
 @pytest.mark.process
 async def test_half_close_ends_the_stream_whatever_is_being_written(tmp_path: Path) -> None:
     """Sidecars that half-close with their first message race the server's first orders; none may be left waiting."""
-    patient = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy computer, 100 first messages take long
+    patient = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy machine, 100 first messages take long
     async with Cluster(1, "memory", directory=tmp_path, flags=patient) as cluster:
         connector = Connector(tuple(cluster.addresses))
 

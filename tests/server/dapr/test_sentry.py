@@ -1,4 +1,4 @@
-"""Certificates from Sentry, which this file's `Sentry` stands for: the same call over TLS with an Ed25519 key."""
+"""Tests obtaining certificates from a fake Sentry that serves the same RPC over TLS with an Ed25519 key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The placement service as sidecars see it: orders, statuses, texts, and that one bad stream harms no other."""
+"""Tests the Dapr placement service: orders, status codes, error messages and isolation of bad streams."""
 
 from __future__ import annotations
 
@@ -263,7 +263,7 @@ async def test_a_stream_that_does_not_read_is_cut_when_others_wait_for_the_windo
 async def test_an_unexpected_error_in_the_log_does_not_leave_a_namespace_standing_still(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The epoch is taken anew, and the sidecar that comes back is served."""
+    """A new epoch starts, and the sidecar that comes back is served."""
     report = report_of("10.0.0.1:50002", "Cart")
     async with serving() as replica, sidecar(replica.grpc_port) as hand:
         original, failures = replica.engine.propose, [ZeroDivisionError("a bug")]

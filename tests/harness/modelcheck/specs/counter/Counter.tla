@@ -1,5 +1,5 @@
 ------------------------------ MODULE Counter ------------------------------
-(* A host counts what a server sends, up to 3, and then starts anew. *)
+(* A host counts what a server sends, up to 3, and then starts over. *)
 EXTENDS Naturals
 
 CONSTANTS Limit
