@@ -15,7 +15,12 @@ from callboard.util.permits import Permits
 
 SURROUNDINGS = ("callboard.testing.", "callboard.testing.network", "callboard.testing.links")
 """The modules of the simulated log and network, which no test stops."""
-LINGERING = ("TurnExecutor._check_ended", "BatchedLog._write", "LeaderRunner._take_repeated")
+LINGERING = (
+    "TurnExecutor._check_ended",
+    "BatchedLog._write",
+    "LeaderRunner._take_repeated",
+    "AdmissionQueue._admit_batch",
+)
 """Timers that nobody keeps: they fire once and soon, and then do nothing or write a last line of the log."""
 TIMEOUT_S = 30
 """For a task that is ending. Only a task that stays reaches it."""

@@ -36,7 +36,7 @@ class Group(Machine):
 
     names: ClassVar[tuple[str, ...]] = ("r1", "r2")
     host_service: ClassVar = HostServiceSettings(slot_bits=4, handoff=HANDOFF)
-    lingering = ("_write", "_take_repeated")
+    lingering = ("_write", "_take_repeated", "_admit_batch")
 
     async def begin(self) -> None:
         self.deaf: str | None = None
@@ -59,6 +59,8 @@ class Group(Machine):
                 engine=SimulatedEngine(make=self._engine),
             )
             self.replicas[name] = Replica(settings, self.system(name))
+            # Only the script changes the leader, so held proposals must not make a replica step down.
+            vars(self.replicas[name].fitness)["_publish"] = lambda _problems: None
             await self.replicas[name].start()
             at_end(self.replicas[name].stop)
         self.log.elect("r1")
