@@ -73,3 +73,19 @@ def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(
     for witness in names[:2]:
         policy.observe(witness, HealthReport(unreached=(names[-1],)), 10_000)
     assert policy.find_lone_accuser(names[-1]) is not None
+
+
+@pytest.mark.parametrize("leader_stalls", [False, True])
+def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls: bool) -> None:
+    state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
+    state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, "h:1", ("A",), n) for n in "abc")))
+    policy = DrainPolicy(state.native["n"], is_enabled=True)
+    policy.follow(policy.namespace, 0)
+    for now_ms in range(0, 10_000, 1000):
+        policy.observe("a", HealthReport(faults=(HostFault.LEASE,)), now_ms)
+        if leader_stalls:
+            policy.note_stall(now_ms)
+        else:
+            policy.observe("b", HealthReport(), now_ms)
+            policy.observe("c", HealthReport(), now_ms)
+    assert policy.decide(10_000) == ([] if leader_stalls else [AutoDrain("a", HostFault.LEASE)])

@@ -307,7 +307,7 @@ async def test_a_leader_sends_few_hosts_on_in_a_second(monkeypatch: pytest.Monke
         assert len(service._sent_on) == 2
 
 
-async def test_redirects_slow_down_while_followers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redirects_pause_while_followers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
         leader = cluster.log.leader or ""
         service = cluster.replicas[leader]._host_service
@@ -319,7 +319,10 @@ async def test_redirects_slow_down_while_followers_are_saturated(monkeypatch: py
         assert len(service._host_streams) > 1
         monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         cluster.processes[leader].call(service._shed_hosts)
-        assert len(service._sent_on) == 1
+        assert not service._sent_on
+        monkeypatch.setattr("callboard.server.leader.fitness.FitnessMonitor._is_saturated", lambda _: False)
+        await cluster.advance(4000)
+        assert service._sent_on
 
 
 async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkeypatch: pytest.MonkeyPatch) -> None:

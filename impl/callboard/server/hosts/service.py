@@ -56,7 +56,7 @@ DIRECT_HOSTS_MAX = 10
 """A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
 the leader takes for relayed ones."""
 REDIRECTS_PER_SECOND = 20
-"""The highest rate. A new stream costs a relay as much as many renewals, so the rate drops to one while all followers
+"""The highest rate. A new stream costs a relay as much as many renewals, so the rate drops to zero while all followers
 are saturated or unfit, and then rises by one each second."""
 GATHERED_PART_OF_TICK = 0.4
 """For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
@@ -319,7 +319,7 @@ class HostService:
         self._sending_on = None
         own = [each for each in self._host_streams if each.is_of_leader]
         others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - DIRECT_HOSTS_MAX)]
-        self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 1
+        self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 0
         for host_stream in others[: self._redirect_rate]:
             self._sent_on[host_stream.host] = None
             if len(self._sent_on) > self._settings.streams_max:
