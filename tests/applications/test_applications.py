@@ -19,7 +19,7 @@ from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text
 
 
-async def test_an_answer_goes_on_without_its_reader_and_its_host_until_it_is_stopped() -> None:
+async def test_an_answer_survives_reader_and_host_loss_until_stopped() -> None:
     async with ActorTestCluster(actors=[Chat], hosts=2) as cluster:
         chat = cluster.client.actor(Chat, "alice", timeout_ms=60_000)
         number = await chat.ask("why?")
@@ -63,7 +63,7 @@ async def test_a_job_that_is_submitted_again_has_one_result(database_server: Pos
             assert await Job.pool.fetchval("SELECT count(*) FROM result") == 1
 
 
-def test_the_judgement_finds_each_kind_of_wrong_change() -> None:
+def test_the_checker_detects_each_kind_of_incorrect_change() -> None:
     seen = Seen()
     seen.changes = {ANSWERED: {"kept", "lost", "twice"}, REJECTED: {"kept", "done", "perhaps"}, UNKNOWN: {"perhaps"}}
     assert seen.wrong(["kept", "twice", "twice", "done", "perhaps"]) == {

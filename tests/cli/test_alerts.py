@@ -63,7 +63,7 @@ async def restart(cluster: ActorTestCluster, replica: str) -> None:
     await cluster.until(lambda: any(each.leads() for each in cluster.replicas.values()), "a replica leads")
 
 
-async def test_lost_hosts_are_logged_and_alerted_also_after_all_replicas_have_restarted() -> None:
+async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_restarted() -> None:
     async with three_replicas() as cluster:
         with capture_logs() as lines:
             for _ in range(3):
@@ -162,7 +162,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
     assert list_skipped_checks(found)[-1].startswith("further actor types without hosts in namespace default")
 
 
-async def test_alerts_of_ill_hosts() -> None:
+async def test_unhealthy_host_alerts() -> None:
     async with three_replicas() as cluster:
         scrapes: dict[str, list[Scrape]] = {"raises": [], "blocks": []}
         for kind, found in scrapes.items():
@@ -201,7 +201,7 @@ async def test_alerts_of_ill_hosts() -> None:
     assert find_firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
 
 
-async def test_alerts_of_leaders_waits_and_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_replicas(handoff=LONG_TIMEOUTS) as cluster:
         scrapes = [metrics(cluster)]
         for leader in ("replica-2", "replica-1", "replica-2", "replica-1"):

@@ -84,7 +84,7 @@ async def test_all_processes_accept_the_certificates_as_they_are_printed(server:
             assert done.returncode == 0, done.stderr
 
 
-def test_each_certificate_speaks_for_its_owner_and_issues_no_others(tmp_path: Path) -> None:
+def test_each_certificate_identifies_its_owner_and_is_not_a_ca(tmp_path: Path) -> None:
     made(tmp_path, *EVERYBODY, "--address", "replica-1=10.0.0.1", "--address", "replica-1=r1.example", "--days", "3")
     found: set[Identity] = set()
     for file in tmp_path.glob("*.pem"):
@@ -143,7 +143,7 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
         ),
     ],
 )
-def test_wrong_options_make_nothing(options: tuple[str, ...], text: str, tmp_path: Path) -> None:
+def test_invalid_options_create_no_files(options: tuple[str, ...], text: str, tmp_path: Path) -> None:
     assert text in " ".join(made(tmp_path / "new", *options, code=2).split())
     assert not (tmp_path / "new").exists()
 

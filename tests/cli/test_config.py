@@ -30,7 +30,7 @@ def check(tmp_path: Path, text: str, **environment: str) -> Result:
     return CliRunner().invoke(main, ["config", "check", str(file)], env=environment)
 
 
-def test_a_file_stands_for_flags_and_the_environment_takes_precedence(tmp_path: Path) -> None:
+def test_a_config_file_sets_flags_and_the_environment_takes_precedence(tmp_path: Path) -> None:
     result = check(tmp_path, WHOLE, CALLBOARD_SERVE_PORT="7001", CALLBOARD_SERVE_DATA_DIR="OTHER")
     assert result.exit_code == 0, result.output
     assert [line.split(maxsplit=1)[-1].strip() for line in result.stdout.splitlines()] == [
@@ -62,14 +62,14 @@ def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
         ("port 1", "r1.toml is not valid TOML"),
     ],
 )
-def test_slips_name_file_key_and_value(tmp_path: Path, line: str, text: str) -> None:
+def test_config_errors_name_file_key_and_value(tmp_path: Path, line: str, text: str) -> None:
     result = check(tmp_path, f"{line}\n{WHOLE}")
     assert (result.exit_code, result.stdout) == (2, "")
     assert text in result.stderr
     assert "Usage: callboard serve" not in result.stderr
 
 
-def test_a_flag_that_was_appended_below_a_table_is_named(tmp_path: Path) -> None:
+def test_a_flag_that_was_appended_below_a_table_is_reported(tmp_path: Path) -> None:
     result = check(tmp_path, WHOLE + "await-restore = true")
     assert result.exit_code == 2
     assert "r1.toml: move await-restore above the line [initial-cluster]" in result.stderr
@@ -81,7 +81,7 @@ def test_equal_ports_are_accepted_if_the_listeners_do_not_meet(tmp_path: Path, l
     assert result.exit_code == 0, result.output
 
 
-def test_a_variable_with_a_slip_in_its_name_is_named(tmp_path: Path) -> None:
+def test_a_misspelled_environment_variable_is_reported(tmp_path: Path) -> None:
     with capture_logs() as logs:
         result = check(tmp_path, "\ufeff" + WHOLE, CALLBOARD_SERVE_LEESE="9s")  # as Windows' editors begin a file
     assert result.exit_code == 0, result.output

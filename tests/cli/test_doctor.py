@@ -97,7 +97,7 @@ async def says(addresses: Sequence[str], code: int, *expected: str, flags: Seque
         raise AssertionError(f"{error}; the last answer is {last}") from None
 
 
-async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
+async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path) -> None:
     cluster = Cluster(3, directory=tmp_path)
     first, second, third = cluster.servers
     one_known = [cluster.addresses[0]]
@@ -157,7 +157,7 @@ async def test_troubles_of_replicas_and_two_at_once(tmp_path: Path) -> None:
         await cluster.close()
 
 
-async def test_three_troubles_of_one_replica(tmp_path: Path) -> None:
+async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> None:
     with mount_small_disk(tmp_path / "replica-1" / "data"):
         (tmp_path / "replica-1" / "data" / "lost+found").write_bytes(bytes(39 << 19))  # half a MiB stays free
         cluster = Cluster(1, directory=tmp_path)
@@ -200,7 +200,7 @@ def certify(
     return flags
 
 
-async def test_troubles_of_certificates(tmp_path: Path) -> None:
+async def test_doctor_reports_certificate_faults(tmp_path: Path) -> None:
     ca, cluster = CertificateAuthority(), Cluster(3, directory=tmp_path)
     flags = certify(ca, tmp_path / "operator", OperatorIdentity("ops"))
     first, second, third = cluster.servers
@@ -237,7 +237,7 @@ async def host_process(cluster: Cluster, directory: Path) -> AsyncIterator[HostP
         ports.release()
 
 
-async def test_troubles_of_hosts(tmp_path: Path) -> None:
+async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
     async with (
         Cluster(1, directory=tmp_path, flags=["--lease=20s", "--failure-timeout=60s"]) as cluster,
         host_process(cluster, tmp_path) as frozen,
@@ -336,7 +336,7 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
         (3, "etcd has to run", 2, 1, True),
     ],
 )
-def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_cannot_serve(
+def test_doctor_reports_an_outage_only_if_unreached_replicas_cannot_serve(
     *, size: int, engine_needs: str, answering: int, down: int, is_known: bool
 ) -> None:
     health = admin_pb2.Health(peers=[admin_pb2.Peer(replica_id=f"r{number}") for number in range(size)])
@@ -348,7 +348,7 @@ def test_doctor_reports_an_outage_only_if_the_replicas_that_it_has_not_heard_can
 
 
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
-def test_one_replica_that_awaits_a_restore_does_not_speak_for_its_group(epoch: int, applied: int) -> None:
+def test_one_replica_awaiting_a_restore_does_not_determine_group_status(epoch: int, applied: int) -> None:
     follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
     follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
@@ -374,7 +374,7 @@ def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_resto
     assert "if the cluster is new" in summarize(found)
 
 
-def test_the_failed_writes_of_a_former_leader_are_no_outage() -> None:
+def test_the_failed_writes_of_a_former_leader_are_not_an_outage() -> None:
     health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"], epoch_writes_fail=True)
     former = admin_pb2.StatusReply(replica_id="r1", leader="r2", health=health)
     leader = admin_pb2.StatusReply(replica_id="r2", leader="r2", leading=True)
@@ -416,14 +416,14 @@ def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_i
         ("operator ada", "operator", False),
     ],
 )
-def test_the_refusals_of_an_operators_command_are_no_finding(caller: str, role: str, *, is_finding: bool) -> None:
+def test_rejected_operator_commands_are_not_findings(caller: str, role: str, *, is_finding: bool) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
     reply.health.rejections.add(caller=caller, reason="rejected", role=role, count=23)
     found = DiagnosticReport([ReplicaReport("h:1", reply)])
     assert (len(diagnose(found)), len(list_recent_events(found))) == (is_finding, not is_finding)
 
 
-def test_one_attempt_that_each_replica_has_refused_is_no_finding() -> None:
+def test_one_attempt_rejected_by_every_replica_is_not_a_finding() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leading=name == "r1") for name in ("r1", "r2", "r3")]
     for reply in replies:
         reply.health.rejections.add(caller="host default/h1", reason="it has another store", role="host", count=1)
@@ -450,7 +450,7 @@ def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, com
 @pytest.mark.parametrize(
     ("alarms", "begin"), [("", "No replica leads"), ("NOSPACE", "etcd has raised the alarm NOSPACE")]
 )
-def test_on_etcd_a_confirmed_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
+def test_on_etcd_a_linearizable_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     found = DiagnosticReport([ReplicaReport("h:1", reply)])
     assert summarize(found).startswith("The cluster is not serving: no replica leads")
@@ -497,7 +497,7 @@ def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
 @pytest.mark.parametrize("needs", ["", "etcd"])
 @pytest.mark.parametrize("second", ["r1", "r2"])
 @pytest.mark.parametrize("its_cluster", ["a", "b", ""])
-def test_separate_clusters_are_not_taken_for_one(needs: str, second: str, its_cluster: str) -> None:
+def test_separate_clusters_are_not_mistaken_for_one(needs: str, second: str, its_cluster: str) -> None:
     def report(address: str, name: str, cluster: str) -> ReplicaReport:
         reply = admin_pb2.StatusReply(replica_id=name, engine_needs=needs, leading=True, cluster_id=cluster)
         return ReplicaReport(address, reply)
@@ -530,7 +530,7 @@ async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it
     assert not contact.list_persistent()
 
 
-def test_doctor_says_what_it_has_seen_and_no_more() -> None:
+def test_doctor_reports_only_what_it_observed() -> None:
     leader = ReplicaReport("r1:1", admin_pb2.StatusReply(replica_id="r1", leading=True))
     found = DiagnosticReport([leader], handoff=admin_pb2.HandoffReply())
     well = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
@@ -564,7 +564,7 @@ class Report(Actor):
     async def on_reminder(self, name: str, payload: bytes) -> None: ...
 
 
-async def test_reminders_that_end_their_hosts() -> None:
+async def test_doctor_reports_reminders_that_crash_hosts() -> None:
     store = MemoryStore()
     deadly = Reminder(ActorKey("default", "Report", "r"), "build", 0, None, b"", "t", unfinished=3)
     await store.save_reminder(deadly, fence=0)
@@ -575,7 +575,7 @@ async def test_reminders_that_end_their_hosts() -> None:
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
 
 
-async def test_a_database_that_is_down_while_nobody_calls(
+async def test_doctor_reports_a_database_outage_without_traffic(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Database(MemoryStore):
@@ -596,7 +596,7 @@ async def test_a_database_that_is_down_while_nobody_calls(
     assert (caplog.text.count("host does not answer"), caplog.text.count("answers now")) == (1, 1)
 
 
-async def test_a_host_that_has_seen_another_store_owner() -> None:
+async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
         ours = await store.get_ownership("default")
@@ -605,7 +605,7 @@ async def test_a_host_that_has_seen_another_store_owner() -> None:
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
 
 
-async def test_a_store_that_another_cluster_has_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """Before the host's next poll, only the failed calls show it."""
     monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
@@ -632,7 +632,7 @@ class LateClock(SystemClock):
         return super().wall_ms() - 3_600_000
 
 
-async def test_clocks_that_differ() -> None:
+async def test_doctor_reports_clock_skew() -> None:
     late = Replica(evolve(memory_settings(), replica_id="r2"), System(clock=LateClock()))
     async with serving() as grant:
         await late.start()

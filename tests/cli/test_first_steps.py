@@ -211,7 +211,7 @@ def has_ended(host: Host, streams: int) -> bool:
     return host.runner.connection.streams_ended == streams
 
 
-async def test_a_host_is_dead_also_after_many_connections() -> None:
+async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
     """A leader rejects a deregistration on a connection that is older than the host's last one."""
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with serving(settings) as replica:
@@ -230,7 +230,7 @@ async def test_a_host_is_dead_also_after_many_connections() -> None:
         await relay.close()
 
 
-async def test_a_look_for_dead_hosts_may_come_before_the_leader_has_followed_the_log() -> None:
+async def test_the_dead_host_check_may_run_before_the_leader_catches_up() -> None:
     """A namespace is new, or its only host was removed."""
     looks = list[str]()
 
@@ -248,7 +248,7 @@ async def test_a_look_for_dead_hosts_may_come_before_the_leader_has_followed_the
     assert looks[:4] == ["new", "fine", "removed", "fine"]
 
 
-async def test_a_host_that_stands_still_is_not_taken_for_dead() -> None:
+async def test_a_paused_host_is_not_considered_dead() -> None:
     """`callboard dev` deregisters hosts whose addresses refuse connections."""
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # accepts nothing
         address = f"127.0.0.1:{frozen.getsockname()[1]}"

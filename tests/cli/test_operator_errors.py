@@ -94,7 +94,7 @@ async def serves_browsers(reader: asyncio.StreamReader, writer: asyncio.StreamWr
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.CANCELLED])
-async def test_a_change_that_nobody_answered_can_be_repeated_under_its_id(code: Code) -> None:
+async def test_an_unanswered_change_can_be_retried_with_its_request_id(code: Code) -> None:
     async def dies(_request: bytes, _call: ServerCall) -> bytes:
         """As a replica that is killed after it has read the request."""
         raise StatusError(code, "Socket closed")
@@ -139,7 +139,7 @@ async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> 
             assert (result.exit_code, "may have been made" in result.output) == (3, "Socket closed" in both), both
 
 
-async def test_a_restore_may_take_longer_than_a_question(tmp_path: Path) -> None:
+async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> None:
     """A cluster whose restore was broken off admits nobody."""
 
     async def slowly(call: ServerCall) -> Status:
@@ -169,7 +169,7 @@ def test_a_written_file_keeps_its_links_and_its_mode(mode: int | None, linked: b
     assert sorted(tmp_path.iterdir()) == [file, link]
 
 
-def test_content_and_name_of_a_written_file_are_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_written_file_and_its_directory_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, synced = tmp_path / "file", []
     monkeypatch.setattr("os.fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, file.exists())))
     write_durably(file, b"new")
@@ -177,7 +177,7 @@ def test_content_and_name_of_a_written_file_are_on_the_disk(tmp_path: Path, monk
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.EIO])
-def test_a_folder_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
+def test_a_directory_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
     number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def sync(descriptor: int) -> None:
@@ -190,7 +190,7 @@ def test_a_folder_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
 
 
 @pytest.mark.parametrize(("arguments", "text"), WRONG_USAGE, ids=lambda value: " ".join(value)[:40])
-def test_wrong_usage_is_named_before_anything_is_asked(arguments: Sequence[str], text: str) -> None:
+def test_usage_errors_are_reported_before_any_request(arguments: Sequence[str], text: str) -> None:
     result = CliRunner().invoke(main, list(arguments))
     assert (result.exit_code, result.stdout) == (2, "")
     assert text in result.stderr
@@ -205,7 +205,7 @@ def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pyt
 
 
 @pytest.mark.parametrize("words", ["--help", "certificates certs --operator ada"])
-def test_output_that_does_not_fit_the_disk_is_one_line(words: str, tmp_path: Path) -> None:
+def test_a_full_output_disk_gives_a_one_line_error(words: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "callboard", *words.split()]
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(command, check=False, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path)
@@ -280,7 +280,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
 ]
 
 
-async def test_slips_are_named_and_never_look_like_success() -> None:
+async def test_operator_mistakes_are_reported_as_failures() -> None:
     with capture_logs():
         async with serving(LONG_TIMEOUT_SETTINGS) as replica:
             await two_hosts(replica)
@@ -312,7 +312,7 @@ COMMANDS_WITHOUT_QUORUM: list[tuple[tuple[str, ...], str]] = [
 ]
 
 
-async def test_without_a_quorum_no_command_says_that_all_is_well(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_command_reports_success_without_a_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_quorum(*, timeout_ms: int) -> int:
         raise ReadFailed(f"no majority within {timeout_ms} ms")
 
@@ -351,7 +351,7 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
     assert pipe.is_fifo()
 
 
-async def test_backups_say_their_time_and_content_and_none_is_made_of_nothing(tmp_path: Path) -> None:
+async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Path) -> None:
     file = tmp_path / "state.backup"
     with capture_logs():
         async with serving(LONG_TIMEOUT_SETTINGS) as replica:
@@ -410,7 +410,7 @@ async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> 
         assert (replica.state.successor, replica.state.last_backup_ms) == (None, 0)
 
 
-async def test_long_names_are_whole_in_a_pipe() -> None:
+async def test_long_names_are_not_truncated_in_a_pipe() -> None:
     with capture_logs():
         async with serving(LONG_TIMEOUT_SETTINGS) as replica:
             name = "a-very-long-name-of-a-namespace-that-is-wider-than-all-that-fits-into-[eighty]-columns"
@@ -426,7 +426,7 @@ async def two_hosts(replica: Replica) -> None:
     await join(replica, "h1", "h2")
 
 
-def test_a_pipe_of_the_shell_gets_a_backup() -> None:
+def test_a_backup_can_be_written_to_a_shell_pipe() -> None:
     reading, writing = os.pipe()
     write_durably(Path(f"/dev/fd/{writing}"), b"backup")
     assert os.read(reading, 100) == b"backup"
@@ -434,7 +434,7 @@ def test_a_pipe_of_the_shell_gets_a_backup() -> None:
     os.close(writing)
 
 
-def test_a_backup_replaces_a_link_that_names_itself(tmp_path: Path) -> None:
+def test_a_backup_replaces_a_self_referencing_symlink(tmp_path: Path) -> None:
     (loop := tmp_path / "loop").symlink_to("loop")
     write_durably(loop, b"new")
     assert loop.read_bytes() == b"new"

@@ -82,7 +82,7 @@ SURVIVORS = (
 """How a host's connection to `callboard run` ends while something of the host goes on, whose process id is printed."""
 
 
-def test_no_farewell_begins_while_anything_of_a_host_runs_or_before_its_requests_have_settled() -> None:
+def test_deregistration_waits_until_host_processes_exit_and_requests_settle() -> None:
     """A socket in the replica's place witnesses the moment at which `callboard run` dials."""
     record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
     hello = convert.encode_hello(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
@@ -119,7 +119,7 @@ def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_en
             os.kill(process, 0)
 
 
-def test_processes_that_end_by_themselves_are_not_reported() -> None:
+def test_processes_that_exit_on_their_own_are_not_reported() -> None:
     """As the resource tracker of Python's multiprocessing does, which each web server with workers leaves behind."""
     patient = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
     command = [sys.executable, "-c", patient, "run", "--", "sh", "-c", "sleep 0.5 & exit 3"]
@@ -136,7 +136,7 @@ def test_the_command_gets_signals_and_its_status_is_returned() -> None:
     assert running.returncode == 7
 
 
-def test_the_command_ends_with_callboard_run_also_if_that_is_killed() -> None:
+def test_the_command_exits_even_if_callboard_run_is_killed() -> None:
     running = run("sh", "-c", "trap 'echo ended; exit' TERM; echo ready; while :; do sleep 0.05; done")
     assert running.stdout is not None
     assert running.stdout.readline() == "ready\n"
@@ -159,7 +159,7 @@ def test_a_program_does_not_begin_after_its_parent_has_died() -> None:
     assert "the parent 1 died before" in result.stderr
 
 
-def test_a_command_that_cannot_run_is_named() -> None:
+def test_a_command_that_cannot_run_is_reported() -> None:
     running = run("no-such-program")
     _, errors = running.communicate(timeout=DEADLINE_S)
     assert running.returncode == 127

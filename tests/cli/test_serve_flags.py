@@ -85,7 +85,7 @@ def test_values_may_follow_a_space_and_booleans_need_none(started: list[ServerSe
     assert settings.sidecars.round_timeout_ms == 90_000
 
 
-def test_environment_variables_count(started: list[ServerSettings]) -> None:
+def test_environment_variables_set_flags(started: list[ServerSettings]) -> None:
     environment = {
         "DAPR_PLACEMENT_METADATA_ENABLED": "true",
         "CALLBOARD_SERVE_PORT": "7001",
@@ -154,15 +154,13 @@ def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSetti
         (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=0.0.0.0"), "10.0.0.1:50005"),
     ],
 )
-def test_where_a_replica_says_that_it_is_reached(
-    arguments: tuple[str, ...], address: str, started: list[ServerSettings]
-) -> None:
+def test_advertised_address_selection(arguments: tuple[str, ...], address: str, started: list[ServerSettings]) -> None:
     result = invoke("--id=a", "--initial-cluster=a=10.0.0.1:8201", *arguments)
     assert result.exit_code == 0, result.output
     assert resolve_own_address(started[0], 50005) == address
 
 
-def test_dial_addresses_are_apart_from_identities(started: list[ServerSettings]) -> None:
+def test_dial_addresses_are_independent_of_identities(started: list[ServerSettings]) -> None:
     cluster = "a=10.0.0.1:8201,b=10.0.0.2:8201,c=[::1]:8201"
     result = invoke(
         "--id=a",
@@ -212,7 +210,7 @@ def test_dial_addresses_are_apart_from_identities(started: list[ServerSettings])
         (("--log-level=loud",), "--log-level"),
     ],
 )
-def test_wrong_flags_are_refused_with_flag_and_value(
+def test_wrong_flags_are_rejected_with_flag_and_value(
     arguments: tuple[str, ...], words: str, started: list[ServerSettings]
 ) -> None:
     result = invoke(*arguments)
@@ -231,7 +229,7 @@ def test_wrong_flags_are_refused_with_flag_and_value(
         ("--tls-enabled --tls-ca-file ca.pem --sentry-address a:1 --await-restore", "drop --await-restore"),
     ],
 )
-def test_flags_that_would_mislead_start_no_replica(flags: str, text: str, started: list[ServerSettings]) -> None:
+def test_misleading_flags_prevent_startup(flags: str, text: str, started: list[ServerSettings]) -> None:
     assert text in invoke(*flags.split()).stderr
     assert not started
 

@@ -34,7 +34,7 @@ async def rejection(server: ServerProcess, *flags: str) -> str:
     return line
 
 
-async def test_a_second_signal_stops_at_once(server: ServerProcess) -> None:
+async def test_a_second_signal_stops_immediately(server: ServerProcess) -> None:
     """Both signals wait for a stopped process, which then takes them one right after the other."""
     server.start()
     await wait_until(server.ready, what="it is ready")
@@ -54,7 +54,7 @@ async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server
     assert await server.ready()
 
 
-async def test_a_data_directory_that_a_replica_cannot_have_is_refused(server: ServerProcess, tmp_path: Path) -> None:
+async def test_an_unusable_data_directory_is_rejected(server: ServerProcess, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
     assert "--data-dir" in await rejection(server, f"--data-dir={tmp_path}/file/data")
     server.start()

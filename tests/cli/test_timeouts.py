@@ -30,7 +30,7 @@ from callboard.util.addresses import format_redirect
         (replace_replica, lambda: replace_replica._await_quorum(("a:1",), {"timeout_ms": 1000}, time.monotonic())),
     ],
 )
-def test_a_command_asks_again_until_the_group_answers(module: Any, wait: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_retries_until_the_group_responds(module: Any, wait: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ask = Mock(side_effect=[query.UnknownError("no quorum")] * 2 + [admin_pb2.StatusReply(successor_name="group")])
     monkeypatch.setattr(module, "call_cluster", ask)
     monkeypatch.setattr(time, "sleep", Mock())
@@ -46,7 +46,7 @@ def test_a_command_asks_again_until_the_group_answers(module: Any, wait: Any, mo
         (admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited="a restore goes on"), "a restore goes on"),
     ],
 )
-def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_ended(
+def test_resize_reports_its_wait_once_and_does_not_wait_for_a_retired_group(
     first: object, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended = admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited=format_redirect(("b:1",)))
@@ -57,7 +57,7 @@ def test_resize_says_once_why_it_waits_and_does_not_wait_for_a_group_that_has_en
     assert capsys.readouterr().out == f"Waiting for the new group at a:1: {said}\n"
 
 
-def test_resize_ends_nothing_before_each_new_address_has_answered(
+def test_resize_retires_nothing_until_every_new_address_responds(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
@@ -68,14 +68,14 @@ def test_resize_ends_nothing_before_each_new_address_has_answered(
     assert "--to names replicas of two groups, one of them at c:1" in " ".join(result.output.split())
 
 
-async def test_a_command_takes_all_replies_of_a_stream() -> None:
+async def test_a_command_reads_all_replies_of_a_stream() -> None:
     call = Mock(end_writing=AsyncMock(), read=AsyncMock(side_effect=[b"1", b"2", None]))
     assert await query.make_stream_call("Backup", [], 60)(Mock(stream=lambda _: call)) == [b"1", b"2"]
 
 
 @pytest.mark.parametrize("command", [["config", "check"], ["replica", "accept", "--data-dir=."]])
 @pytest.mark.parametrize(("content", "words"), [(None, "cannot read"), (b"\xff\xfe\x00", "is not ")])
-def test_a_file_that_is_missing_or_no_text_is_named_in_one_line(
+def test_a_missing_or_binary_file_gives_a_one_line_error(
     command: list[str], content: bytes | None, words: str, tmp_path: Path
 ) -> None:
     if content is not None:
@@ -86,7 +86,7 @@ def test_a_file_that_is_missing_or_no_text_is_named_in_one_line(
     assert words in result.output or "does not exist" in result.output
 
 
-def test_a_duration_has_two_bounds() -> None:
+def test_durations_have_lower_and_upper_limits() -> None:
     duration = DurationMs("10ms", "1s")
     assert [duration.convert(each, None, None) for each in ("10ms", "1s")] == [10, 1000]
     for wrong in ("9ms", "1001ms"):
@@ -104,19 +104,19 @@ async def test_only_a_refused_connection_proves_that_a_host_is_dead(monkeypatch:
     assert await dev_server.is_listening(address)
 
 
-def test_a_new_application_gets_the_folders_above_it_too(tmp_path: Path) -> None:
+def test_new_creates_parent_directories(tmp_path: Path) -> None:
     assert CliRunner().invoke(main, ["new", str(tmp_path / "projects" / "shop")]).exit_code == 0
 
 
-def test_the_log_takes_fields_that_are_no_text() -> None:
+def test_the_log_accepts_non_string_fields() -> None:
     assert logs._escape_control_characters(None, "info", {"event": "e", "count": 3}) == {"event": "e", "count": 3}
 
 
-def test_a_dependent_program_ignores_no_signal_because_python_does() -> None:
+def test_a_child_program_does_not_inherit_pythons_ignored_signals() -> None:
     ran = subprocess.run(wrap_command("sh", "-c", "kill -PIPE $$; exit 0"), check=False)
     assert ran.returncode == -signal.SIGPIPE
 
 
-def test_a_file_of_settings_names_no_further_one(tmp_path: Path) -> None:
+def test_a_config_file_cannot_include_another(tmp_path: Path) -> None:
     (tmp_path / "given").write_text('config = "other"')
     assert "has no flag --config" in CliRunner().invoke(main, ["config", "check", str(tmp_path / "given")]).output

@@ -59,12 +59,12 @@ def test_traces_are_accepted(name: str, whole: bool) -> None:
 
 
 @pytest.mark.parametrize("name", SUBJECTS)
-def test_every_action_is_taken_from_a_trace_or_excused(name: str) -> None:
+def test_every_action_appears_in_a_trace_or_is_exempt(name: str) -> None:
     subject = SUBJECTS[name]
     assert set(list_actions(subject)) - set(list_known_lines(subject)) <= NEVER.get(name, {}).keys()
 
 
-def test_actions_at_zero_need_a_reason_that_holds() -> None:
+def test_uncovered_actions_need_a_valid_reason() -> None:
     seen = {"Act": 3}
     assert check_coverage(["Act", "Other"], seen, {}) == ["no trace has Other"]
     assert check_coverage(["Act", "Other"], seen, {"Other": "why"}) == []
@@ -91,7 +91,7 @@ def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
 
 
 @pytest.mark.slow
-def test_an_access_to_the_store_that_has_not_passed_the_gate_is_rejected() -> None:
+def test_a_store_access_without_a_lease_check_is_rejected() -> None:
     subject, records, gathered = SUBJECTS["ExclusiveHandoff"], runs.record_exclusive(2).records, TraceSet()
     without_lease_check = [each for each in records if each["event"] != "Effect"]
     other_fences = [{**each, "fence": 10**6} if each["event"] == "StoreAccepts" else each for each in records]
@@ -127,7 +127,7 @@ def test_the_tour_holds_and_its_traces_are_accepted(tmp_path: Path, monkeypatch:
     assert taken <= result.seen.keys()
 
 
-def test_files_that_are_no_traces_are_refused_in_one_line(tmp_path: Path) -> None:
+def test_non_trace_files_give_a_one_line_error(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
     with pytest.raises(TraceError, match="cannot read trace file"):
         read_files([path])
@@ -142,7 +142,7 @@ def test_files_that_are_no_traces_are_refused_in_one_line(tmp_path: Path) -> Non
         read_files([path])
 
 
-def test_a_file_of_a_run_on_virtual_time_is_refused(tmp_path: Path) -> None:
+def test_a_file_of_a_run_on_virtual_time_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
     reply = '{"at_ns": %d, "process": "host h1", "event": "RecvReply", "now_ms": %d, "serve_until_ms": 20000}\n'
     path.write_text(reply % (0, 1000) + reply % (7_000_000_000, 8000))

@@ -258,7 +258,9 @@ class EngineConformance:
         assert [applied[int(str(reply.result)) - 1] for reply in replies] == commands
         assert len({reply.index for reply in replies}) == len(commands)
 
-    async def test_a_confirmed_read_shows_every_acknowledged_command_on_every_replica(self, cluster: Cluster) -> None:
+    async def test_a_linearizable_read_shows_every_acknowledged_command_on_every_replica(
+        self, cluster: Cluster
+    ) -> None:
         engine = cluster.engines[await cluster.leader()]
         for number in range(5):
             reply = await engine.propose(b"%d" % number, timeout_ms=TIMEOUT_MS)
@@ -273,7 +275,7 @@ class EngineConformance:
             indexes = await asyncio.gather(*(engine.read_barrier(timeout_ms=TIMEOUT_MS) for _ in range(200)))
             assert len(indexes) == 200
 
-    async def test_a_raising_command_counts_as_applied_and_stops_nobody(self, cluster: Cluster) -> None:
+    async def test_a_raising_command_counts_as_applied_and_stops_no_replica(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         bad = await engine.propose(RAISE + b"on purpose", timeout_ms=TIMEOUT_MS)
         assert isinstance(bad.result, RuntimeError)
@@ -281,7 +283,7 @@ class EngineConformance:
         assert good.index > bad.index
         assert await settled(cluster) == [RAISE + b"on purpose", b"after"]
 
-    async def test_too_large_a_command_is_refused_and_the_largest_is_not(self, cluster: Cluster) -> None:
+    async def test_command_size_limit(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         assert engine.limits == LIMITS
         with pytest.raises(NotApplied):
@@ -300,7 +302,7 @@ class EngineConformance:
         assert commands[-1] == b"next"
         assert commands.count(b"cancelled") <= 1
 
-    async def test_observers_hear_changes_and_may_raise(self, cluster: Cluster) -> None:
+    async def test_observers_are_notified_of_changes_and_may_raise(self, cluster: Cluster) -> None:
         replica = cluster.replica_ids[0]
         await cluster.stop(replica)
         heard: list[Leadership] = []
@@ -314,7 +316,7 @@ class EngineConformance:
         assert heard[-1] == engine.leadership()
         assert [leadership.term for leadership in heard] == sorted(leadership.term for leadership in heard)
 
-    async def test_followers_refuse_and_name_the_leader(self, cluster: Cluster) -> None:
+    async def test_followers_reject_and_name_the_leader(self, cluster: Cluster) -> None:
         needs(cluster, replicas=3)
         leader = await cluster.leader()
         followers = [name for name in cluster.replica_ids if name != leader]
@@ -326,7 +328,7 @@ class EngineConformance:
             assert cluster.engines[name].leadership().leader == leader
         assert await settled(cluster) == []
 
-    async def test_status_tells_the_truth(self, cluster: Cluster) -> None:
+    async def test_status_is_accurate(self, cluster: Cluster) -> None:
         leader = await cluster.leader()
         reply = await cluster.engines[leader].propose(b"one", timeout_ms=TIMEOUT_MS)
         status = cluster.engines[leader].status()
@@ -500,7 +502,7 @@ class EngineConformance:
         await cluster.leader([stale])
         assert b"missed" in await settled(cluster)
 
-    async def test_outcomes_stay_true_while_leaders_come_and_go(self, cluster: Cluster) -> None:
+    async def test_outcomes_stay_correct_across_leader_changes(self, cluster: Cluster) -> None:
         needs(cluster, Ability.DURABLE, Ability.ISOLATE, replicas=3)
         clients = Clients(cluster)
         for _ in range(2):

@@ -28,7 +28,7 @@ def test_round_trip(message: codec.Message) -> None:
     assert codec.decode(codec.encode(message)) == message
 
 
-def test_changed_messages_are_refused_or_are_a_message() -> None:
+def test_mutated_messages_decode_or_are_rejected() -> None:
     generator = random.Random(7)
     for _ in range(3000):
         payload = bytearray(codec.encode(generator.choice(MESSAGES)))
@@ -62,11 +62,11 @@ def test_changed_messages_are_refused_or_are_a_message() -> None:
         [[[[[]]]]],
     ],
 )
-def test_nonsense_is_refused(value: object) -> None:
+def test_malformed_input_is_rejected(value: object) -> None:
     with pytest.raises(codec.BadMessage):
         codec.decode(msgspec.msgpack.encode(value))
 
 
-def test_deep_nesting_is_refused() -> None:
+def test_deep_nesting_is_rejected() -> None:
     with pytest.raises(codec.BadMessage):
         codec.decode(b"\x91" * 100_000)

@@ -51,16 +51,16 @@ def test_settings_at_the_edge_are_accepted(settings: dict[str, Any]) -> None:
     EtcdSettings(**settings)
 
 
-def test_a_range_of_keys_ends_just_behind_its_prefix() -> None:
+def test_a_key_range_ends_just_after_its_prefix() -> None:
     assert end_of(b"/a/log/") == b"/a/log0"
 
 
-def test_a_lease_that_cannot_be_noted_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_failure_to_record_a_lease_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ReplicaDirectory(tmp_path / "gone").write_lease(7)
     assert "cannot be written" in caplog.text
 
 
-def test_a_directory_that_cannot_be_read_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_read_is_not_mistaken_for_a_new_one(tmp_path: Path) -> None:
     assert (ReplicaDirectory(tmp_path).read_identity(), ReplicaDirectory(tmp_path).read_lease()) == (None, 0)
     (tmp_path / IDENTITY_FILE).mkdir()
     with pytest.raises(EngineStartError, match="Is a directory"):
@@ -68,7 +68,7 @@ def test_a_directory_that_cannot_be_read_is_not_taken_for_a_new_one(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("error", "passes"), [(AddressNotYetError("taken"), True), (AddressError("forbidden"), False)])
-async def test_a_new_group_that_cannot_listen_says_whether_to_try_again_and_frees_its_directory(
+async def test_a_listen_failure_reports_retryability_and_releases_the_directory(
     error: Exception, passes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Listener, "listen", Mock(side_effect=error))
@@ -82,7 +82,7 @@ async def test_a_new_group_that_cannot_listen_says_whether_to_try_again_and_free
     assert salvage(tmp_path, ListMachine()) == (0, False), "a group that never met has no log"
 
 
-def test_a_snapshot_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_of_a_later_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(snapshots, "FORMAT_VERSION", snapshots.FORMAT_VERSION + 1)
         written = snapshots.encode(SNAPSHOT)
@@ -116,7 +116,7 @@ def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.Log
 
 
 @pytest.mark.virtual_time
-async def test_a_confirmed_read_pauses_between_its_attempts() -> None:
+async def test_a_linearizable_read_pauses_between_its_attempts() -> None:
     client = Mock(txn=AsyncMock(side_effect=[EtcdUnreachable("down")] * 100))
     reads = LinearizableReads(client, Keys("/test"), Mock(), Mock())
     running = asyncio.ensure_future(reads.run())
@@ -127,7 +127,7 @@ async def test_a_confirmed_read_pauses_between_its_attempts() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_the_watch_of_the_election_goes_on_from_the_next_list_after_a_compaction() -> None:
+async def test_the_election_watch_resumes_from_a_new_list_after_compaction() -> None:
     client = Mock(watch=Mock(side_effect=HistoryCompacted("forgotten")))
     election = Election(
         client, Keys("/test"), "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock(), applied_index=int
@@ -148,7 +148,7 @@ async def test_a_follower_reads_the_log_itself_if_its_watch_is_slow() -> None:
     assert follower.load.call_count == 1
 
 
-def test_reads_wait_for_the_empty_entry_that_is_under_way_though_an_earlier_entry_commits() -> None:
+def test_reads_wait_for_the_pending_noop_even_if_an_earlier_entry_commits() -> None:
     reads = raft_reads.LinearizableReads(retry_s=1)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert reads.attach(None, 5)
@@ -164,7 +164,7 @@ def test_links_share_the_certificate_of_the_services_if_they_have_the_same_files
     assert engine._options.tls is certificates
 
 
-async def test_a_salvaged_state_has_each_command_once_though_the_log_keeps_some_of_its_snapshot(tmp_path: Path) -> None:
+async def test_salvage_applies_each_command_once_when_log_and_snapshot_overlap(tmp_path: Path) -> None:
     live, salvaged, settings = ListMachine(), ListMachine(), CoreSettings(snapshot_entries=6, keep_entries=3)
     engine = PysyncobjEngine(PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=(), settings=settings), live)
     await engine.start()
@@ -187,7 +187,7 @@ async def test_other_calls_avoid_an_endpoint_of_etcd_as_soon_as_one_call_has_fai
     pausing.cancel()
 
 
-def test_a_field_with_a_flag_is_one_of_its_engine() -> None:
+def test_flagged_settings_fields_become_engine_flags() -> None:
     @frozen
     class Settings(EngineSettings):
         size: int = field(default=0, metadata=flag("--size", "A size."))

@@ -102,7 +102,7 @@ async def test_a_deposed_leader_gives_up_its_entries_for_a_snapshot() -> None:
         assert cluster.state_machines[old].restores == 1
 
 
-async def test_an_acknowledgement_of_an_earlier_term_or_of_what_does_not_exist_does_not_count() -> None:
+async def test_stale_or_out_of_range_acknowledgements_are_ignored() -> None:
     """V3."""
     async with EngineCluster() as cluster:
         await cluster.kill(await cluster.leader())
@@ -184,7 +184,7 @@ async def test_a_replica_that_was_cut_off_deposes_nobody() -> None:
         assert cluster.engines[leader].leadership().is_local
 
 
-async def test_the_same_replicas_elect_each_other_again_and_again() -> None:
+async def test_the_same_replicas_elect_each_other_repeatedly() -> None:
     async with EngineCluster() as cluster:
         for _ in range(8):  # each of three replicas has only two voters
             leader = await cluster.leader()
@@ -194,7 +194,7 @@ async def test_the_same_replicas_elect_each_other_again_and_again() -> None:
             await asyncio.sleep(1)
 
 
-async def test_receivers_of_outcomes_may_raise() -> None:
+async def test_outcome_callbacks_may_raise() -> None:
     """V6: the library applies the command a second time."""
 
     def broken(_outcome: object) -> None:
@@ -209,7 +209,7 @@ async def test_receivers_of_outcomes_may_raise() -> None:
         assert await settled(cluster) == [b"x"]
 
 
-async def test_a_deposed_leader_tells_its_proposers_at_once() -> None:
+async def test_a_deposed_leader_notifies_proposers_immediately() -> None:
     """V11."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
@@ -361,7 +361,7 @@ async def test_a_replica_votes_once_in_a_term() -> None:
         assert cluster.view(voter).term > 99, "the others learn of the term that it alone has seen"
 
 
-async def test_a_damaged_snapshot_is_refused() -> None:
+async def test_a_damaged_snapshot_is_rejected() -> None:
     """D4."""
     async with EngineCluster() as cluster:
         name = cluster.replica_ids[0]
@@ -442,7 +442,7 @@ async def test_snapshots_wait_while_no_file_can_be_opened(operation: str, prefix
         await eventually(lambda: cluster.view(leader).snapshot_index > 90, "the snapshot that waited is written")
 
 
-async def test_replicas_that_were_held_up_listen_before_they_act(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_replicas_read_messages_before_acting(monkeypatch: pytest.MonkeyPatch) -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         term = cluster.view(leader).term
@@ -470,7 +470,7 @@ async def test_a_single_replica_that_dies_right_after_its_election_leads_in_a_ne
         assert cluster.view("r1").term == term + 1
 
 
-async def test_reads_share_an_entry_that_is_younger_than_they_are() -> None:
+async def test_reads_share_an_entry_appended_after_they_started() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         for name in cluster.replica_ids:
@@ -481,7 +481,7 @@ async def test_reads_share_an_entry_that_is_younger_than_they_are() -> None:
             assert [set(await first), await second] == [{before + 1}, before + 2]
 
 
-async def test_a_follower_that_hears_nothing_costs_a_bounded_buffer_and_catches_up() -> None:
+async def test_an_unreachable_follower_uses_a_bounded_buffer_and_catches_up() -> None:
     async with EngineCluster(link_buffer_bytes=64 * 1024, silence_ms=10**6) as cluster:
         leader = await cluster.leader()
         slow = cluster.others(leader)[0]
@@ -495,9 +495,7 @@ async def test_a_follower_that_hears_nothing_costs_a_bounded_buffer_and_catches_
         assert await settled(cluster) == commands
 
 
-async def test_a_follower_gets_a_snapshot_whose_chunk_is_under_way_for_longer_than_a_link_may_be_silent(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_snapshot_chunk_may_take_longer_than_the_link_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async with EngineCluster(silence_ms=1000) as cluster:
         leader = await cluster.leader()
         slow = cluster.others(leader)[0]
@@ -605,32 +603,32 @@ CAUGHT_BY: dict[str, Story] = {
     "replies_leave_before_the_sync": test_acknowledged_commands_survive_a_power_cut_at_any_write,
     "followers_cut_first": test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages,
     "commit_index_is_believed": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "old_acknowledgements_count": test_an_acknowledgement_of_an_earlier_term_or_of_what_does_not_exist_does_not_count,
-    "exceptions_of_commands_pass": of_suite("test_a_raising_command_counts_as_applied_and_stops_nobody"),
+    "old_acknowledgements_count": test_stale_or_out_of_range_acknowledgements_are_ignored,
+    "exceptions_of_commands_pass": of_suite("test_a_raising_command_counts_as_applied_and_stops_no_replica"),
     "conflicts_go_back_one_entry_at_a_time": test_a_long_conflicting_tail_is_repaired_quickly,
     "chunks_are_not_answered": test_a_leader_stays_while_its_only_follower_receives_a_snapshot,
     "nobody_is_asked_before_an_election": test_a_replica_that_was_cut_off_deposes_nobody,
     "elections_need_every_replica": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "snapshots_are_not_checked": test_a_damaged_snapshot_is_refused,
+    "snapshots_are_not_checked": test_a_damaged_snapshot_is_rejected,
     "leader_commits_alone": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
     "leaders_rewrite_their_log": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
     "entries_change_on_the_way": test_a_long_conflicting_tail_is_repaired_quickly,
     "entries_are_applied_twice": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "success_is_reported_early": test_a_deposed_leader_tells_its_proposers_at_once,
+    "success_is_reported_early": test_a_deposed_leader_notifies_proposers_immediately,
     "unknown_is_reported_as_rejected": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
-    "waiting_proposals_are_forgotten": test_a_deposed_leader_tells_its_proposers_at_once,
+    "waiting_proposals_are_forgotten": test_a_deposed_leader_notifies_proposers_immediately,
     "reads_without_quorum": of_suite("test_an_isolated_leader_confirms_nothing"),
-    "remote_reads_skip_the_barrier": test_reads_share_an_entry_that_is_younger_than_they_are,
+    "remote_reads_skip_the_barrier": test_reads_share_an_entry_appended_after_they_started,
     "followers_never_reply": test_an_old_snapshot_replaces_nothing,
 }
 
 
-def test_each_seeded_bug_of_the_engine_has_its_story() -> None:
+def test_each_seeded_engine_bug_has_a_scenario() -> None:
     assert CAUGHT_BY.keys() == {bug.name for bug in engine.BUGS}
 
 
 @pytest.mark.parametrize("bug", CAUGHT_BY)
-def test_a_story_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scenario_catches_its_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending
     with (
         inject_bug(BUGS[bug]),

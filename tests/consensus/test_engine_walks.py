@@ -61,7 +61,7 @@ class EngineWalk(Walk):
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_answers_are_true_whatever_happens(seed: int) -> None:
+async def test_outcomes_are_correct_under_random_faults(seed: int) -> None:
     random = Random(seed)
     settings = evolve(
         SETTINGS,

@@ -62,7 +62,7 @@ def message(generator: random.Random, term: int, index: int) -> codec.Message:
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_arbitrary_messages_of_a_member_meet_no_unexpected_exception(seed: int) -> None:
+async def test_arbitrary_peer_messages_raise_no_unexpected_exception(seed: int) -> None:
     generator = random.Random(seed)
     async with EngineCluster(settings=SMALL, seed=seed) as cluster:
         await cluster.leader()

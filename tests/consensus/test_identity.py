@@ -37,7 +37,7 @@ def formed_group() -> tuple[dict[str, SimDisk], dict[str, Directory]]:
     return disks, group
 
 
-def test_a_group_is_formed_when_everyone_met_everyone() -> None:
+def test_a_group_forms_after_all_peers_have_met() -> None:
     disks, group = formed_group()
     assert len({directory.identity.cluster_id for directory in group.values()}) == 1
     assert all(directory.identity.formed for directory in group.values())
@@ -45,7 +45,7 @@ def test_a_group_is_formed_when_everyone_met_everyone() -> None:
     assert introduce(group["a"], group["b"]) == (True, True)
 
 
-def test_a_late_third_cannot_form_a_second_group_with_one_that_knows_nothing() -> None:
+def test_a_late_replica_cannot_form_a_second_group_with_an_empty_one() -> None:
     """b and c formed with a's directory; a loses it; a and an empty c together are a majority, and must not start."""
     _, group = formed_group()
     empty_a, empty_c = fresh("a"), fresh("c")
@@ -71,7 +71,7 @@ def test_a_late_third_cannot_form_a_second_group_with_one_that_knows_nothing() -
         ("directory_id", "0" * 32, "lost or exchanged"),
     ],
 )
-def test_strangers_are_refused(field: str, value: object, reason: str) -> None:
+def test_unknown_peers_are_rejected(field: str, value: object, reason: str) -> None:
     _, group = formed_group()
     hello: LinkHello = msgspec.structs.replace(group["b"].build_hello(), **{field: value})
     with pytest.raises(PeerRejected, match=reason):
@@ -81,7 +81,7 @@ def test_strangers_are_refused(field: str, value: object, reason: str) -> None:
     assert group["a"].identity == before
 
 
-def test_directories_of_others_are_refused() -> None:
+def test_foreign_directories_are_rejected() -> None:
     disks, _ = formed_group()
     with pytest.raises(EngineStartError, match="belongs to replica a, not to b"):
         Directory.open(disks["a"], "b", ("a", "c"))
@@ -105,7 +105,7 @@ def test_a_directory_without_identity_is_only_new_if_it_is_empty() -> None:
     assert not fresh("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
 
 
-def test_an_identity_that_forgot_the_group_is_refused_next_to_a_used_journal() -> None:
+def test_an_identity_that_forgot_the_group_is_rejected_next_to_a_used_journal() -> None:
     disk = SimDisk()
     directory = fresh("a", disk)
     journal = Journal.create(disk, directory.identity.directory_id)
@@ -116,7 +116,7 @@ def test_an_identity_that_forgot_the_group_is_refused_next_to_a_used_journal() -
         fresh("a", disk)
 
 
-def test_every_flipped_bit_of_the_identity_is_noticed() -> None:
+def test_every_flipped_bit_of_the_identity_is_detected() -> None:
     disks, _ = formed_group()
     data = disks["a"].read(IDENTITY_FILE)
     for position in range(len(data)):

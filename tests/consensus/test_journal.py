@@ -58,7 +58,7 @@ def test_every_prefix_holds_the_last_synced_state() -> None:
         assert Journal.open(cut, "d1")[-1][0] == b"\x00next"
 
 
-def test_a_prefix_of_the_first_frame_is_refused_because_that_is_written_atomically() -> None:
+def test_a_prefix_of_the_first_frame_is_rejected_because_that_is_written_atomically() -> None:
     disk, states = written()
     data = disk.read(JOURNAL_FILE)
     for end in range(min(states)):
@@ -79,7 +79,7 @@ def test_unwritten_sectors_of_the_last_frame_are_a_torn_tail() -> None:
         assert state_of(Journal.open(torn, "d1")) == states[before]
 
 
-def test_every_flipped_bit_is_noticed() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     disk, _ = written()
     data = disk.read(JOURNAL_FILE)
     generator = random.Random(1)
@@ -91,7 +91,7 @@ def test_every_flipped_bit_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("removed", [0, 1, 2, 3])
-def test_a_missing_frame_is_refused(removed: int) -> None:
+def test_a_missing_frame_is_rejected(removed: int) -> None:
     disk, states = written()
     data = disk.read(JOURNAL_FILE)
     cuts = [0, *sorted(states)]
@@ -100,7 +100,7 @@ def test_a_missing_frame_is_refused(removed: int) -> None:
         Journal.open(SimDisk({JOURNAL_FILE: without}), "d1")
 
 
-def test_a_journal_of_another_directory_is_refused() -> None:
+def test_a_journal_of_another_directory_is_rejected() -> None:
     disk, _ = written()
     with pytest.raises(JournalCorrupt, match="belongs to directory d1"):
         Journal.open(disk, "d2")
@@ -134,7 +134,7 @@ def test_install_replaces_everything() -> None:
     assert (opened.getCurrentTerm(), opened.getVotedForNodeId()) == (7, "r2")
 
 
-def test_a_vote_is_told_once_it_is_durable() -> None:
+def test_a_vote_is_announced_only_after_it_is_durable() -> None:
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
     seen = [journal.durable_vote]
@@ -144,7 +144,7 @@ def test_a_vote_is_told_once_it_is_durable() -> None:
     assert [*seen, journal.durable_vote] == [(0, None), None, (3, "r2")]
 
 
-def test_a_snapshot_that_found_no_descriptor_leaves_a_journal_that_can_be_opened() -> None:
+def test_running_out_of_descriptors_during_a_snapshot_leaves_a_usable_journal() -> None:
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
     disk.fail_next("create", errno.EMFILE)

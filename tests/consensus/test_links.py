@@ -192,7 +192,7 @@ def framed(payload: bytes) -> bytes:
     return struct.pack("<II", len(payload), zlib.crc32(payload)) + payload
 
 
-async def test_whoever_begins_without_a_hello_is_cut_off(plain: Group) -> None:
+async def test_a_peer_that_skips_the_hello_is_disconnected(plain: Group) -> None:
     a = await plain.start("a")
     payloads = (b"", b"garbage", msgspec.msgpack.encode(["append", 1, 1, 1, 1, 1, []]), b"\x80\x02}q\x00.")
     lengths = [struct.pack("<II", length, 0) for length in (2**31 - 1, 2**31, 2**32 - 1, 16 * 1024 + 1)]
@@ -222,7 +222,7 @@ async def test_a_silent_link_is_closed(plain: Group) -> None:
     assert "nothing was heard" in a.links.problems["b"].text
 
 
-async def test_the_callee_says_why_it_refuses(plain: Group) -> None:
+async def test_the_callee_reports_its_rejection_reason(plain: Group) -> None:
     await plain.start("a")
     plain.directories["b"] = Directory.open(SimDisk(), "b", ("a", "c"))
     b = await plain.start("b")
@@ -230,7 +230,7 @@ async def test_the_callee_says_why_it_refuses(plain: Group) -> None:
     assert b.events.up == []
 
 
-async def test_another_program_at_a_peers_address_is_named(plain: Group) -> None:
+async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> None:
     """Dapr's placement service is there while callboard takes its place."""
 
     def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -260,7 +260,9 @@ async def test_a_new_link_of_a_peer_replaces_the_old(plain: Group) -> None:
 
 @pytest.mark.parametrize("wrong", ["a", "b"], ids=["callee", "caller"])
 @pytest.mark.parametrize("identity", [ReplicaIdentity(frozenset("c")), HostIdentity("n", "b"), OperatorIdentity("a")])
-async def test_each_side_refuses_a_certificate_of_somebody_else(secure: Group, wrong: str, identity: Any) -> None:
+async def test_each_side_rejects_a_certificate_with_the_wrong_identity(
+    secure: Group, wrong: str, identity: Any
+) -> None:
     tls = CertificateReloader(secure.files(*identity.names))
     for name in ("a", "b"):
         await secure.start(name, lambda options: evolve(options, tls=tls) if options.replica_id == wrong else options)
@@ -289,7 +291,7 @@ async def test_renewed_certificates_are_used_and_broken_ones_are_not(
 # Start-up.
 
 
-async def test_a_port_in_use_is_named(plain: Group) -> None:
+async def test_a_port_in_use_is_reported(plain: Group) -> None:
     a = await plain.start("a")
     with pytest.raises(EngineStartError, match=f"links between replicas: cannot listen on 127.0.0.1:{a.links.port}"):
         await plain.start("b", lambda options: evolve(options, listen_port=a.links.port))

@@ -54,7 +54,7 @@ class TestMemory(EngineConformance):
 
 
 @pytest.mark.parametrize(("broken", "what"), [(Stale, "a read misses"), (Disorderly, "comes before")])
-async def test_clients_notice_the_order(broken: type[MemoryEngine], what: str) -> None:
+async def test_clients_detect_ordering_violations(broken: type[MemoryEngine], what: str) -> None:
     cluster = OneCluster(["m1"])
     cluster.engine_class = broken
     await cluster.start_all()
@@ -76,6 +76,6 @@ async def test_clients_notice_the_order(broken: type[MemoryEngine], what: str) -
         ([b"x", b"z"], OutcomeUnknown("lost")),
     ],
 )
-def test_outcomes_that_lie_are_caught(log: list[bytes], end: ApplyResult | NotApplied | OutcomeUnknown) -> None:
+def test_false_outcomes_are_caught(log: list[bytes], end: ApplyResult | NotApplied | OutcomeUnknown) -> None:
     with pytest.raises(AssertionError):
         conformance.assert_outcomes(log, [b"x"], [end], others=[b"y"])

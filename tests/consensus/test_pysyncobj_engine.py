@@ -35,13 +35,13 @@ def options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
         (("r2", "r\n3"), "must be"),
     ],
 )
-async def test_impossible_groups_are_refused(tmp_path: Path, peer_ids: tuple[str, ...], reason: str) -> None:
+async def test_impossible_groups_are_rejected(tmp_path: Path, peer_ids: tuple[str, ...], reason: str) -> None:
     with pytest.raises(EngineStartError, match=reason):
         await PysyncobjEngine(options(tmp_path, *peer_ids), ListMachine()).start()
     assert not (tmp_path / "r1").exists()
 
 
-async def test_a_wrong_library_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_wrong_library_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_library, "VERSION", "0.4.0")
     with pytest.raises(EngineStartError, match=r"0\.4\.0 is installed"):
         await PysyncobjEngine(options(tmp_path), ListMachine()).start()
@@ -54,7 +54,7 @@ async def test_other_users_of_the_library_in_the_process_do_not_get_our_journal(
     assert syncobj.createJournal is library_journal.createJournal
 
 
-async def test_damage_is_named_with_its_directory_and_frees_the_lock(tmp_path: Path) -> None:
+async def test_damage_is_reported_with_its_directory_and_frees_the_lock(tmp_path: Path) -> None:
     engine = PysyncobjEngine(options(tmp_path), ListMachine())
     await engine.start()
     await engine.stop()
@@ -73,7 +73,7 @@ async def test_damage_is_named_with_its_directory_and_frees_the_lock(tmp_path: P
     await engine.stop()
 
 
-async def test_an_engine_whose_task_dies_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_engine_whose_task_dies_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = PysyncobjEngine(options(tmp_path), ListMachine())
     await engine.start()
     failed = asyncio.ensure_future(engine.wait_failed())
@@ -97,6 +97,6 @@ async def test_an_engine_whose_task_dies_says_so(tmp_path: Path, monkeypatch: py
         ({"keep_entries": 50, "snapshot_entries": 50}, "keep_entries=50"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(change: dict[str, int], reason: str) -> None:
+def test_settings_that_cannot_work_are_rejected(change: dict[str, int], reason: str) -> None:
     with pytest.raises(EngineStartError, match=reason):
         CoreSettings(**change)

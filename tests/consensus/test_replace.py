@@ -118,7 +118,7 @@ async def test_a_survivor_that_did_not_accept_is_left_out() -> None:
 
 
 @pytest.mark.parametrize("votes_immediately", [False, True])
-async def test_the_entry_that_only_the_lost_and_one_survivor_had(
+async def test_an_entry_held_only_by_the_lost_replica_and_one_survivor_is_kept(
     votes_immediately: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A successor that voted immediately would elect the survivor that was away, and the entry would be gone."""
@@ -160,7 +160,7 @@ async def _ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable[None]
     return start_empty
 
 
-async def test_the_others_refuse_a_second_directory_of_one_ticket_also_after_their_restart(tmp_path: Path) -> None:
+async def test_the_others_reject_a_second_directory_of_one_ticket_even_after_their_restart(tmp_path: Path) -> None:
     async with EngineCluster() as cluster:
         start_empty = await _ticket_for_r3(cluster)
         await start_empty()
@@ -196,7 +196,7 @@ async def test_a_directory_acknowledges_nothing_while_a_majority_would_admit_ano
         assert await settled(cluster) == [b"before", b"in the new peer set"]
 
 
-async def test_refusals_change_nothing() -> None:
+async def test_rejections_change_nothing() -> None:
     changed = msgspec.structs.replace
     async with EngineCluster() as cluster:
         await cluster.leader()
@@ -225,7 +225,7 @@ async def test_refusals_change_nothing() -> None:
         assert before == {name: operate(name, identity_of) for name in cluster.replica_ids}
 
 
-def test_a_directory_in_use_or_elsewhere_is_refused(tmp_path: Path) -> None:
+def test_a_directory_in_use_or_elsewhere_is_rejected(tmp_path: Path) -> None:
     _, _, unlock = open_real_directory(tmp_path / "r1", "r1", ("r2", "r3"))
     with pytest.raises(EngineStartError, match="used by another process"):
         replace.make_ticket(tmp_path / "r1", "r2")
@@ -234,7 +234,7 @@ def test_a_directory_in_use_or_elsewhere_is_refused(tmp_path: Path) -> None:
         replace.make_ticket(tmp_path / "nowhere", "r1")
 
 
-def test_a_ticket_that_was_cut_or_changed_is_refused() -> None:
+def test_a_truncated_or_modified_ticket_is_rejected() -> None:
     ticket = replace.Ticket(1, "c" * 32, 2, "r2", {"r1": "a", "r2": "b", "r3": "c"}, 17)
     line = replace.encode_ticket(ticket)
     assert replace.decode_ticket(f"  {line}\n") == ticket
@@ -287,7 +287,7 @@ class Joiner:
         return [reply for _, reply in self.sent]
 
 
-def test_a_replacement_neither_votes_nor_stands() -> None:
+def test_a_replacement_neither_votes_nor_campaigns() -> None:
     joiner = Joiner()
     joiner.core.tick()
     assert joiner.sent == [(peer, codec.Eligibility(eligible=False)) for peer in ("r1", "r3")]
@@ -300,7 +300,7 @@ def test_a_replacement_neither_votes_nor_stands() -> None:
     assert joiner.core.inspect().term == 0
 
 
-def test_a_replacement_becomes_a_member_by_a_committed_entry_of_the_present_leader_and_not_before() -> None:
+def test_a_replacement_becomes_a_member_by_a_committed_entry_of_the_current_leader_and_not_before() -> None:
     joiner = Joiner(floor_index=3)
     entries = [(b"\x00a", 2, 3), (b"\x00b", 3, 3)]
     joiner.hear(codec.Append(1, 7, 1, 1, 0, entries))
@@ -335,7 +335,7 @@ def test_a_follower_commits_nothing_beyond_what_the_message_of_a_new_leader_has_
     assert follower.core.commit_index == verified
 
 
-def test_a_directory_that_cannot_be_created_is_named(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     ticket = replace.Ticket(1, "c" * 32, 2, "r2", {"r1": "a", "r2": "b.", "r3": "c"}, 17)
     with pytest.raises(EngineStartError, match="cannot be created"):

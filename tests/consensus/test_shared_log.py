@@ -131,7 +131,7 @@ async def test_a_late_message_of_the_former_leader_does_not_depose_the_new_one()
     assert [name for name, engine in cluster.engines.items() if engine.leadership().is_local] == [follower] != [leader]
 
 
-async def test_an_engine_that_fails_says_why_and_ends_what_waits() -> None:
+async def test_a_failed_engine_reports_the_cause_and_fails_pending_operations() -> None:
     cluster, leader, others = await started()
     (proposal,) = cluster.propose(leader, [b"open"])
     read = asyncio.ensure_future(cluster.engines[leader].read_barrier(timeout_ms=1000))

@@ -19,7 +19,7 @@ def test_round_trip() -> None:
     assert SNAPSHOT.base == BASE
 
 
-def test_every_prefix_and_every_flipped_bit_is_refused() -> None:
+def test_every_prefix_and_every_flipped_bit_is_rejected() -> None:
     data = snapshots.encode(SNAPSHOT)
     for end in range(len(data)):
         with pytest.raises(SnapshotCorrupt):

@@ -58,7 +58,7 @@ def kinds(count: int) -> tuple[str, ...]:
         (sidecar(actor_types=("A", "B")), sidecar(actor_types=("B", "A")), "not sorted and distinct"),
     ],
 )
-def test_hosts_behind_sidecars(good: SidecarRecord, bad: SidecarRecord, words: str) -> None:
+def test_sidecar_host_limits(good: SidecarRecord, bad: SidecarRecord, words: str) -> None:
     assert find_sidecar_problem(good) is None
     assert words in (find_sidecar_problem(bad) or "")
 
@@ -101,7 +101,7 @@ def test_hosts_behind_sidecars(good: SidecarRecord, bad: SidecarRecord, words: s
         (python_host(weight=10_000), python_host(weight=10_001), "weight 10001"),
     ],
 )
-def test_native_hosts(good: HostRecord, bad: HostRecord, words: str) -> None:
+def test_host_limits(good: HostRecord, bad: HostRecord, words: str) -> None:
     assert find_host_problem(good) is None
     assert words in (find_host_problem(bad) or "")
 
@@ -111,7 +111,7 @@ def test_native_hosts(good: HostRecord, bad: HostRecord, words: str) -> None:
     [(find_sidecar_problem, sidecar()), (find_host_problem, python_host())],
     ids=["sidecar", "native host"],
 )
-def test_the_size_of_a_record(problem: Callable[[Any], str | None], host: Any) -> None:
+def test_record_size_limit(problem: Callable[[Any], str | None], host: Any) -> None:
     limit = 32 * 1024
     many = tuple(f"{number:0252}" for number in range(128))
     left = limit - encoded_bytes(evolve(host, actor_types=(*many, "z" * 32)))
@@ -125,7 +125,7 @@ def test_the_size_of_a_record(problem: Callable[[Any], str | None], host: Any) -
 
 
 @pytest.mark.parametrize("name", ["", "n" * (NAME_MAX + 1)])
-def test_names_of_namespaces(name: str) -> None:
+def test_namespace_name_validation(name: str) -> None:
     log = two_namespaces()
     log.rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
     command = CreateHostNamespace(name, Policy.EXCLUSIVE, 4)
@@ -146,7 +146,7 @@ def test_namespaces_of_hosts_and_of_sidecars_do_not_share_names() -> None:
 
 
 @pytest.mark.parametrize(("bits", "fits"), [(3, False), (4, True), (16, True), (17, False)])
-def test_slot_bits(bits: int, fits: bool) -> None:
+def test_slot_bits_limits(bits: int, fits: bool) -> None:
     log = two_namespaces()
     result = log.add(CreateHostNamespace("x", Policy.EXCLUSIVE, bits))
     assert result.succeeded is fits
@@ -206,7 +206,9 @@ def test_a_leader_announces_where_it_serves() -> None:
         ("", ("h:1",), "'' with 1 of up to 3"),
     ],
 )
-def test_a_group_ends_for_a_successor_that_can_be_found(successor: str, addresses: tuple[str, ...], found: str) -> None:
+def test_a_group_retires_only_for_a_successor_with_valid_addresses(
+    successor: str, addresses: tuple[str, ...], found: str
+) -> None:
     log = two_namespaces()
     limits = "a name and 1 to 20 addresses of up to 300 characters"
     log.rejected(EndGroup(successor, addresses), ResultCode.INVALID, f"{limits}, not {found}")
@@ -228,7 +230,7 @@ def applied(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, 
     return log.state, result
 
 
-def test_a_cluster_is_new_until_somebody_used_it() -> None:
+def test_a_cluster_is_new_until_first_use() -> None:
     state = empty()
     assert state.is_new
     used, _ = applied(state, CreateNamespace("one"))
@@ -275,14 +277,14 @@ def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup
 # ---- members
 
 
-def test_the_number_of_members_behind_sidecars(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sidecar_member_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sidecar_membership, "MEMBERS_MAX", 2)
     log = two_namespaces()
     log.rejected(CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), ResultCode.LIMIT, "more than 2 members")
     assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")), (Removal("stranger", 1),))).succeeded
 
 
-def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_namespace_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOST_MEMBERS_MAX", "TOMBSTONES_MAX", "MARKS_MAX", "ACTOR_TYPES_PER_NAMESPACE_MAX"):
         monkeypatch.setattr(slot_membership, name, 2)
     log = two_namespaces()
@@ -311,7 +313,7 @@ def test_the_numbers_of_a_native_namespace(monkeypatch: pytest.MonkeyPatch) -> N
         (HostMark("m", weight=10_000), HostMark("m", weight=10_001), "weight 10001 of host m"),
     ],
 )
-def test_marks(good: HostMark, bad: HostMark, words: str) -> None:
+def test_mark_limits(good: HostMark, bad: HostMark, words: str) -> None:
     log = two_namespaces()
     log.rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
     assert log.add(CommitHostBatch(1, "shop", marks=(good,))).succeeded
@@ -320,7 +322,7 @@ def test_marks(good: HostMark, bad: HostMark, words: str) -> None:
     assert not log.state.native["shop"].marks, "a mark that says nothing is not kept"
 
 
-def test_reasons_and_hosts_of_a_batch() -> None:
+def test_batch_reason_and_host_limits() -> None:
     log = two_namespaces()
     batch = CommitHostBatch(1, "shop", (python_host(),), reason="r" * 200)
     log.rejected(evolve(batch, reason="r" * 201), ResultCode.INVALID, "reason has 201 characters; the limit is 200")
@@ -333,7 +335,7 @@ def test_reasons_and_hosts_of_a_batch() -> None:
     ("first", "count", "fits"),
     [(-1, 1, False), (0, 0, False), (0, 1, True), (0, SLOTS, True), (SLOTS - 1, 1, True), (SLOTS - 1, 2, False)],
 )
-def test_spans_of_slots(first: int, count: int, fits: bool) -> None:
+def test_slot_span_limits(first: int, count: int, fits: bool) -> None:
     log = two_namespaces()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     for command in (
@@ -346,7 +348,7 @@ def test_spans_of_slots(first: int, count: int, fits: bool) -> None:
             assert result.detail == f"slots {first} to {first + count - 1} are not within 0 to 15"
 
 
-def test_spans_of_what_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spans_with_unknown_targets(monkeypatch: pytest.MonkeyPatch) -> None:
     log = two_namespaces()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     span = SlotSpan("T", 0, 1, 1)

@@ -143,7 +143,7 @@ class Driver:
 # ---- C1: one stream at a time
 
 
-def test_a_host_dials_one_replica_after_the_other_with_longer_and_longer_pauses() -> None:
+def test_a_host_dials_replicas_in_turn_with_backoff() -> None:
     driver, dialled, pauses = Driver(), [], []
     for number in range(1, 9):
         before_ms, dial = driver.now_ms, driver.dial()
@@ -158,7 +158,7 @@ def test_a_host_dials_one_replica_after_the_other_with_longer_and_longer_pauses(
     assert pauses == [0, 50, 100, 200, 400, 800, 1600, LONGEST_PAUSE_MS]
 
 
-def test_up_to_half_of_a_pause_is_left_out() -> None:
+def test_jitter_shortens_the_backoff_by_up_to_half() -> None:
     driver = Driver(cut=1)
     driver.dial()
     driver.end()
@@ -166,7 +166,7 @@ def test_up_to_half_of_a_pause_is_left_out() -> None:
 
 
 @pytest.mark.parametrize(("welcomed", "lasted_ms", "pause_ms"), [(True, 1, 50), (True, 0, 200), (False, 1, 200)])
-def test_pauses_begin_anew_after_a_stream_that_lasted(*, welcomed: bool, lasted_ms: int, pause_ms: int) -> None:
+def test_backoff_resets_after_a_long_lived_stream(*, welcomed: bool, lasted_ms: int, pause_ms: int) -> None:
     driver = Driver()
     for _ in range(2):
         driver.dial()
@@ -179,7 +179,7 @@ def test_pauses_begin_anew_after_a_stream_that_lasted(*, welcomed: bool, lasted_
     assert driver.connection.next_deadline_ms() == driver.now_ms + pause_ms
 
 
-def test_a_host_follows_its_cluster_to_other_addresses_at_once() -> None:
+def test_a_host_follows_its_cluster_to_other_addresses_immediately() -> None:
     driver = Driver()
     driver.dial()
     driver.end()
@@ -200,7 +200,7 @@ def test_events_of_former_streams_are_ignored() -> None:
     assert driver.connection.joins
 
 
-def test_the_hello_of_a_host_that_joins_names_the_floor_of_its_store() -> None:
+def test_a_joining_host_reports_its_store_ownership_record() -> None:
     driver = Driver()
     driver.dial()
     ownership = StoreOwnership("us/1", 3, 4)
@@ -234,7 +234,7 @@ def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
     assert [pause for _, pause in dials] == [1, 2, 4, 1, 1, 1, 8, 16]
 
 
-def test_hosts_go_round_the_replicas_in_both_directions() -> None:
+def test_hosts_cycle_through_replicas_in_both_directions() -> None:
     for first, order in ((0, "abc"), (1 << 15, "cab"), (1 << 16, "bac"), (1 << 17, "cab")):
         replicas = ReplicaAddresses(("a:1", "b:1", "c:1"), first)
         assert "".join(replicas.next()[0] for _ in order) == order
@@ -265,13 +265,13 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
         (Policy.EVENTUAL, HandoffSettings(failure_timeout_ms=9000, max_isolation_ms=60_000), 3000),
     ],
 )
-def test_a_member_waits_for_a_third_of_what_it_may_be_without_an_answer(
+def test_the_reply_timeout_is_a_third_of_the_allowed_silence(
     policy: Policy, times: HandoffSettings, timeout: int
 ) -> None:
     assert reply_timeout_ms(policy, times) == timeout
 
 
-def test_a_host_that_joins_leaves_a_silent_replica() -> None:
+def test_a_joining_host_leaves_a_silent_replica() -> None:
     driver = Driver()
     driver.connect()
     assert driver.silent_for() == SILENCE_MS
@@ -346,7 +346,7 @@ def test_a_member_stops_writing_to_a_silent_stream_and_finally_gives_it_up() -> 
     assert driver.now_ms - began_ms == TIMEOUT_MS + GIVE_UP_MS
 
 
-def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> None:
+def test_the_reply_timeout_grows_with_each_silent_replica() -> None:
     driver, waited = Driver(), []
     driver.join()
     driver.end()
@@ -363,7 +363,7 @@ def test_a_member_waits_longer_with_each_silent_replica_until_one_answers() -> N
     assert driver.silent_for(Probe) < 2 * TIMEOUT_MS
 
 
-def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:
+def test_a_stalled_host_gives_its_replica_time_to_answer() -> None:
     driver = Driver()
     driver.connect()
     due_ms = driver.connection.next_deadline_ms()
@@ -385,7 +385,7 @@ def test_a_host_that_stood_still_gives_its_replica_time_to_answer() -> None:
 # ---- C3: hosts that are out for good
 
 
-def test_a_host_that_every_replica_refuses_is_out() -> None:
+def test_a_host_rejected_by_every_replica_stops() -> None:
     driver = Driver()
     for rejections in ((True, True, False), (True, True)):
         for is_rejection in rejections:
@@ -402,7 +402,7 @@ def test_a_host_that_every_replica_refuses_is_out() -> None:
     assert driver.connection.next_deadline_ms() is None
 
 
-def test_a_member_goes_on_although_every_replica_refuses_it() -> None:
+def test_a_member_continues_even_if_every_replica_rejects_it() -> None:
     driver = Driver()
     driver.join()
     driver.end()
@@ -414,7 +414,7 @@ def test_a_member_goes_on_although_every_replica_refuses_it() -> None:
     assert driver.dial()
 
 
-def test_a_host_whose_name_another_process_took_is_out_and_says_farewell() -> None:
+def test_a_host_whose_name_was_taken_stops_and_deregisters() -> None:
     driver = Driver()
     driver.join()
     driver.gone(replaced=True)
@@ -434,7 +434,7 @@ def test_a_fault_ends_the_host() -> None:
 # ---- C4: deregistration
 
 
-def test_a_removed_host_joins_again_and_the_next_leader_hears_its_farewell_once() -> None:
+def test_a_removed_host_rejoins_and_deregisters_once_with_the_next_leader() -> None:
     driver = Driver()
     driver.join()
     driver.gone()
@@ -457,7 +457,7 @@ def test_a_removed_host_joins_again_and_the_next_leader_hears_its_farewell_once(
     assert not driver.of(SendDeregistration)
 
 
-def test_a_host_repeats_its_farewell_until_a_leader_has_it() -> None:
+def test_a_host_repeats_its_deregistration_until_a_leader_has_it() -> None:
     driver = Driver()
     driver.join()
     driver.event(LeaveRequested("stop"))
@@ -483,7 +483,7 @@ def test_a_host_repeats_its_farewell_until_a_leader_has_it() -> None:
     assert driver.connection.next_deadline_ms() is None
 
 
-def test_a_host_that_stops_while_it_pauses_says_farewell_at_once() -> None:
+def test_a_host_stopped_during_backoff_deregisters_immediately() -> None:
     driver = Driver()
     driver.join()
     driver.end()
@@ -491,7 +491,7 @@ def test_a_host_that_stops_while_it_pauses_says_farewell_at_once() -> None:
     assert driver.effects == [Stopped("stop"), Dial(2, "r2:1")]
 
 
-def test_a_host_that_stops_while_it_joins_again_says_the_farewell_of_its_former_incarnation_at_once() -> None:
+def test_a_host_stopped_while_rejoining_deregisters_its_former_incarnation_immediately() -> None:
     """On another stream, which waits neither for a pause nor for the state store."""
     driver = Driver()
     driver.join()
@@ -509,14 +509,14 @@ def test_a_host_that_stops_while_it_joins_again_says_the_farewell_of_its_former_
     assert driver.connection.next_deadline_ms() == driver.now_ms + FIRST_PAUSE_MS
 
 
-def test_a_host_that_stops_before_it_has_joined_says_nothing() -> None:
+def test_a_host_stopped_before_joining_sends_nothing() -> None:
     driver = Driver()
     driver.dial()
     assert driver.event(LeaveRequested("stop")) == [Stopped("stop")]
     assert driver.event(Connected(1)) == []
 
 
-def test_a_host_that_stops_waits_for_nobody_to_take_its_slots_if_no_replica_runs() -> None:
+def test_a_stopping_host_skips_handoff_if_no_replica_runs() -> None:
     driver = Driver()
     driver.join()
     driver.event(TableReceived(1, diff(None, view(4, {"cart": (7,) * 4}))))
@@ -531,7 +531,7 @@ def test_a_host_that_stops_waits_for_nobody_to_take_its_slots_if_no_replica_runs
     assert driver.of(StopAdmitting)
 
 
-def test_a_host_that_stops_gives_up_when_no_replica_can_be_reached() -> None:
+def test_a_stopping_host_gives_up_when_no_replica_can_be_reached() -> None:
     driver = Driver()
     driver.join()
     driver.event(LeaveRequested("stop"))
@@ -557,7 +557,7 @@ def test_a_host_that_does_not_stop_waits_for_replicas_to_come_back() -> None:
     assert driver.of(Welcomed)
 
 
-def test_the_farewell_of_a_dead_host_needs_only_its_last_hello() -> None:
+def test_the_deregistration_of_a_dead_host_needs_only_its_last_hello() -> None:
     """`callboard run` says it. Its connection is newer than those of the host, as far as their numbers are known."""
     driver = Driver()
     driver.join()

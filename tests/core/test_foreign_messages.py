@@ -35,7 +35,7 @@ def nothing_changed(driver: LeaderDriver, victim: int) -> bool:
 
 
 @pytest.mark.parametrize("guess", ["", IMPOSTOR.process, "another secret", VICTIM.process])
-def test_a_member_says_no_farewell_for_another(cluster: tuple[LeaderDriver, int, int], guess: str) -> None:
+def test_a_member_cannot_deregister_another(cluster: tuple[LeaderDriver, int, int], guess: str) -> None:
     """A stolen token does not help: with TLS the leader compares the name in the certificate too."""
     driver, victim, _ = cluster
     driver.deregistration(2, victim, guess)
@@ -47,7 +47,9 @@ def test_a_member_says_no_farewell_for_another(cluster: tuple[LeaderDriver, int,
     assert not driver.proposed(RemoveTombstones), "the victim keeps its lease"
 
 
-def test_nor_does_a_stranger_or_a_stream_without_a_hello(cluster: tuple[LeaderDriver, int, int]) -> None:
+def test_a_non_member_or_a_stream_without_a_hello_cannot_deregister_a_member(
+    cluster: tuple[LeaderDriver, int, int],
+) -> None:
     driver, victim, _ = cluster
     driver.hello(NON_MEMBER, evolve(VICTIM, process="a guess"), victim)
     driver.deregistration(NON_MEMBER, victim)
@@ -58,7 +60,7 @@ def test_nor_does_a_stranger_or_a_stream_without_a_hello(cluster: tuple[LeaderDr
 
 
 @pytest.mark.parametrize("leader_epochs", [0, 1])
-def test_a_late_farewell_on_the_next_stream_of_the_process_counts(leader_epochs: int) -> None:
+def test_a_late_deregistration_on_the_next_stream_of_the_process_counts(leader_epochs: int) -> None:
     """Also if its incarnation was removed before the leader was elected: the tombstone has the token."""
     driver = LeaderDriver()
     victim = driver.join(1, VICTIM)
@@ -71,7 +73,7 @@ def test_a_late_farewell_on_the_next_stream_of_the_process_counts(leader_epochs:
     assert driver.proposed(RemoveTombstones) == [RemoveTombstones(NAME, (victim,))]
 
 
-def test_nobody_renews_or_leaves_for_another(cluster: tuple[LeaderDriver, int, int]) -> None:
+def test_a_host_cannot_renew_or_leave_for_another(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
     driver.hello(NON_MEMBER, evolve(VICTIM, process="a guess"), victim)
     for stream_id in (2, NON_MEMBER):
@@ -81,7 +83,7 @@ def test_nobody_renews_or_leaves_for_another(cluster: tuple[LeaderDriver, int, i
     assert nothing_changed(driver, victim)
 
 
-def test_tokens_are_in_the_state_and_in_nothing_that_is_printed(cluster: tuple[LeaderDriver, int, int]) -> None:
+def test_tokens_are_stored_but_never_printed(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
     driver.remove(victim)
     assert driver.namespace.tombstones[victim].process == VICTIM.process

@@ -49,7 +49,7 @@ def names(batch: tuple[HostRecord, ...]) -> str:
     return "".join(each.name for each in batch)
 
 
-def test_of_a_refused_batch_each_host_is_tried_alone_and_then_batches_are_whole_again() -> None:
+def test_a_rejected_batch_is_retried_per_host_and_then_batching_resumes() -> None:
     made = joins("a", "b", "c")
     assert names(next_batch(made)) == "abc"
     assert made.on_rejected() is None
@@ -69,7 +69,7 @@ def test_of_a_refused_batch_each_host_is_tried_alone_and_then_batches_are_whole_
     assert names(next_batch(made)) == "x"
 
 
-def test_after_hosts_that_were_all_refused_alone_batches_are_whole_again() -> None:
+def test_batching_resumes_after_every_host_was_rejected_individually() -> None:
     made, tried = joins("a", "b", "c"), []
     next_batch(made)
     made.on_rejected()
@@ -82,7 +82,7 @@ def test_after_hosts_that_were_all_refused_alone_batches_are_whole_again() -> No
     assert tried == ["a", "b", "c", "de", "d", "e", "f", "gh", "g", "h"]
 
 
-def test_processes_that_were_members_are_remembered_but_not_too_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "FORMER_PROCESSES_MAX", 2)
     made, process = Joins(9), [evolve(HOST, process=f"p{number}") for number in range(5)]
     lives = [{}, *({"h": HostMember(each, number)} for number, each in enumerate(process[:4], start=1)), {}]
@@ -130,7 +130,7 @@ def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
     assert driver.proposed(CommitHostBatch)
 
 
-def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hosts_of_a_rejected_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 2)
     driver = LeaderDriver()
     leaving = [(stream_id, driver.join(stream_id, record(name))) for stream_id, name in enumerate("wxyz", start=1)]
@@ -159,7 +159,7 @@ def test_hosts_of_a_refused_batch_are_tried_singly_whatever_else_is_committed(mo
     assert len(driver.proposed(CommitHostBatch)[0].upserts) == 2, "batches are whole again"
 
 
-def test_refused_hosts_that_come_again_and_again_keep_no_silent_member(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeatedly_rejected_hosts_do_not_block_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 1)
     driver = LeaderDriver()
     driver.join(1, record("a"))
@@ -173,7 +173,7 @@ def test_refused_hosts_that_come_again_and_again_keep_no_silent_member(monkeypat
     assert not driver.namespace.members
 
 
-def test_after_a_refused_batch_the_removals_go_alone_once() -> None:
+def test_removals_are_proposed_separately_once_after_a_rejected_batch() -> None:
     made, removed = joins("a"), {("z", "p")}
     assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
     for end in (made.on_committed, made.on_rejected):
@@ -183,14 +183,14 @@ def test_after_a_refused_batch_the_removals_go_alone_once() -> None:
         assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
 
 
-def test_the_refusal_of_a_host_that_has_gone_closes_no_stream() -> None:
+def test_the_rejection_of_a_host_that_has_gone_closes_no_stream() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
     driver.end(1)
     assert driver.event(ProposalDone(1, CommandResult(ResultCode.LIMIT))) == []
 
 
-def test_a_batch_removes_as_many_as_it_takes_and_says_as_much_as_it_may() -> None:
+def test_batch_removals_and_reasons_are_bounded() -> None:
     driver = LeaderDriver(limits=LeaderLimits(batch_items_max=3))
     names = [letter * 100 for letter in "abcd"]
     joined = [driver.join(stream_id, record(name)) for stream_id, name in enumerate(names, start=1)]
@@ -247,13 +247,13 @@ def test_scattered_slots_that_are_clear_take_one_span() -> None:
     assert not moved(driver)
 
 
-def test_however_many_slots_are_released_at_once_each_command_fits_one_log_entry() -> None:
+def test_mass_slot_releases_are_split_to_fit_log_entries() -> None:
     """`LeaderDriver` compares the size of each command with the engine's limit."""
     driver, first, _ = two_hosts(slot_bits=13)
     assert sum(confirmed(driver, first)) == 2048
 
 
-def test_however_many_hosts_die_at_once_each_command_fits_one_log_entry() -> None:
+def test_mass_host_failures_are_split_to_fit_log_entries() -> None:
     driver, names = LeaderDriver(), [f"{number:03}".ljust(NAME_LENGTH_MAX, "é") for number in range(300)]
     for stream_id, name in enumerate(names, start=1):
         driver.hello(stream_id, evolve(record(name), address="a:80"))

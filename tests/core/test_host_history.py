@@ -22,7 +22,7 @@ STEPS = st.tuples(PAUSES_S, st.sampled_from("ab"), st.sampled_from([None, None, 
 
 @settings(max_examples=30)
 @given(st.lists(STEPS, min_size=10, max_size=50))
-def test_the_history_is_that_of_the_model(steps: list[tuple[int, str, Cause | None]]) -> None:
+def test_the_history_matches_the_model(steps: list[tuple[int, str, Cause | None]]) -> None:
     """A step is a new process under a name, or the removal of the name's last incarnation for a cause."""
     log, model, now_s, incarnations = Log(NAMESPACE), History(), 0, dict[str, int]()
     for pause_s, name, cause in steps:
@@ -44,7 +44,7 @@ def test_the_history_is_that_of_the_model(steps: list[tuple[int, str, Cause | No
     assert decode_state(encode_state(log.state)) == log.state
 
 
-def test_hosts_that_left_in_order_are_forgotten_before_those_that_vanished(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_graceful_departures_are_forgotten_before_lost_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_history, "FORMER_HOSTS_MAX", 3)
     log = Log(NAMESPACE)
     for number, cause in enumerate([Cause.SILENT, *[Cause.LEFT] * 4], 1):

@@ -60,7 +60,7 @@ GAP_MS = SETTINGS.tick_ms // 8
 # ---- joining (H1)
 
 
-def test_a_hello_says_who_asks_and_is_repeated_until_it_is_answered() -> None:
+def test_a_hello_identifies_the_host_and_repeats_until_answered() -> None:
     driver = Driver()
     assert driver.protocol.next_deadline_ms() is None
     driver.connect()
@@ -143,7 +143,7 @@ def test_turns_are_cancelled_before_the_end_of_each_lease() -> None:
     assert driver.of(CancelTurns)
 
 
-def test_a_host_without_rights_cancels_nothing_and_takes_no_grant_after_its_lease() -> None:
+def test_a_host_without_grants_cancels_nothing_and_takes_no_grant_after_its_lease() -> None:
     driver = joined()
     driver.at(CANCEL_MS)
     assert not driver.of(CancelTurns)
@@ -152,7 +152,7 @@ def test_a_host_without_rights_cancels_nothing_and_takes_no_grant_after_its_leas
     assert not driver.of(Granted)
 
 
-def test_why_a_call_is_refused() -> None:
+def test_call_rejection_reasons() -> None:
     driver = Driver()
     driver.connect()
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.UNKNOWN_TYPE
@@ -227,7 +227,7 @@ def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_n
     assert not driver.renewals[-1].requests
 
 
-def test_a_table_that_does_not_fit_is_asked_for_once_in_a_tick() -> None:
+def test_a_mismatched_table_is_requested_at_most_once_per_tick() -> None:
     driver = serving()
     lost = diff(view(8, {}), view(9, {"cart": (ME, ME, ME, ME)}))
     driver.event(TableReceived(1, lost))
@@ -270,7 +270,7 @@ def test_a_turn_that_resists_its_cancellation_costs_its_host_one_slot() -> None:
     assert driver.renewals[-1].dropped == (SlotRun("cart", 0, 1),)
 
 
-def test_time_in_which_the_host_stood_still_does_not_count_for_turns() -> None:
+def test_host_stalls_do_not_count_against_turns() -> None:
     """Neither before their cancellation nor after it: a tick at most for each time."""
     driver = serving(Policy.EVENTUAL)
     grant = driver.held_grant(0)
@@ -289,7 +289,7 @@ def test_time_in_which_the_host_stood_still_does_not_count_for_turns() -> None:
 # ---- renewals (H6) and leases
 
 
-def test_only_former_owners_report_a_table_at_once_also_when_their_slots_move_on() -> None:
+def test_only_former_owners_report_a_table_immediately_even_when_their_slots_move_on() -> None:
     driver = serving()
     lost_at_ms = START_MS + 2 * SETTINGS.tick_ms
 
@@ -309,21 +309,21 @@ def test_only_former_owners_report_a_table_at_once_also_when_their_slots_move_on
     assert reports_immediately(9, OTHER + 1, later_ms + SETTINGS.tick_ms), "it may have owned the slot in table 8"
 
 
-def test_of_very_many_renewals_the_newest_are_remembered() -> None:
+def test_only_the_newest_pending_renewals_are_kept() -> None:
     renewals = SentRenewals()
     for now_ms in range(1, UNANSWERED_MAX + 2):
         renewals.begin(now_ms)
     assert sorted(renewals.sent_ms) == list(range(2, UNANSWERED_MAX + 2))
 
 
-def test_an_answer_counts_once_and_not_after_that_to_a_later_renewal() -> None:
+def test_duplicate_and_out_of_order_replies_are_ignored() -> None:
     renewals = SentRenewals()
     for now_ms in (10, 20, 30):
         renewals.begin(now_ms)
     assert [renewals.record_reply(number) for number in (2, 2, 1, 3)] == [20, None, None, 30]
 
 
-def test_a_leader_that_lacks_a_renewal_gets_one_full_report_at_once() -> None:
+def test_a_leader_that_lacks_a_renewal_gets_one_full_report_immediately() -> None:
     driver = serving()
     for _ in range(2):
         driver.at(driver.now_ms + 300)
@@ -337,7 +337,7 @@ def test_renewals_are_a_millisecond_apart_under_the_shortest_ticks_too() -> None
     assert len(serving(settings=evolve(SETTINGS, tick_ms=1)).renewals) == 1
 
 
-def test_of_very_many_rights_that_ended_so_many_are_asked_for_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_to_renew_expired_grants_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.hosts.grants.REQUESTS_MAX", 2)
     driver = joined((ME, ME, ME, ME))
     driver.grant(*(HeldSpan("cart", slot, 1, 4, 5 + slot) for slot in range(4)))
@@ -355,7 +355,7 @@ def test_of_very_many_rights_that_ended_so_many_are_asked_for_at_once(monkeypatc
 # ---- leaving (H8)
 
 
-def test_an_orderly_stop_keeps_renewing_until_all_turns_are_done() -> None:
+def test_a_graceful_stop_keeps_renewing_until_all_turns_are_done() -> None:
     driver = serving(Policy.EVENTUAL)
     driver.at(START_MS + GAP_MS)
     assert not driver.renewals[-1].leaving
@@ -384,7 +384,7 @@ def test_an_orderly_stop_keeps_renewing_until_all_turns_are_done() -> None:
     assert driver.event(Connected(9)) == []
 
 
-def test_a_host_that_stops_is_over_with_its_lease_and_a_late_answer_changes_nothing() -> None:
+def test_a_stopping_host_ends_at_lease_expiry_and_ignores_late_replies() -> None:
     driver = serving()
     steps = driver.trace()
     driver.event(LeaveRequested("stop"))
@@ -397,7 +397,7 @@ def test_a_host_that_stops_is_over_with_its_lease_and_a_late_answer_changes_noth
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.LEAVING
 
 
-def test_a_host_that_has_given_its_slots_away_asks_for_no_rights_that_ended_with_its_lease() -> None:
+def test_a_host_that_handed_off_its_slots_does_not_request_expired_grants() -> None:
     driver = serving()
     driver.at(EXPIRY_MS)
     driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 1, 4, 9),))
@@ -407,7 +407,7 @@ def test_a_host_that_has_given_its_slots_away_asks_for_no_rights_that_ended_with
     assert [each.renewal.requests for each in driver.of(SendRenewal)] == [()]
 
 
-def test_a_stop_before_any_right_is_at_once_and_without_a_farewell_if_nobody_knows_it() -> None:
+def test_a_stop_before_any_grant_is_immediate_and_an_unknown_host_skips_deregistration() -> None:
     driver = Driver()
     driver.connect()
     driver.event(LeaveRequested("stop"))
@@ -453,7 +453,7 @@ NOT_IN_TABLE = f"table of version 5 does not have incarnation {ME}"
     ],
     ids=lambda each: " and ".join(reason.__name__ for reason in each) if isinstance(each, list) else "",
 )
-def test_a_removed_host_renews_no_more_and_comes_back_unless_it_is_to_stop(
+def test_a_removed_host_stops_renewing_and_rejoins_unless_stopping(
     reasons: list[Callable[[Driver], None]], end: HostEffect
 ) -> None:
     """The host may hear of its removal before or after the request to stop."""
@@ -468,7 +468,7 @@ def test_a_removed_host_renews_no_more_and_comes_back_unless_it_is_to_stop(
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_a_host_that_was_removed_before_it_was_welcomed_is_another_one_from_then_on(*, replaced: bool) -> None:
+def test_a_host_removed_before_its_welcome_gets_a_new_identity(*, replaced: bool) -> None:
     driver = Driver()
     driver.connect()
     driver.gone(7)
@@ -482,7 +482,7 @@ def test_a_host_that_was_removed_before_it_was_welcomed_is_another_one_from_then
 # ---- policy eventual
 
 
-def test_under_eventual_the_table_alone_gives_rights() -> None:
+def test_under_eventual_the_table_alone_gives_grants() -> None:
     driver = serving(Policy.EVENTUAL)
     assert driver.held_grant(0).fence == 0
     assert driver.protocol.admit("cart", 2, driver.now_ms) is NotAdmitted.NOT_OWNER
@@ -509,7 +509,7 @@ def test_under_eventual_a_host_need_not_be_answered_to_serve() -> None:
     assert driver.held_grant(0).fence == 0
 
 
-def test_under_eventual_a_host_takes_nothing_from_when_its_isolation_is_too_long() -> None:
+def test_under_eventual_a_host_rejects_calls_after_the_isolation_timeout() -> None:
     for late_ms, takes in ((-1, True), (0, False)):
         driver = serving(Policy.EVENTUAL, evolve(SETTINGS, max_isolation_ms=700))
         driver.now_ms = START_MS + 700 + late_ms
@@ -517,7 +517,7 @@ def test_under_eventual_a_host_takes_nothing_from_when_its_isolation_is_too_long
         assert bool(driver.of(Granted)) is takes
 
 
-def test_isolation_ends_rights_and_an_answer_brings_them_back() -> None:
+def test_isolation_ends_grants_and_a_reply_restores_them() -> None:
     settings = evolve(SETTINGS, max_isolation_ms=700)
     driver = Driver(Policy.EVENTUAL, settings)
     driver.connect()

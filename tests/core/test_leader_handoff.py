@@ -44,7 +44,7 @@ def test_a_slot_waits_until_all_of_its_earlier_owners_have_released_it() -> None
     assert (driver.proposals, driver.granted()) == ({}, [])
 
 
-def test_one_message_has_so_many_grants_at_most() -> None:
+def test_grants_per_message_are_bounded() -> None:
     driver = LeaderDriver(limits=LeaderLimits(grants_max=2))
     driver.join(1, record("a", "A", "B", "C"))
     assert [held.actor_type for _, held in driver.granted()] == ["A", "B"]
@@ -98,7 +98,7 @@ def test_a_grant_names_no_host_for_actors_that_the_earlier_owner_reports_no_more
     assert (granted.first, granted.without, granted.retained_by) == (slot, ("x",), (0,))
 
 
-def test_an_actor_is_retained_also_while_no_host_has_its_type() -> None:
+def test_an_actor_is_retained_even_while_no_host_has_its_type() -> None:
     driver = LeaderDriver()
     first = driver.join(1, record("a", "cart", "user"))
     driver.now_ms += SETTINGS.tick_ms
@@ -115,7 +115,7 @@ def test_an_actor_is_retained_also_while_no_host_has_its_type() -> None:
 # ---- removed tombstones (L2)
 
 
-def test_a_leader_answers_the_farewell_of_an_unknown_incarnation_only_when_it_surely_leads() -> None:
+def test_deregistration_of_an_unknown_incarnation_waits_for_a_quorum_check() -> None:
     """The incarnation may be a member under a later leader, which has to receive the deregistration."""
     driver, first, _ = two_hosts()
     unknown = first + 50
@@ -134,7 +134,7 @@ def test_a_leader_answers_the_farewell_of_an_unknown_incarnation_only_when_it_su
     assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown], "the host deregisters once more"
 
 
-def test_a_host_that_repeats_its_farewell_hears_that_it_came_also_when_its_tombstone_is_gone() -> None:
+def test_a_repeated_deregistration_is_acknowledged_after_its_tombstone_is_gone() -> None:
     driver, _, second = two_hosts()
     driver.deregistration(2, second)
     driver.commit_all()
@@ -143,7 +143,7 @@ def test_a_host_that_repeats_its_farewell_hears_that_it_came_also_when_its_tombs
     assert [each.gone.incarnation for each in driver.of(SendGone)] == [second]
 
 
-def test_each_tombstone_goes_at_its_own_time_and_then_the_leader_waits_for_nothing_of_its_host() -> None:
+def test_each_tombstone_expires_independently_and_ends_the_wait_for_its_host() -> None:
     driver, first, second = two_hosts()
     driver.remove(first, second)
     driver.deregistration(2, second)
@@ -187,7 +187,7 @@ def test_one_command_removes_as_many_tombstones_as_fit() -> None:
 # ---- silent, lagging and overdue members
 
 
-def test_a_member_that_gets_a_table_again_is_not_taken_for_one_that_did_not_install_it() -> None:
+def test_a_member_that_gets_a_table_again_is_not_mistaken_for_one_that_did_not_install_it() -> None:
     """A relay repeats a hello, which may be older than the host's last report."""
     driver, first = one_host()
     driver.renew(1, first, 1)
@@ -199,7 +199,7 @@ def test_a_member_that_gets_a_table_again_is_not_taken_for_one_that_did_not_inst
     assert not driver.proposals
 
 
-def test_a_host_that_holds_on_is_overdue_removed_and_not_answered() -> None:
+def test_a_host_that_does_not_release_slots_is_removed_as_overdue() -> None:
     driver, first, _ = two_hosts()
     reported_ms = driver.now_ms = driver.now_ms + TICK_MS
     driver.renew(1, first, 2, base=1)
@@ -297,7 +297,7 @@ def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_ti
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
-def test_of_many_overdue_hosts_one_is_removed_within_a_failure_timeout_and_the_others_are_answered() -> None:
+def test_one_overdue_host_is_removed_per_failure_timeout() -> None:
     """All of them lag when the cluster has too much to do; to remove them all would give it more."""
     driver = LeaderDriver()
     hosts = [driver.join(number, record(f"host-{number}")) for number in range(1, 6)]
@@ -339,7 +339,7 @@ def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:
     assert driver.proposed(CommitHostBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
 
 
-def test_hosts_are_silent_only_a_failure_timeout_after_the_leader_itself_stood_still() -> None:
+def test_a_leader_stall_restarts_the_silence_timeout() -> None:
     """Messages that hosts sent meanwhile may still wait to be read."""
     driver, _ = one_host()
     woke_ms = driver.now_ms + 3 * TIMEOUT_MS
@@ -374,7 +374,7 @@ def two_overdue() -> tuple[LeaderDriver, list[int]]:
     return driver, [first, second, third]
 
 
-def test_the_host_that_is_overdue_for_longest_is_removed_first_and_the_next_a_failure_timeout_later() -> None:
+def test_overdue_hosts_are_removed_oldest_first() -> None:
     driver, (first, second, third) = two_overdue()
     removed_ms = driver.now_ms
     driver.at(removed_ms)
@@ -393,7 +393,7 @@ def test_the_host_that_is_overdue_for_longest_is_removed_first_and_the_next_a_fa
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("b", second, Cause.OVERDUE),)
 
 
-def test_hosts_are_overdue_only_a_failure_timeout_after_the_leader_itself_stood_still() -> None:
+def test_a_leader_stall_restarts_the_overdue_timeout() -> None:
     driver, (first, *_) = two_overdue()
     woke_ms = driver.now_ms
     driver.protocol.was_late(woke_ms)

@@ -36,7 +36,7 @@ SLOTS = 1 << SLOT_BITS
 # ---- streams and joining
 
 
-def test_hosts_that_come_together_join_in_one_batch() -> None:
+def test_concurrent_joins_share_a_batch() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
     assert driver.effects == [Propose(1, CommitHostBatch(1, NAME, (record("a"),)))]
@@ -54,7 +54,7 @@ def test_hosts_that_come_together_join_in_one_batch() -> None:
     assert batch.upserts == (record("b"), record("c"))
 
 
-def test_a_relayed_hello_makes_nobody_a_member() -> None:
+def test_a_relayed_hello_creates_no_member() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"), by_relay=True)
     assert driver.effects == []
@@ -79,7 +79,7 @@ def test_a_host_that_leaves_while_the_leader_changes_need_not_say_so_again() -> 
     assert not driver.proposals, "this hello is older"
 
 
-def test_a_late_hello_of_a_former_process_throws_nobody_out() -> None:
+def test_a_late_hello_from_a_former_process_evicts_no_member() -> None:
     driver, _first = one_host()
     driver.take_over(2, record("a", process="p2"))
     driver.commit()
@@ -93,7 +93,7 @@ def test_a_late_hello_of_a_former_process_throws_nobody_out() -> None:
     assert driver.proposals, "any other process takes the name over"
 
 
-def test_what_piled_up_on_its_way_takes_no_name_from_a_member_that_is_connected() -> None:
+def test_queued_hellos_cannot_take_a_connected_members_name() -> None:
     driver, incarnation = one_host()
     driver.now_ms += TICK_MS
     other = record("a", process="p2")
@@ -118,7 +118,7 @@ def test_what_piled_up_on_its_way_takes_no_name_from_a_member_that_is_connected(
     assert not by_relay.proposals, "and nothing is counted from it"
 
 
-def test_a_stream_whose_process_took_a_name_once_has_to_ask_as_long_again() -> None:
+def test_a_second_name_takeover_needs_the_full_delay() -> None:
     driver, _ = one_host()
     for stream_id, process in ((2, "p2"), (1, "p3")):
         driver.take_over(stream_id, record("a", process=process))
@@ -159,7 +159,7 @@ def test_a_change_that_a_removed_host_asked_for_does_not_bring_it_back() -> None
     assert not driver.proposed(CommitHostBatch)
 
 
-def test_a_removed_host_hears_at_once_that_it_is_gone_and_whether_its_farewell_is_awaited() -> None:
+def test_a_removed_host_learns_immediately_of_its_removal_and_whether_to_deregister() -> None:
     driver, incarnation = one_host()
     gone = Gone(incarnation, "incarnation 1 of a was removed", awaits_deregistration=True)
     assert driver.log(CommitHostBatch(1, NAME, removals=(Removal("a", incarnation),))) == [SendGone(1, gone)]
@@ -169,14 +169,14 @@ def test_a_removed_host_hears_at_once_that_it_is_gone_and_whether_its_farewell_i
     assert driver.renew(1, incarnation, 2) == [confirmed]
 
 
-def test_a_process_that_names_another_incarnation_than_its_own_is_no_member() -> None:
+def test_a_process_that_names_another_incarnation_than_its_own_is_not_a_member() -> None:
     driver, _ = one_host()
     driver.hello(2, record("a"), 50, 2)
     assert driver.confirm_quorum() == [SendGone(2, Gone(50, "incarnation 50 of a was removed", replaced=False))]
 
 
 @pytest.mark.parametrize("is_corrected", [False, True])
-def test_only_the_last_hello_of_a_stream_is_refused_and_by_a_check_that_began_after_it(is_corrected: bool) -> None:
+def test_only_the_last_hello_of_a_stream_is_rejected_and_by_a_check_that_began_after_it(is_corrected: bool) -> None:
     driver, incarnation = one_host()
     driver.renew(1, incarnation, 1)
     driver.hello(1, record("a"), incarnation, policy=Policy.EVENTUAL)
@@ -188,7 +188,7 @@ def test_only_the_last_hello_of_a_stream_is_refused_and_by_a_check_that_began_af
     assert [type(each) for each in driver.effects] == ([] if is_corrected else [CloseStream])
 
 
-def test_a_leader_of_which_a_host_has_heard_the_next_one_says_nothing() -> None:
+def test_a_leader_stays_silent_if_the_host_knows_a_newer_epoch() -> None:
     """It may not know the host's incarnation, nor its table, and take it for gone or for out of its mind."""
     for incarnation, version in ((1, 1 << 40), (7, 1)):
         driver, _ = one_host()
@@ -197,7 +197,7 @@ def test_a_leader_of_which_a_host_has_heard_the_next_one_says_nothing() -> None:
         assert len(driver.protocol._streams) == 0
 
 
-def test_a_deposed_leader_does_not_refuse_whom_the_next_one_took_in() -> None:
+def test_a_deposed_leader_does_not_reject_hosts_admitted_by_its_successor() -> None:
     """Members use another store by now."""
     driver = LeaderDriver()
     first = driver.join(1, evolve(record("a"), store_id="s1"))
@@ -217,7 +217,7 @@ def test_a_deposed_leader_does_not_refuse_whom_the_next_one_took_in() -> None:
     assert driver.closed() == [(each, "FAILED_PRECONDITION") for each in (2, 3, 4)], "it leads"
 
 
-def test_what_a_host_says_of_itself_changes_nothing_before_it_knows_its_number() -> None:
+def test_host_updates_are_ignored_until_the_host_knows_its_incarnation() -> None:
     driver, incarnation = one_host()
     driver.now_ms += TICK_MS
     driver.hello(2, record("a", weight=50), connection=2)
@@ -225,7 +225,7 @@ def test_what_a_host_says_of_itself_changes_nothing_before_it_knows_its_number()
     assert not driver.proposals
 
 
-def test_who_is_refused() -> None:
+def test_host_rejection_reasons() -> None:
     driver = LeaderDriver(limits=LeaderLimits(streams_max=2))
     driver.hello(1, record("a"), policy=Policy.EVENTUAL)
     assert driver.closed() == [], "if this leader leads"
@@ -248,7 +248,7 @@ def test_who_is_refused() -> None:
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_a_stream_of_one_host_does_not_speak_for_another(*, ends: bool) -> None:
+def test_a_stream_cannot_act_for_another_host(*, ends: bool) -> None:
     """Neither while it waits to join, nor when it has: its host would be looked for under the other name for ever."""
     driver = LeaderDriver()
     driver.hello(1, record("a"))
@@ -281,7 +281,7 @@ def test_older_connections_do_not_count() -> None:
     assert driver.checks
 
 
-def test_a_table_is_sent_again_to_whoever_asks() -> None:
+def test_a_table_is_resent_on_request() -> None:
     driver, incarnation = one_host()
     driver.request_table(1, incarnation)
     assert driver.effects == [SendTable(1, diff(None, driver.protocol._feed.view))]
@@ -294,7 +294,7 @@ def test_a_table_is_sent_again_to_whoever_asks() -> None:
     assert driver.effects == []
 
 
-def test_a_host_gets_no_snapshot_for_each_request() -> None:
+def test_snapshot_requests_are_rate_limited() -> None:
     driver, incarnation = one_host()
     snapshots = 0
     for _ in range(100):
@@ -356,7 +356,7 @@ def test_a_renewal_that_is_repeated_or_overtaken_is_not_answered() -> None:
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
 @pytest.mark.parametrize("cause", [Cause.LEFT, Cause.CRASHED, Cause.REMOVED])
-def test_no_renewal_is_answered_after_a_farewell_or_a_removal(policy: Policy, cause: Cause) -> None:
+def test_no_renewal_is_answered_after_a_deregistration_or_a_removal(policy: Policy, cause: Cause) -> None:
     """Neither the one in the running check, nor the one that waits for the next."""
     driver = LeaderDriver(policy)
     incarnation = driver.join(1, record("a"))
@@ -419,7 +419,7 @@ def test_the_last_slot_may_be_named_but_no_version_that_does_not_exist() -> None
     assert driver.closed() == [(1, "INVALID_ARGUMENT")]
 
 
-def test_what_a_failed_check_was_for_is_in_the_next() -> None:
+def test_a_failed_quorum_check_carries_its_work_to_the_next() -> None:
     checks = RenewalChecks(due_ms=0)
     checks.collect(7, 1)
     checks.collect(8, 1)
@@ -432,7 +432,7 @@ def test_what_a_failed_check_was_for_is_in_the_next() -> None:
     assert checks.begin(40, 40) == {7: 1, 8: 2}
 
 
-def test_a_check_does_not_end_with_an_earlier_one() -> None:
+def test_an_earlier_quorum_check_does_not_complete_a_later_one() -> None:
     checks = RenewalChecks(due_ms=0)
     checks.collect(7, 1)
     checks.begin(0, 40)

@@ -9,7 +9,7 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 
 
-def test_how_often_hosts_renew() -> None:
+def test_renewal_interval() -> None:
     settings = HandoffSettings(lease_ms=1000, drain_ms=60, margin_ms=40, tick_ms=100, failure_timeout_ms=2000)
     assert renew_every_ms(Policy.EXCLUSIVE, settings) == 300
     slow = HandoffSettings(lease_ms=1000, drain_ms=60, margin_ms=40, tick_ms=400, failure_timeout_ms=2000)
@@ -23,9 +23,7 @@ def test_how_often_hosts_renew() -> None:
     assert renew_every_ms(Policy.EVENTUAL, evolve(settings, max_isolation_ms=9000)) == 666
 
 
-def test_routers_hear_of_a_quiet_replica_as_often_as_it_hears_of_hosts_but_not_more_often_than_every_two_seconds() -> (
-    None
-):
+def test_router_heartbeats_match_the_renewal_interval_with_a_two_second_minimum() -> None:
     quick = HandoffSettings(lease_ms=2000, drain_ms=200, margin_ms=100, tick_ms=100)
     slow = HandoffSettings(lease_ms=86_400_000, drain_ms=200, margin_ms=100, tick_ms=100, failure_timeout_ms=10**8)
     assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == sign_of_life_ms(Policy.EXCLUSIVE, quick)

@@ -41,7 +41,7 @@ def test_an_unknown_feature_level_stops_the_replica() -> None:
         snapshot.decode_state(newer)
 
 
-def test_only_the_present_leader_raises_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_current_leader_raises_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
     log, level = Log(), KNOWN_FEATURE_LEVEL + 1
     monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", level)
     log.rejected(RaiseFeatureLevel(2, level), ResultCode.STALE_EPOCH, "the current one is 1")
@@ -50,7 +50,7 @@ def test_only_the_present_leader_raises_the_feature_level(monkeypatch: pytest.Mo
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_no_command(entry: bytes) -> None:
+def test_garbage_is_not_decoded_as_a_command(entry: bytes) -> None:
     with pytest.raises((MalformedCommandError, UnknownCommandError)):
         decode_request(entry)
 
@@ -75,7 +75,7 @@ ASKED = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("o
         *("no operator", "a map"),
     ],
 )
-def test_unknown_commands_are_told_from_malformed_ones(entry: bytes, error: type[ValueError], words: str) -> None:
+def test_unknown_and_malformed_commands_are_distinguished(entry: bytes, error: type[ValueError], words: str) -> None:
     """A replica stops at the former, and answers the latter as every other replica does."""
     with pytest.raises(error, match=words):
         decode_request(entry)

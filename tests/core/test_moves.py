@@ -46,21 +46,21 @@ def test_a_group_that_awaits_a_state_has_no_namespaces_that_the_state_could_repl
     assert new.state.is_new
 
 
-def test_only_a_new_group_awaits_a_state_and_only_one_in_use_ends() -> None:
+def test_only_a_new_group_awaits_a_state_and_only_an_active_one_retires() -> None:
     assert Group().code(AwaitState("")) is ResultCode.CONFLICT, "the former group has to end for a name"
     assert Group(SIDECARS).code(AwaitState("two")) is ResultCode.CONFLICT
     assert Group().code(END) is ResultCode.CONFLICT
     assert Group(SIDECARS, END).state.epoch_holder == "", "its leader is deposed"
 
 
-def test_a_group_takes_only_a_state_that_ended_for_it() -> None:
+def test_a_group_accepts_only_a_state_addressed_to_it() -> None:
     new = Group(AwaitState("two"))
     for other in (Group(SIDECARS), Group(SIDECARS, EndGroup("three", ("h:1",)))):
         assert new.code(*other.parts()) is ResultCode.CONFLICT
         assert (new.state.is_new, new.state.arrived) == (True, ())
 
 
-def test_a_group_does_not_end_before_it_has_all_of_a_backup() -> None:
+def test_a_group_cannot_retire_during_a_restore() -> None:
     group = Group(BeginRestore("backup", 1, 0, 1), SIDECARS)
     assert group.code(END) is ResultCode.CONFLICT
     assert group.code(CompleteRestore("backup"), END) is ResultCode.OK
@@ -79,7 +79,7 @@ def test_leaders_sessions_and_generation_of_the_new_group_stay_its_own() -> None
     assert new.state.applied_index == new.state.entries_applied == 9, "positions are those of this log"
 
 
-def test_the_last_state_arrives_whole_although_two_commands_bring_it_at_once() -> None:
+def test_the_final_state_arrives_intact_from_two_concurrent_commands() -> None:
     """Between them the former group got another leader, so that its state has other bytes."""
     former, new = Group(SIDECARS, END), Group(AwaitState("two"))
     first = former.parts()

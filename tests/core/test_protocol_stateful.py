@@ -41,7 +41,7 @@ def test_walks_of_policy_eventual(max_isolation_ms: int) -> None:
         check_healed(network)
 
 
-def test_a_member_may_not_be_told_that_its_process_was_removed_either() -> None:
+def test_a_member_is_never_told_that_its_process_was_removed() -> None:
     network = ProtocolNetwork(Random(1))
     network.start("a", ("cart",))
     (process,) = network.processes

@@ -34,7 +34,7 @@ def ask(log: Log, request_id: str, command: Command) -> CommandResult:
 # ---- sessions
 
 
-def test_the_newest_answers_of_a_session_are_kept_and_older_commands_are_not_applied_again() -> None:
+def test_sessions_keep_recent_results_and_never_reapply_older_commands() -> None:
     """Forgetting one answer forgets no number above it: the command that comes late is applied."""
     log = two_namespaces()
     session = log.add(OpenSession()).number
@@ -53,7 +53,7 @@ def test_the_newest_answers_of_a_session_are_kept_and_older_commands_are_not_app
     assert log.state.namespaces["dapr"].version.counter == last
 
 
-def test_the_newest_sessions_and_answers_to_operators_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_newest_sessions_and_operator_results_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("SESSIONS_MAX", "OPERATOR_RESULTS_MAX"):
         monkeypatch.setattr(membership, name, 2)
     log = Log()
@@ -86,7 +86,7 @@ def test_a_retry_at_the_next_leader_does_not_remove_the_host_that_came_back() ->
     assert log.state.native is before
 
 
-def test_an_id_is_not_used_for_two_requests_and_has_bounds() -> None:
+def test_request_ids_are_unique_and_bounded() -> None:
     log = Log()
     assert ask(log, "one", CreateNamespace("x")).code is ResultCode.OK
     result = log.add(DeleteNamespace("x"), operator=OperatorRequest("one", b"another digest.."))

@@ -75,7 +75,7 @@ def next_renewal(driver: Driver) -> Renewal:
 # ---- at the former owner
 
 
-def test_a_moved_slot_is_released_but_for_busy_actors_until_their_last_turns_end() -> None:
+def test_a_moved_slot_is_released_except_for_busy_actors() -> None:
     driver = serving()
     steps, grant = driver.trace(), driver.held_grant(0)
     lose_slot_0(driver)
@@ -100,7 +100,7 @@ def test_a_moved_slot_is_released_but_for_busy_actors_until_their_last_turns_end
     assert driver.protocol.live_runs() == SLOT_1
 
 
-def test_a_host_retains_only_busy_actors_of_a_right_that_drains() -> None:
+def test_a_host_retains_only_busy_actors_of_a_draining_grant() -> None:
     driver = serving()
     grant, admitting = driver.held_grant(0), driver.held_grant(1)
     lose_slot_0(driver)
@@ -116,7 +116,7 @@ def test_a_host_retains_only_busy_actors_of_a_right_that_drains() -> None:
     assert driver.of(CancelTurns) == [], "nothing drains any more"
 
 
-def test_calls_may_begin_beside_a_turn_of_a_retained_actor_while_the_host_admits_any() -> None:
+def test_calls_may_begin_alongside_a_turn_of_a_retained_actor_while_the_host_admits_any() -> None:
     driver, grant = retaining()
     assert driver.protocol.admits_within(grant, ADMIT_MS - 1) is True
     assert driver.protocol.passes_lease_check(grant, ADMIT_MS)
@@ -164,7 +164,7 @@ def test_turns_of_retained_actors_end_with_the_lease() -> None:
 
 
 @pytest.mark.parametrize("lapsed", [False, True], ids=["first lease", "after a lapsed lease"])
-def test_a_host_retains_actors_up_to_a_size(lapsed: bool) -> None:
+def test_retained_actor_ids_have_a_size_limit(lapsed: bool) -> None:
     """A slot that would retain too many waits until other actors' turns end."""
     driver = serving_all()
     if lapsed:
@@ -254,7 +254,7 @@ def test_a_new_owner_knows_which_other_host_retains_an_actor() -> None:
 # ---- an orderly stop
 
 
-def test_a_host_that_stops_serves_until_others_have_its_slots() -> None:
+def test_a_stopping_host_serves_until_others_have_its_slots() -> None:
     driver = serving()
     driver.event(LeaveRequested("stop"))
     assert [each.hello.host.leaving for each in driver.of(SendHello)] == [True]
@@ -275,7 +275,7 @@ def test_a_host_that_stops_serves_until_others_have_its_slots() -> None:
     assert [type(each) for each in driver.effects] == [Ended, SendDeregistration, Stopped]
 
 
-def test_a_host_that_stops_says_farewell_after_the_last_turn_of_its_retained_actors() -> None:
+def test_a_stopping_host_deregisters_after_the_last_turn_of_its_retained_actors() -> None:
     driver, grant = retaining()
     driver.event(LeaveRequested("stop"))
     driver.reply(1, leaves=True, version=5)
@@ -287,7 +287,7 @@ def test_a_host_that_stops_says_farewell_after_the_last_turn_of_its_retained_act
 
 
 @pytest.mark.parametrize("loses_connection", ["before", "after it said that it leaves"])
-def test_a_host_that_stops_without_a_connection_only_finishes_its_turns(loses_connection: str) -> None:
+def test_a_stopping_host_without_a_connection_only_finishes_its_turns(loses_connection: str) -> None:
     """Nobody takes its slots over. Its turns go on, for a drain time and longer."""
     driver = serving()
     grant = driver.held_grant(0)
@@ -309,7 +309,7 @@ def test_a_host_that_stops_without_a_connection_only_finishes_its_turns(loses_co
     assert driver.effects == [Stopped("stop")]
 
 
-def test_a_host_that_stood_still_reports_its_last_turns_before_anybody_counts_their_time() -> None:
+def test_a_stalled_host_reports_deactivations_before_they_are_timed() -> None:
     """Found in web workers: two seconds without CPU time after a slot had moved ended their hosts for good."""
     driver = serving()
     grant = driver.held_grant(0)

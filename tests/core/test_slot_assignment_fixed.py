@@ -26,7 +26,7 @@ def candidate(text: str) -> Candidate:
     return Candidate(int(incarnation), int(rest.rstrip("cd")), cordoned="c" in rest, draining="d" in rest)
 
 
-def test_forty_assignments_are_what_they_were() -> None:
+def test_assignments_match_the_golden_file() -> None:
     blocks = HISTORY.read_text(encoding="utf-8").split("\n\n")[1:]
     table = empty_table(SLOTS)
     for block in blocks:

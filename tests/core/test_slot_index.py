@@ -43,14 +43,14 @@ def test_under_eventual_slots_have_owners_but_no_grants() -> None:
     assert (index.list_owned("cart", 3), list(index.iter_granted(3, ("cart",), ReportedGrants(), {}))) == ([0], [])
 
 
-def test_a_holding_has_the_slots_that_were_taken_and_not_dropped_each_from_its_version_on() -> None:
+def test_a_holding_tracks_acquired_slots_and_their_versions() -> None:
     holding = ReportedGrants()
     holding.change((HeldSpan("cart", 2, 2, 4, 9),), ())
     holding.change((), (SlotRun("cart", 0, 3),))
     assert [holding.has_before("cart", slot, since) for slot, since in ((2, 5), (3, 5), (3, 4))] == [False, True, False]
 
 
-def test_neighbours_with_equal_rights_are_one_run() -> None:
+def test_neighbours_with_equal_grants_are_one_run() -> None:
     slots = (("cart", slot, 4, 5) for slot in (0, 2, 3))
     assert merge_held_runs(slots) == (HeldSpan("cart", 0, 1, 4, 5), HeldSpan("cart", 2, 2, 4, 5))
 

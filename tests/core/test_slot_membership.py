@@ -111,7 +111,7 @@ def test_members_are_found_by_incarnation() -> None:
 
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
-def test_types_that_nobody_can_serve_make_room_for_new_ones(policy: Policy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unserved_actor_types_make_room_for_new_ones(policy: Policy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_membership, "ACTOR_TYPES_PER_NAMESPACE_MAX", 3)
     exclusive = policy is Policy.EXCLUSIVE
     log, model = LogDriver(policy), Server(SLOTS, one_store=exclusive, kinds_max=3)
@@ -138,7 +138,7 @@ def test_types_that_nobody_can_serve_make_room_for_new_ones(policy: Policy, monk
             model.remove_tombstones(incarnation)
 
 
-def test_types_go_on_sharing_their_table_after_a_handoff_in_several_commands() -> None:
+def test_types_keep_sharing_their_table_after_a_handoff_in_several_commands() -> None:
     """Otherwise each later change costs replicas and hosts as many times more as there are types."""
     log = LogDriver()
     for name in "ab":
@@ -149,7 +149,7 @@ def test_types_go_on_sharing_their_table_after_a_handoff_in_several_commands() -
     assert log.namespace.grants["A"] != log.namespace.grants["B"]
 
 
-def test_fences_rise_only_where_since_and_fence_are_the_present_ones_and_types_go_on_sharing_their_rights() -> None:
+def test_fences_rise_only_for_current_grants_and_types_keep_sharing_grants() -> None:
     log = LogDriver()
     log.batch(record("a", *"ABCD"))
     named = ("A", 1, 1), ("B", 1, 1), ("C", 0, 1), ("D", 1, 0)
@@ -161,14 +161,14 @@ def test_fences_rise_only_where_since_and_fence_are_the_present_ones_and_types_g
 # ---- slots of actors
 
 
-def test_slots_of_actors_never_change() -> None:
+def test_the_actor_to_slot_mapping_is_stable() -> None:
     """State and reminders are found by them, and hosts of different releases must agree."""
     assert [slot_of("Cart", "alice", bits) for bits in (4, 10, 16)] == [9, 583, 37313]
     assert slot_of("", "", 16) == 10078
     assert slot_of("Cart\ud800", "\udfff", 16) == 56945
 
 
-def test_what_is_kept_to_find_slots_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_slot_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """And what was forgotten is found again, the same."""
     monkeypatch.setattr(slot_records, "_KEPT_TYPES_MAX", 3)
     monkeypatch.setattr(slot_records, "_KEYED", kept := slot_records._KeyedHashes())

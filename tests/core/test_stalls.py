@@ -98,7 +98,7 @@ def stall_at_any_step(seed: int, policy: Policy) -> int:
 
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
-def test_a_stall_ends_no_turn_and_within_the_lease_no_membership(policy: Policy) -> None:
+def test_a_stall_cancels_no_turn_and_keeps_membership_within_the_lease(policy: Policy) -> None:
     assert sum(stall_at_any_step(seed, policy) for seed in range(4)) > 0
 
 

@@ -70,7 +70,7 @@ def test_each_takeover_needs_an_operator(owner: str) -> None:
         assert log.add(TakeStore("shop"), join).code is ResultCode.OK
 
 
-def test_a_recreated_namespace_takes_its_store_by_itself() -> None:
+def test_a_recreated_namespace_takes_its_store_automatically() -> None:
     log = LogDriver()
     log.batch(host("a", NONE))
     found = ours(log)
@@ -130,7 +130,7 @@ def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> Non
     assert min(log.namespace.grants["cart"].fences) > 8 << 32
 
 
-def test_a_store_whose_floor_nobody_raised_is_still_anothers() -> None:
+def test_a_store_stays_foreign_until_its_ownership_record_is_raised() -> None:
     """The namespace took it, but its host died before it set the floor, and other hosts used another store."""
     log = start_takeover()
     log.batch(host("a", OTHER, "one"))
@@ -170,7 +170,7 @@ def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> N
 
 
 @pytest.mark.parametrize("reason", ["", "an operator wants it"])
-def test_members_without_that_store_begin_anew_with_the_namespace(reason: str) -> None:
+def test_members_without_that_store_restart_with_the_namespace(reason: str) -> None:
     """Their fences would lie below the floor: hosts that know no floors, and a store with higher fences."""
     log = LogDriver()
     log.batch(host("a", None), host("old", None))
@@ -184,7 +184,7 @@ def test_members_without_that_store_begin_anew_with_the_namespace(reason: str) -
     assert min(log.namespace.grants["cart"].fences) > 1 << 32
 
 
-def test_an_operator_may_take_a_store_that_nobody_has() -> None:
+def test_an_operator_may_take_an_unowned_store() -> None:
     assert LogDriver().add(TakeStore("shop")).code is ResultCode.OK
     LogDriver(Policy.EVENTUAL).rejected(TakeStore("shop"), ResultCode.INVALID, "has policy eventual: it owns no store")
 
@@ -196,7 +196,7 @@ def test_the_newest_stores_are_remembered() -> None:
     assert [owned.store_id for owned in log.namespace.stores] == [f"db-{n}" for n in range(1, STORES_KEPT + 1)]
 
 
-def test_only_hosts_that_know_floors_have_one_to_set() -> None:
+def test_only_hosts_that_support_ownership_records_are_told_to_write_one() -> None:
     log = start_takeover()
     log.batch(host("nameless", OTHER, store_id=""))
     assert (find_ownership(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
@@ -218,13 +218,13 @@ def test_only_hosts_that_know_floors_have_one_to_set() -> None:
         (StoreOwnership("o", 1, 86_400_001), "lease_ms 86400001 in a store's floor is not between 0 and 86400000"),
     ],
 )
-def test_floors_are_bounded(ownership: StoreOwnership, text: str) -> None:
+def test_ownership_records_are_bounded(ownership: StoreOwnership, text: str) -> None:
     log = start_takeover()
     log.rejected(CommitHostBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
     assert log.batch(host("a", StoreOwnership("o" * 255, FENCE_MAX, LEASE_MS_MAX))).code is ResultCode.OK
 
 
-def test_no_generation_is_the_last() -> None:
+def test_every_generation_has_a_successor() -> None:
     """Each owner gets another generation than all before it, wherever the store's number stood."""
     seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), start_takeover()
     for number in range(20):
@@ -238,11 +238,11 @@ def test_no_generation_is_the_last() -> None:
 
 
 @pytest.mark.parametrize(("found", "own"), [(1 << 29, 0), (0, 1 << 29)])
-def test_after_a_drawn_generation_replicas_of_all_releases_draw_the_same_next_one(found: int, own: int) -> None:
+def test_the_successor_of_a_random_generation_is_stable_across_releases(found: int, own: int) -> None:
     assert generation_after(found, own, "r1/n1/7") == 1_057_981_188
 
 
-def test_generations_are_drawn_only_beyond_the_last_one() -> None:
+def test_generations_are_random_only_after_the_maximum() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7") == MAX_NEW_GENERATION
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in RANDOM_GENERATIONS
 
@@ -264,7 +264,7 @@ def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> 
     assert driver.proposed(RemoveTombstones) == [RemoveTombstones("shop", (former,))]
 
 
-def test_the_leader_refuses_hosts_of_a_lost_store_with_the_command_that_helps() -> None:
+def test_rejection_for_a_lost_store_names_the_recovery_command() -> None:
     driver = LeaderDriver()
     driver.join(1, host("a", NONE))
     driver.hello(2, host("b", OTHER))
@@ -279,7 +279,7 @@ def test_the_leader_refuses_hosts_of_a_lost_store_with_the_command_that_helps() 
 
 
 @pytest.mark.parametrize("is_set", [True, False])
-def test_a_cluster_takes_its_store_anew_after_each_failover(is_set: bool) -> None:
+def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> None:
     """`is_set`: whether the floor of the first failover was in the store before the second one."""
     log = LogDriver()
     log.batch(host("a", NONE), host("b", NONE))
@@ -329,7 +329,7 @@ def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: 
     ("former", "present", "rejected"),
     [("db", "db", False), ("db", "", False), ("db", "file", True), ("db", "memory-2", True), ("memory-1", "db", False)],
 )
-def test_another_store_needs_the_word_of_an_operator(former: str, present: str, rejected: bool) -> None:
+def test_changing_the_store_requires_an_operator(former: str, present: str, rejected: bool) -> None:
     log = LogDriver()
     log.batch(host("a", NONE, former))
     log.batch(removed="a")
@@ -375,7 +375,7 @@ def keeps(name: str, store_id: str, process: str = "p1") -> HostRecord:
     return host(name, None, store_id, process)
 
 
-def test_a_batch_with_another_store_than_the_first_committed_one_is_refused_whole() -> None:
+def test_a_batch_with_another_store_than_the_first_committed_one_is_rejected_whole() -> None:
     log = LogDriver()
     two_stores = CommitHostBatch(1, "shop", (keeps("a", "file-1"), keeps("b", "file-2")))
     log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)

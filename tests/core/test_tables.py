@@ -56,7 +56,7 @@ def test_the_digest_is_of_little_endian_columns() -> None:
     assert view.digest == hashlib.blake2b(content, digest_size=16).digest()
 
 
-def test_the_order_in_memory_makes_no_other_digest() -> None:
+def test_the_digest_is_independent_of_memory_order() -> None:
     hosts = {number: HostEntry(number, f"h{number}", "h:1") for number in (1, 2)}
     tables = {kind: table(1, 1) for kind in "ST"}
     view = make_view(1, BITS, hosts, tables)
@@ -66,7 +66,7 @@ def test_the_order_in_memory_makes_no_other_digest() -> None:
 
 
 @pytest.mark.parametrize("bad", [-1, 1 << 64])
-def test_what_no_table_may_hold_is_refused(bad: int) -> None:
+def test_invalid_tables_are_rejected(bad: int) -> None:
     with pytest.raises(TableError, match="tables of version 3 hold what no table may hold"):
         make_view(3, BITS, {}, {"T": table(bad, 1)})
     with pytest.raises(TableError, match="hold what no table may hold"):
@@ -85,7 +85,7 @@ def test_differences_are_found_in_every_piece(slot: int) -> None:
 # ---- deltas
 
 
-def test_a_range_is_of_neighbours_that_came_to_one_owner_at_once() -> None:
+def test_a_range_covers_adjacent_slots_assigned_together() -> None:
     owners = (1, 1, 2, 2, 0, 1, 1, 0, 1, *[0] * (SLOTS - 9))
     since = (1, 1, 1, 2, 0, 1, 1, 0, 1, *[0] * (SLOTS - 9))
     delta = diff(None, make_view(2, BITS, {}, {"T": SlotTable(owners, since)}))
@@ -95,7 +95,7 @@ def test_a_range_is_of_neighbours_that_came_to_one_owner_at_once() -> None:
 
 
 @pytest.mark.parametrize(("owner", "since"), [(1, 2), (2, 1)])
-def test_a_delta_brings_a_change_of_the_owner_alone_and_one_of_since_alone(owner: int, since: int) -> None:
+def test_a_delta_carries_owner_only_and_since_only_changes(owner: int, since: int) -> None:
     before, after = make_view(1, BITS, {}, {"T": table(1, 1)}), make_view(2, BITS, {}, {"T": table(owner, since)})
     assert patch(before, diff(before, after)) == patch(before, diff(None, after)) == after
 
@@ -124,7 +124,7 @@ def test_equal_tables_stay_one_object() -> None:
 
 @example({0, 2, 3, 4})
 @given(st.sets(st.integers(0, 40)))
-def test_runs(slots: set[int]) -> None:
+def test_tables_split_into_runs(slots: set[int]) -> None:
     found = find_runs(sorted(slots))
     assert [slot for first, count in found for slot in range(first, first + count)] == sorted(slots)
     assert all(a + n < b for (a, n), (b, _) in itertools.pairwise(found))
@@ -152,7 +152,7 @@ def changes(first: int, count: int, owner: int = 5) -> dict[str, object]:
         ({"digest": b""}, "of the result at version 2 is not "),
     ],
 )
-def test_a_delta_that_does_not_fit_is_refused_and_changes_nothing(wrong: dict[str, object], text: str) -> None:
+def test_a_delta_that_does_not_fit_is_rejected_and_changes_nothing(wrong: dict[str, object], text: str) -> None:
     view = make_view(1, BITS, {}, {"T": table(1, 1)})
     delta = diff(view, make_view(2, BITS, {}, {"T": table(5, 2)}))
     with pytest.raises(TableError, match=re.escape(text)):
@@ -176,7 +176,7 @@ def fed(newest: int, *, steps_kept: int) -> tuple[TableFeed, dict[int, TableView
     return feed, views
 
 
-def test_the_way_to_the_newest_table_is_short_if_its_steps_are_kept() -> None:
+def test_catch_up_uses_deltas_while_they_are_retained() -> None:
     feed, views = fed(5, steps_kept=3)
     steps = [diff(views[version], views[version + 1]) for version in (2, 3, 4)]
     snapshot = diff(None, views[5])

@@ -38,14 +38,14 @@ EXAMPLES = {
 
 
 @pytest.mark.parametrize(("text", "duration_ms"), EXAMPLES.items())
-def test_durations_as_go_prints_them(text: str, duration_ms: int) -> None:
+def test_durations_are_formatted_as_in_go(text: str, duration_ms: int) -> None:
     assert format_duration_ms(duration_ms) == text
     assert parse_duration_ms(text) == duration_ms
 
 
 @example(-1)
 @given(st.integers(-(10**12), 10**12))
-def test_every_duration_can_be_read_again(duration_ms: int) -> None:
+def test_durations_round_trip(duration_ms: int) -> None:
     text = format_duration_ms(duration_ms)
     assert parse_duration_ms(text.removeprefix("-")) == abs(duration_ms)
     assert text.startswith("-") is (duration_ms < 0)
@@ -64,7 +64,7 @@ def test_every_duration_can_be_read_again(duration_ms: int) -> None:
         ("2h1ms", 7200001),
     ],
 )
-def test_other_ways_to_write_durations(text: str, duration_ms: int | None) -> None:
+def test_alternative_duration_formats(text: str, duration_ms: int | None) -> None:
     if duration_ms is None:
         with pytest.raises(ValueError, match=f"'{text}' is not a whole number of milliseconds"):
             parse_duration_ms(text)
@@ -73,7 +73,7 @@ def test_other_ways_to_write_durations(text: str, duration_ms: int | None) -> No
 
 
 @pytest.mark.parametrize("text", ["", "1", "s", "-1s", "1s ", " 1s", "1s2", "1d", "1s-1s", "1.2.3s", "00", "1m x 1s"])
-def test_what_is_no_duration(text: str) -> None:
+def test_invalid_durations_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration such as"):
         parse_duration_ms(text)
 
@@ -92,7 +92,7 @@ def test_versions_on_the_wire() -> None:
         Version(0, MAX_COUNTER).next()
 
 
-def test_no_cluster_is_more_than_ten_years_ahead_of_the_clock_or_beyond_the_numbers_of_sql() -> None:
+def test_generations_stay_within_ten_years_of_the_clock_and_the_sql_integer_range() -> None:
     assert latest_generation(1_000_000_000_999) == 1_000_000_000 + 10 * 365 * 24 * 3600
     assert latest_generation(1000 << 33) == (1 << 31) - 1
 
@@ -141,7 +141,7 @@ def test_a_snapshot_with_tables_of_another_size_holds_no_state() -> None:
         snapshot.from_stored(evolve(stored, slot_bits=64))
 
 
-def test_what_is_no_snapshot() -> None:
+def test_invalid_snapshots_are_rejected() -> None:
     good = encode_state(ReplicatedState())
     for bad in (b"", MAGIC, good[: len(MAGIC) + 16], b"x" + good):
         with pytest.raises(SnapshotError, match="not a callboard snapshot"):
@@ -155,7 +155,7 @@ def test_what_is_no_snapshot() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\x93\x01\x02\x03", b"\x81\xa5epoch\xa1x", b"\xc1"])
-def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
+def test_a_malformed_snapshot_with_a_valid_checksum_is_rejected(body: bytes) -> None:
     checksum = hashlib.blake2b(body, digest_size=16).digest()
     with pytest.raises(SnapshotError, match="snapshot holds no state"):
         decode_state(MAGIC + b"\x03" + checksum + body)
@@ -164,7 +164,7 @@ def test_a_snapshot_of_nonsense_with_the_right_checksum(body: bytes) -> None:
 # ---- settings and marks
 
 
-def test_settings_that_cannot_work_say_why() -> None:
+def test_invalid_settings_report_the_reason() -> None:
     good = HandoffSettings(lease_ms=1001, drain_ms=500, margin_ms=300, tick_ms=100, failure_timeout_ms=1023)
     assert (good.wait_ms(), good.leave_ms) == (1023, 800)
     assert good.find_problem() is None

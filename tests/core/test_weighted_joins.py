@@ -47,7 +47,7 @@ def test_one_host_can_receive_several_of_the_further_slots() -> None:
     assert after.owners.count(21) - before.owners.count(21) == 3
 
 
-def test_seeded_bug_a_join_assigns_all_slots_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_a_join_reassigns_all_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep_nothing(_receivers: Sequence[Candidate], keeps: dict[int, int], _slots: int) -> None:
         keeps.update(dict.fromkeys(keeps, 0))
 

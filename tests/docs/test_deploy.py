@@ -39,14 +39,14 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_units_that_keep_running_keep_their_sockets_where_systemd_deletes_no_old_files() -> None:
+def test_long_running_units_keep_sockets_safe_from_systemd_cleanup() -> None:
     units = [text for unit in (DEPLOY / "systemd").glob("*.service") if "oneshot" not in (text := unit.read_text())]
     assert units
     for text in units:
         assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
 
 
-def test_the_driver_of_postgresql_may_look_into_the_home_of_a_host() -> None:
+def test_the_postgresql_driver_can_access_the_host_home_directory() -> None:
     assert "\nProtectHome=tmpfs\n" in (DEPLOY / "systemd" / "callboard-host@.service").read_text()
 
 

@@ -153,7 +153,7 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
                 assert (name, scheme, await hard_to_read(page)) == (name, scheme, [])
 
 
-def test_sentences_await_the_coroutines_of_the_test_cluster() -> None:
+def test_the_guide_awaits_test_cluster_coroutines() -> None:
     """A reader who copies `cluster.isolate(host)` gets a test that passes without any fault."""
     called = {name for page in PAGES for name in re.findall(r"`cluster\.(\w+)\(", page.read_text())}
     members = inspect.getmembers(callboard.testing.ActorTestCluster, inspect.iscoroutinefunction)

@@ -452,7 +452,7 @@ def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
     return host_pb2.HostMessage(hello=convert.encode_hello(Hello(namespace, Policy.EXCLUSIVE, record)))
 
 
-async def test_the_page_says_who_gets_in_where(tmp_path: Path, impostors: Impostors) -> None:
+async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors: Impostors) -> None:
     """Each port of one kind admits the same."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
     intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # to read a certificate takes milliseconds
@@ -468,9 +468,9 @@ async def test_the_page_says_who_gets_in_where(tmp_path: Path, impostors: Impost
     assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"the page has to say:\n\n{table}"
 
 
-async def test_services_admit_everybody_is_found(tmp_path: Path, impostors: Impostors) -> None:
+async def test_the_bug_services_admit_everybody_is_caught(tmp_path: Path, impostors: Impostors) -> None:
     with (
         inject_bug(BUGS["services_admit_everybody"]),
         pytest.raises(AssertionError, match="the page says something else"),
     ):
-        await test_the_page_says_who_gets_in_where(tmp_path, impostors)
+        await test_the_threat_model_matches_actual_access(tmp_path, impostors)

@@ -118,7 +118,7 @@ async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypa
         assert [word async for word in (await asking).body_iterator] == [""]
 
 
-async def test_answers_of_minutes_go_on_through_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:
     web = example("conversations/web.py")
     monkeypatch.setattr(web, "WORD_SECONDS", 2)
     question = "why? " * 90
@@ -142,7 +142,7 @@ async def test_answers_of_minutes_go_on_through_two_deploys(monkeypatch: pytest.
 
 
 @pytest.mark.process
-def test_a_web_server_ends_by_a_signal_also_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
+def test_a_web_server_ends_by_a_signal_even_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
     directory = str(REPOSITORY / "impl" / "examples" / "conversations")
     environment = {**os.environ, "CALLBOARD_ADDRESS": "127.0.0.1:1", "PYTHONPATH": str(REPOSITORY / "impl")}
     command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, "--port=0")

@@ -41,7 +41,7 @@ class Hook:
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
-async def test_a_job_goes_on(
+async def test_a_job_keeps_running_through_failures(
     jobs: ModuleType, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     dsn = request.getfixturevalue("database_server").new_database() if database == "postgres" else None
@@ -77,7 +77,7 @@ async def test_a_job_goes_on(
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_its_commands_work(tmp_path: Path) -> None:
+async def test_scheduler_commands_work(tmp_path: Path) -> None:
     ports = PortLease(1)
     async with serving(memory_settings()) as replica:
         environment = {

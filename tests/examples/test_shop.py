@@ -79,7 +79,7 @@ async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, mon
         assert database.execute("SELECT sum(cents) FROM booking").fetchone() == (500,)
 
 
-async def test_its_commands_work_without_an_event_loop(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shop_commands_work_without_an_event_loop(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(memory_settings()) as replica:
         cluster, actors = f"127.0.0.1:{replica.grpc_port}", [shop.Account, shop.Stock, shop.Order]
         with SyncRouter(cluster=cluster) as router:

@@ -141,7 +141,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
 
 
 @pytest.mark.parametrize(("check", "notes"), RIGHT)
-def test_right_histories_pass(check: Callable[[History], CheckResult], notes: tuple[Note, ...]) -> None:
+def test_valid_histories_pass(check: Callable[[History], CheckResult], notes: tuple[Note, ...]) -> None:
     assert check(history(*notes)).verdict is Verdict.VALID
 
 
@@ -155,11 +155,11 @@ def test_seeded_bugs_are_found(
 
 
 @pytest.mark.parametrize("policy", Policy)
-def test_nothing_passes_by_looking_at_nothing(policy: Policy) -> None:
+def test_no_checker_passes_an_empty_history(policy: Policy) -> None:
     assert {result.verdict for result in run_checkers(History(), policy)} == {Verdict.NOT_EXERCISED}
 
 
-def test_the_store_has_times_only_until_a_clock_is_wrong() -> None:
+def test_store_timestamps_are_used_only_until_a_clock_fault() -> None:
     stale = history(turn("y", 1000, 1010, fence=2), store(1, 1500))
     clocks = evolve(stale, faults=(Fault("clock_rate", "h1", 0, 1),))
     assert check_fences(evolve(stale, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
@@ -244,7 +244,7 @@ def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> 
     assert verdict(15) is Verdict.NOT_EXERCISED
 
 
-def test_the_loss_of_a_zone_is_judged_once_a_replica_outside_leads() -> None:
+def test_the_loss_of_a_zone_is_checked_once_a_replica_outside_leads() -> None:
     def found(hit: str, leader: str = "b", write_s: int = 20) -> str:
         notes = (
             note("failover", within_ms=6500),
@@ -274,7 +274,7 @@ def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
 
 
 @pytest.mark.parametrize(("kind", "count"), [("kill", 1), ("restart", 0), ("tail_loss", 0)])
-def test_a_replica_that_returns_at_once_shows_no_failover(kind: str, count: int) -> None:
+def test_a_replica_that_returns_immediately_shows_no_failover(kind: str, count: int) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
     run = History(served, (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
@@ -316,7 +316,7 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
     assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 
-def test_a_successor_has_to_answer_callers_that_go_on_calling() -> None:
+def test_a_successor_has_to_answer_callers_that_keep_calling() -> None:
     def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y") -> tuple[str, ...]:
         cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), *taken_over(14 * S))
@@ -375,7 +375,7 @@ def test_failovers_are_timed() -> None:
     }
 
 
-def test_acknowledged_work_is_there_once() -> None:
+def test_acknowledged_work_appears_exactly_once() -> None:
     appended = {
         "a": [
             operation("append", 0, 1, 1),

@@ -30,12 +30,12 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 
 @given(small_histories())
 @settings(max_examples=200, deadline=None)
-def test_agrees_with_trying_every_order(history: list[Operation]) -> None:
+def test_the_checker_agrees_with_brute_force(history: list[Operation]) -> None:
     verdict = check({"k": history}, Register(), time_limit_s=LIMIT_S).verdict
     assert (verdict is not Verdict.INVALID) is linearizable_by_brute_force(history, Register())
 
 
-def test_stale_reads_are_found_and_right_registers_pass() -> None:
+def test_stale_reads_are_found_and_valid_registers_pass() -> None:
     grant = {str(seed): generate_register_history(seed, count=60) for seed in range(40)}
     assert check(grant, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID
     stale = [generate_register_history(seed, count=60, stale_reads=True) for seed in range(20)]
@@ -52,7 +52,7 @@ def test_an_illegal_key_is_found_among_many_legal_ones() -> None:
     assert any("read() on k -> ok 6" in line for line in result.explanation)
 
 
-def test_running_out_of_time_is_unknown_and_no_pass() -> None:
+def test_a_timeout_is_inconclusive() -> None:
     # Many concurrent writes and one impossible read: every order of the writes has to be tried.
     history = [operation("write", 0, 1000, number, process=number) for number in range(25)]
     history.append(operation("read", 10, 20, result="never written", process=99))
@@ -66,7 +66,7 @@ def test_a_failed_operation_must_not_have_happened() -> None:
     assert check({"k": history}, Register(), time_limit_s=LIMIT_S).verdict is Verdict.INVALID
 
 
-def test_the_model_of_lists() -> None:
+def test_list_model() -> None:
     appended = [operation("append", 0, 1, 1, [1]), operation("append", 0, 2, 2), operation("read", 3, 4, result=[1, 2])]
     assert Search(appended, AppendList()).run(1000) is Verdict.VALID
     lost = [*appended, operation("read", 5, 6, result=[2])]

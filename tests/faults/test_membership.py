@@ -58,7 +58,7 @@ INVALID: dict[str, list[Operation | Note]] = {
 
 
 @pytest.mark.parametrize("name", VALID | INVALID)
-def test_membership(name: str) -> None:
+def test_membership_histories_are_checked(name: str) -> None:
     events = [acked("join", 0), *(VALID | INVALID)[name]]
     operations = tuple(each for each in events if isinstance(each, Operation))
     run = History(operations, notes=tuple(each for each in events if isinstance(each, Note)))

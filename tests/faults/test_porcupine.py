@@ -108,7 +108,7 @@ def test_a_failure_of_the_program_is_reported(tmp_path: Path) -> None:
     assert "missing.json" in result.explanation[0]
 
 
-def test_a_run_without_go_says_so_and_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_without_go_reports_it_and_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.cluster.programs.PLACES", ())
     monkeypatch.setenv("PATH", str(tmp_path))
     result = recheck(tmp_path / HISTORY, [], 1)

@@ -78,7 +78,7 @@ def test_the_terminal_shows_a_leadership_that_is_shorter_than_one_character() ->
     assert row.count("█") == 1
 
 
-def test_the_close_look_shows_the_operations_that_a_finding_names() -> None:
+def test_the_detail_view_shows_the_operations_of_a_finding() -> None:
     """More operations lie between the two named ones than the picture has rows."""
     appends = (operation("append", ms * MS, (ms + 1) * MS, f"v{ms}", key="list/k1") for ms in range(0, 200, 2))
     finding = {"checker": "lists", "explanation": ["list/k1: [0.000, 1.000] ms, and then [198.000, 199.000] ms"]}
@@ -176,7 +176,7 @@ async def test_a_slow_injection_does_not_shorten_a_fault(
         (3, "restart", False, False),
     ],
 )
-async def test_a_crash_after_sigterm_counts_as_an_end_by_itself(
+async def test_a_crash_after_sigterm_counts_as_an_unexpected_exit(
     *, code: int, other_kind: str, other_stays: bool, is_crash: bool
 ) -> None:
     recorder, host = Recorder(), Mock(stop=AsyncMock(return_value=code))
@@ -232,7 +232,7 @@ async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fai
 
 @pytest.mark.parametrize("kind", ["kill", "host_removed"])
 @pytest.mark.parametrize("is_generated", [True, False])
-async def test_only_a_drawn_fault_may_hit_nobody(*, kind: str, is_generated: bool) -> None:
+async def test_only_a_generated_fault_may_have_no_target(*, kind: str, is_generated: bool) -> None:
     world, spec = world_of_h1(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
     world.cluster.hosts["h1"] = Mock(alive=False)
     schedule = draw(1) if is_generated else evolve(draw(1), generated=False)
@@ -255,12 +255,12 @@ def test_seeds_are_given_as_ranges() -> None:
         ({"fault_schedule": ["missing.json"]}, "missing.json is no schedule"),
     ],
 )
-def test_bad_options_are_named(changes: dict[str, Any], complaint: str, pytestconfig: pytest.Config) -> None:
+def test_bad_options_are_reported(changes: dict[str, Any], complaint: str, pytestconfig: pytest.Config) -> None:
     with pytest.raises(ValueError, match=complaint):
         select_schedules(argparse.Namespace(**{**vars(pytestconfig.option), **changes}))
 
 
-def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
+def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
     schedules = [draw(seed) for seed in range(60)]
     assert {fault.kind for schedule in (*schedules, *SCENARIOS) for fault in schedule.faults} == NEMESES.keys()
     for schedule in schedules:
@@ -327,7 +327,7 @@ def test_all_kinds_are_used_and_drawn_one_after_the_other_in_each_lane(tmp_path:
         ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
     ],
 )
-def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
+def test_a_misspelled_fault_is_rejected(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
     example = json.loads((REPOSITORY / "harness" / "README.md").read_text().split("```json")[1].split("```")[0])
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
@@ -341,14 +341,14 @@ def test_a_misspelt_fault_is_refused(changes: dict[str, Any], complaint: str, tm
 
 
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
-def test_a_fault_of_a_hosts_own_process_is_refused_under_a_web_server(kind: str) -> None:
+def test_a_fault_of_a_hosts_own_process_is_rejected_under_a_web_server(kind: str) -> None:
     fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
     check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"))
     with pytest.raises(ValueError, match=f"{kind} is not made for the hosts in the workers"):
         check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"))
 
 
-def test_two_schedules_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_two_schedules_of_one_name_are_rejected(tmp_path: Path) -> None:
     paths = [tmp_path / "a.json", tmp_path / "b.json"]
     for path in paths:
         save_schedule(draw(1), path)
@@ -426,7 +426,7 @@ def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one()
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 
-def test_scenarios_judge_the_wait_for_a_lease_and_the_takeover_after_a_crash() -> None:
+def test_scenarios_check_the_wait_for_a_lease_and_the_takeover_after_a_crash() -> None:
     removing = [each for each in SCENARIOS if any(fault.kind == "host_removed" for fault in each.faults)]
     assert any(1000 * each.duration_s < each.times.lease_ms for each in removing)
     alone = [each.faults[0] for each in SCENARIOS if len(each.faults) == 1 and each.times == SHORT]
@@ -435,7 +435,7 @@ def test_scenarios_judge_the_wait_for_a_lease_and_the_takeover_after_a_crash() -
 
 
 @pytest.mark.parametrize("engine", ["etcd", "pysyncobj"])
-def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_judged(engine: str) -> None:
+def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_checked(engine: str) -> None:
     [scenario] = [each for each in SCENARIOS if each.name == f"leader-stays-away-on-{engine}"]
     crash, freeze = scenario.faults
     slow_start_ms, recovery_ms = 5000, scenario.times.failure_timeout_ms + GRANTED_MS
@@ -465,7 +465,7 @@ def test_gates_name_what_a_run_did_not_exercise() -> None:
     assert f"for 1 of the answered calls, first operation {unseen.number}," in gate
 
 
-async def test_a_fault_of_the_leader_says_if_no_replica_led(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_fault_of_the_leader_reports_if_no_replica_led(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def aimed(spec: FaultSpec, world: World) -> Course:
         yield ",".join(await world.pick(spec.target, world.cluster.replicas))
         yield "an effect"
@@ -509,7 +509,7 @@ def report(*results: tuple[str, Verdict], expect: tuple[str, ...] = (), failure:
     return RunReport(Path("run"), Schedule("s", 1, 10, (), expect=expect), history(*notes), checked, ["no read"])
 
 
-def test_a_run_fails_by_what_broke_it_or_by_findings_and_gates() -> None:
+def test_a_run_fails_on_errors_findings_or_gates() -> None:
     checked = ("tables", Verdict.VALID), ("fences", Verdict.INVALID), ("logs", Verdict.NOT_EXERCISED)
     assert report(*checked).problems == ["fences", "logs", "no read"]
     assert report(*checked, failure="r1 does not run").problems == ["r1 does not run", "fences"]
@@ -628,7 +628,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert "history.json: Expected `object`" in capsys.readouterr().err
 
 
-def test_an_unfinished_run_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unfinished_run_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("finished", "killed"):
         leave_run(tmp_path / name, stale=False)
     (tmp_path / "killed" / HISTORY).unlink()
@@ -703,7 +703,7 @@ def test_a_run_names_its_bug_and_unusual_times(tmp_path: Path) -> None:
         assert re.findall(r", ((?:bug|\w+_ms) \w+)", (tmp_path / PAGE).read_text()) == shown
 
 
-def test_a_control_says_what_found_its_bug_and_what_else_was_found(tmp_path: Path) -> None:
+def test_a_control_reports_what_found_its_bug_and_what_else_was_found(tmp_path: Path) -> None:
     run = tmp_path / "controls" / "stale" / "run-1"
     leave_run(run, stale=True)
     save_schedule(Schedule("stale", 1, 9.0, (), expect=("logs", "single_activation")), run / SCHEDULE)

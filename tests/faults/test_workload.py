@@ -46,7 +46,7 @@ from harness.faults.workload_host import Journal, State, Trace, TracedHost, real
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_the_first_actors_of_a_run_are_dealt_to_all_hosts(tmp_path: Path) -> None:
+async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
     """Else an early fault may freeze a host that has no actor, and the run passes without a zombie."""
     async with FaultCluster(tmp_path, Schedule("dealt", 1, 1, (), replicas=1, hosts=2)) as cluster:
         for host in cluster.hosts.values():
@@ -77,7 +77,7 @@ async def test_a_killed_host_that_is_still_a_member_does_not_count_as_its_succes
     assert incarnations[0] < incarnations[1]
 
 
-async def test_an_operation_has_failed_only_if_it_surely_did_not_happen() -> None:
+async def test_an_operation_has_failed_only_if_it_definitely_did_not_happen() -> None:
     recorder = Recorder()
     caller = Caller(recorder)
 
@@ -164,7 +164,7 @@ async def test_a_replica_that_denies_the_namespace_lists_no_members(
     assert [each.result for each in recorder.operations] == [result]
 
 
-async def test_a_router_that_drops_its_table_is_noticed() -> None:
+async def test_a_router_that_drops_its_table_is_detected() -> None:
     callers, router = Callers(Mock(), recorder := Recorder(), random.Random(1)), Mock()
     router.view = router.client.tables.view = make_view(2, 8, {}, {})
     callers.spawn(callers._sample_router("router", router))
@@ -199,7 +199,7 @@ def test_only_eventual_allows_version_conflicts_and_they_hide_nothing(tmp_path: 
     assert len(find_bad_lines(log, Policy.EVENTUAL)) == 2
 
 
-def test_of_a_traceback_in_a_log_the_exception_is_kept(tmp_path: Path) -> None:
+def test_the_exception_of_a_logged_traceback_is_kept(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_text('x\nTraceback (most recent call last):\n  File "a.py", line 1, in f\n    f()\nKeyError: 1\ny\n')
     assert find_bad_lines(log) == ["Traceback (most recent call last): KeyError: 1"]
@@ -229,12 +229,12 @@ def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> N
         (StatusError(Code.DEADLINE_EXCEEDED, "Deadline Exceeded"), False),
     ],
 )
-def test_answers_of_replicas_that_surely_did_nothing(error: StatusError, *, not_done: bool) -> None:
+def test_definite_replica_rejections_are_classified(error: StatusError, *, not_done: bool) -> None:
     assert was_not_executed(error) is not_done
 
 
 @pytest.mark.parametrize("ended", ["", "right", "lease", "incarnation"])
-async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
+async def test_a_cancelled_turn_counts_if_its_grant_was_valid(
     ended: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grant = SimpleNamespace(actor_type="Journal", slot=7)
@@ -262,7 +262,7 @@ async def test_a_cancelled_turn_counts_if_its_right_was_in_force(
         assert (line["actor"], line["host"], line["incarnation"], line["token"]) == ("Journal/k", "h1", 3, "7")
 
 
-def test_a_slot_that_is_released_but_for_some_actors_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slot_released_with_retained_actors_counts_as_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[tuple[str, dict[str, Any]]] = []
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
@@ -270,7 +270,7 @@ def test_a_slot_that_is_released_but_for_some_actors_has_ended(monkeypatch: pyte
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "else the page shows two owners"
 
 
-def test_a_right_ends_under_the_incarnation_that_had_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_grant_ends_under_the_incarnation_that_held_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     host: Any = object.__new__(TracedHost)
     monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
@@ -296,7 +296,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-def test_power_takes_what_the_witness_did_not_see_synced(tmp_path: Path) -> None:
+def test_a_power_cut_discards_unsynced_writes(tmp_path: Path) -> None:
     seen, journal = tmp_path / "synced", tmp_path / "journal"
     command = [sys.executable, "-c", WRITER, str(seen), str(journal)]
     assert subprocess.run(command, check=False, timeout=DEADLINE_S).returncode == -9
@@ -306,7 +306,7 @@ def test_power_takes_what_the_witness_did_not_see_synced(tmp_path: Path) -> None
     assert lose_tail(journal, witness.synced_bytes(seen, journal)) == 0
 
 
-def test_the_clock_of_a_host_is_measured_over_some_time_of_its_present_process(tmp_path: Path) -> None:
+def test_host_clock_rate_is_measured_within_its_current_process(tmp_path: Path) -> None:
     host = HostProcess("h1", 1, tmp_path, module=[], options={})
 
     def write(first_ns: int, last_ns: int, rate: float) -> None:

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.slow
-async def test_an_attack_is_made_and_newcomers_are_served(
+async def test_new_clients_are_served_during_an_attack(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(hostile_clients, "ATTACKS", {"large messages": hostile_clients.send_large_messages})

@@ -17,12 +17,12 @@ from harness.cluster.processes import Cluster
 
 
 @pytest.mark.slow
-async def test_calls(tmp_path: Path) -> None:
+async def test_call_benchmark_runs(tmp_path: Path) -> None:
     assert [table.row_count for table in await calls.measure(tmp_path, 0.1)] == [2, 2]
 
 
 @pytest.mark.slow
-async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_cost_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hosts, "SETTLE_S", 0)
     monkeypatch.setattr(hosts, "REST_S", 0.1)
     monkeypatch.setattr(hosts, "Cluster", partial(Cluster, 1, "memory"))
@@ -32,7 +32,7 @@ async def test_what_hosts_cost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-async def test_overload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_overload_benchmark_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overload, "CAPACITY_S", 0.3)
     monkeypatch.setattr(overload, "RECOVERY_S", 0.1)
     (trial,) = await overload.measure(overload.Workload("cpu", 10, 1_000, local=False), [5], 1, print, tmp_path)
@@ -41,7 +41,7 @@ async def test_overload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.slow
-async def test_large_host(tmp_path: Path) -> None:
+async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
     assert "Lease kept" in str((await large_host.measure(tmp_path, 500, hook=True)).caption)
 
 
@@ -55,7 +55,7 @@ async def test_durable_calls_share_commits(tmp_path: Path) -> None:
     assert len(plot_throughput(measured).axes) == 2
 
 
-def test_deltas_beside_full_tables() -> None:
+def test_delta_size_compared_with_full_tables() -> None:
     found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}
     assert len(changes) == slots.render_table(found).row_count == 2 * (2 + 3)
@@ -69,7 +69,7 @@ def test_deltas_beside_full_tables() -> None:
 
 
 @pytest.mark.process
-async def test_engines(tmp_path: Path) -> None:
+async def test_engine_benchmark_runs(tmp_path: Path) -> None:
     result = await engines.measure(tmp_path, "memory", failovers=1, seconds=0.2)
     assert all(rate > 0 for rate, _, _ in result.loads.values())
     assert engines.render_table({"memory": result}).row_count == 1

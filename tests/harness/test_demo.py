@@ -54,14 +54,14 @@ def test_a_sound_run_is_accepted() -> None:
         (TOKENS, TRACES[:2], "rejected no write"),
     ],
 )
-def test_each_fault_is_noticed(
+def test_each_fault_is_detected(
     tokens: Mapping[str, Sequence[str]], traces: Sequence[Mapping[str, Any]], words: str
 ) -> None:
     _, failures = check_tour(CALLS, tokens, traces)
     assert any(words in failure for failure in failures)
 
 
-def test_a_pause_belongs_to_the_event_during_which_most_of_it_lies() -> None:
+def test_a_pause_is_attributed_to_the_event_it_overlaps_most() -> None:
     spans = (("h2 leaves", 0, 100), ("h3 is killed", 200, 900))
     leaves, killed = events = [Event(what, a * 10**6, b * 10**6, 0, 0, frozenset()) for what, a, b in spans]
     calls = [Call("a", "", 0, at * 10**6) for at in (870, 60, 90, 10)]

@@ -69,7 +69,7 @@ def unknown(text: str, directory: Path) -> list[str]:
     ]
 
 
-def test_what_documents_for_developers_name_exists() -> None:
+def test_developer_documents_have_no_dangling_references() -> None:
     documents = [path for pattern in DOCUMENTS for path in REPOSITORY.glob(pattern)]
     assert len(documents) > 10
     found = {path: unknown(path.read_text(encoding="utf-8"), path.parent) for path in documents}
@@ -100,13 +100,13 @@ def names_tests(cell: str) -> bool:
     )
 
 
-def test_each_bound_names_the_tests_that_reach_it() -> None:
+def test_each_limit_names_the_tests_that_reach_it() -> None:
     bounds = rows("spec/guide/limits.md", "what | bound | set by | reached by")
     assert len(bounds) > 50
     assert [what for what, *_, tests in bounds if not names_tests(tests)] == []
 
 
-def test_each_law_names_its_check_and_its_seeded_bug() -> None:
+def test_each_invariant_names_its_check_and_its_seeded_bug() -> None:
     invariants = rows("spec/README.md", "invariant | check | seeded bug")
     assert len(invariants) == 8
     for invariant, check, bugs in invariants:
@@ -119,7 +119,7 @@ def test_a_cell_without_an_existing_test_is_found(cell: str) -> None:
     assert not names_tests(cell)
 
 
-def test_what_does_not_exist_is_found() -> None:
+def test_dangling_references_are_found() -> None:
     nobody = "Nobody" + "Knows"  # in two parts, since all names in this file exist
     text = f"[a](gone.md), `python -m harness.gone`, `make nothing`, `{nobody}`, `make test`, `HandoffSettings`"
     assert [Path(each).name for each in unknown(text, REPOSITORY)] == ["gone.md", "gone", "nothing", nobody]

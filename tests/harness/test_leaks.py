@@ -14,7 +14,7 @@ from tests.support.cart import Cart
 
 
 @pytest.mark.virtual_time
-async def test_what_is_left_after_a_test_is_found() -> None:
+async def test_resources_leaked_by_a_test_are_found() -> None:
     """The seeded bug is a host that nobody has stopped."""
     host = LoneHost(Cart)
     host.give()

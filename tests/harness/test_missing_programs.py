@@ -22,7 +22,7 @@ def test_with_it():
 """
 
 
-def test_what_is_missing_is_named_at_the_end_and_fails_only_in_ci(tmp_path: Path) -> None:
+def test_missing_programs_are_summarized_and_fail_only_in_ci(tmp_path: Path) -> None:
     (tmp_path / "test_lifts.py").write_text(TESTS)
     options = ("-p", "tests.conftest", "-n1", "-ra", "--rootdir", str(tmp_path))
     command = [sys.executable, "-m", "pytest", *options, str(tmp_path)]

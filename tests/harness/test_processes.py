@@ -22,7 +22,7 @@ async def ended(one: Process) -> None:
 
 
 @pytest.mark.parametrize("hidden_by", ["nothing", "start", "kill"])
-async def test_an_end_that_nobody_asked_for_is_told_once(hidden_by: str, tmp_path: Path) -> None:
+async def test_an_unexpected_exit_is_reported_once(hidden_by: str, tmp_path: Path) -> None:
     ends = process(tmp_path, "import sys; sys.exit(7)")
     ends.start()
     await ended(ends)
@@ -39,7 +39,7 @@ async def test_an_end_that_nobody_asked_for_is_told_once(hidden_by: str, tmp_pat
     assert ends.pop_unexpected_exits() == [UnexpectedExit(7, expected=True)]
 
 
-async def test_ends_that_were_asked_for_are_not_told(tmp_path: Path) -> None:
+async def test_requested_exits_are_not_reported(tmp_path: Path) -> None:
     runs, told = process(tmp_path), list[str]()
     runs.listener = told.append
     runs.start()
@@ -81,7 +81,7 @@ def test_leases_never_share_a_port() -> None:
         second.release()
 
 
-async def test_process_that_does_not_run_says_so_with_its_log(tmp_path: Path) -> None:
+async def test_a_failed_process_is_reported_with_its_log(tmp_path: Path) -> None:
     cluster = Cluster(1, "memory", directory=tmp_path, flags=("--no-such-flag",))
     server = cluster.servers[0]
     with pytest.raises(ProcessError, match="replica-1 was never started"):

@@ -84,7 +84,7 @@ def checkout(tmp_path: Path) -> Checkout:
     return Checkout(tmp_path)
 
 
-def test_each_need_has_its_own_packages_and_a_second_run_has_nothing_to_do(checkout: Checkout) -> None:
+def test_each_dependency_group_is_installed_once(checkout: Checkout) -> None:
     code, output = checkout.run("model")
     assert code == 0, output
     assert "creating .venv" in output
@@ -95,11 +95,11 @@ def test_each_need_has_its_own_packages_and_a_second_run_has_nothing_to_do(check
     assert checkout.installed() == ["-e ."]
 
 
-def test_a_need_that_nobody_knows_is_an_error(checkout: Checkout) -> None:
+def test_an_unknown_dependency_group_is_an_error(checkout: Checkout) -> None:
     assert checkout.run("modle") == (1, "setup: unknown component: modle\n")
 
 
-def test_each_target_names_needs_that_the_script_knows() -> None:
+def test_make_targets_use_known_dependency_groups() -> None:
     script = (REPOSITORY / "harness" / "setup.sh").read_text()
     known = set(re.findall(r"\w+", " ".join(re.findall(r"^ {12}([\w| ]+)\)", script, re.MULTILINE))))
     named = set(re.findall(r" setup-(\w+)", (REPOSITORY / "Makefile").read_text()))
@@ -107,7 +107,7 @@ def test_each_target_names_needs_that_the_script_knows() -> None:
     assert named <= known
 
 
-def test_what_fails_once_is_tried_again(checkout: Checkout) -> None:
+def test_a_failed_install_is_retried(checkout: Checkout) -> None:
     (checkout.path / "failures").write_text("1\n0\n1\n")
     code, output = checkout.run("product")
     assert code == 0, output
@@ -115,7 +115,7 @@ def test_what_fails_once_is_tried_again(checkout: Checkout) -> None:
     assert len(checkout.installed()) == 4
 
 
-def test_a_setup_that_was_broken_off_begins_anew(checkout: Checkout) -> None:
+def test_an_interrupted_setup_starts_over(checkout: Checkout) -> None:
     (checkout.path / "failures").write_text("0\n1\n1\n")
     code, output = checkout.run("product")
     assert code == 1
@@ -130,7 +130,7 @@ def test_a_setup_that_was_broken_off_begins_anew(checkout: Checkout) -> None:
     assert len(checkout.installed()) == 2
 
 
-def test_of_several_at_once_one_works(checkout: Checkout) -> None:
+def test_concurrent_setups_install_once(checkout: Checkout) -> None:
     running = [checkout.start("product") for _ in range(4)]
     outputs = [each.communicate(timeout=DEADLINE_S)[0] for each in running]
     assert [each.returncode for each in running] == [0] * 4, outputs

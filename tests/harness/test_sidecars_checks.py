@@ -63,7 +63,7 @@ def test_table_monotonic_also_over_streams() -> None:
     assert violations(story) == ["TableMonotonic: default/a:1: version 4 after 5"]
 
 
-def test_a_new_process_may_be_told_anything() -> None:
+def test_a_new_process_may_receive_any_version() -> None:
     checks = OrderChecker()
     for version in (5, 4):
         checks.forget(A)

@@ -36,7 +36,7 @@ def after(kind: type[SidecarProtocol], *steps: str) -> tuple[SidecarProtocol, li
     return protocol, effects
 
 
-def test_a_modern_sidecar_refuses_orders_out_of_turn() -> None:
+def test_a_modern_sidecar_rejects_orders_out_of_turn() -> None:
     assert after(ModernSidecar, "lock 5", "update 5", "unlock 5")[0].settled
     assert not after(ModernSidecar, "lock 5", "unlock 5")[0].settled
     assert not after(ModernSidecar, "lock 5", "update 5", "unlock 4")[0].settled

@@ -13,7 +13,7 @@ from harness.tools import stages
 from harness.tools.stages import Stage
 
 
-def test_stages_run_at_once_and_print_in_order_and_a_failure_ends_the_rounds(
+def test_stages_run_concurrently_print_in_order_and_stop_after_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def stage(name: str, script: str) -> Stage:

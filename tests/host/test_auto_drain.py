@@ -210,7 +210,7 @@ async def test_a_loop_that_lags_because_it_computes_is_not_faulty() -> None:
         assert cluster.hosts["host-1"].runner.protocol.health.is_overloaded
 
 
-async def test_a_lagging_host_is_no_witness() -> None:
+async def test_a_lagging_host_is_not_a_witness() -> None:
     """With TLS, its own lag would make every new connection time out."""
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         await close_port(cluster, "host-2")

@@ -86,7 +86,7 @@ async def test_a_turn_that_cancels_itself_has_failed(caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.parametrize(("fault", "cause"), [("isolate", "could not renew its lease"), ("stop", "stops")])
-async def test_a_turn_that_its_host_cancels_says_why(fault: str, cause: str) -> None:
+async def test_a_turn_that_its_host_cancels_reports_why(fault: str, cause: str) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         call = asyncio.ensure_future(cluster.client.actor(Mail, "a", timeout_ms=60_000).fetch())
         await cluster.advance(1)
@@ -95,13 +95,13 @@ async def test_a_turn_that_its_host_cancels_says_why(fault: str, cause: str) -> 
             await call
 
 
-async def test_a_hook_that_takes_too_long_is_named() -> None:
+async def test_a_hook_that_takes_too_long_is_reported() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         with pytest.raises(ActivationFailedError, match=r"hangs\.on_activate still ran after 600000 ms"):
             await cluster.client.actor(Mail, "hangs", timeout_ms=700_000).whose()
 
 
-async def test_a_reminder_does_not_take_the_end_of_an_activation_for_a_move() -> None:
+async def test_a_reminder_does_not_mistake_deactivation_for_a_move() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         await cluster.client.actor(Mail, "a").retire()
         await cluster.advance(1)
@@ -112,7 +112,7 @@ class Unhosted(Mail):
     """Was left out of `actors`."""
 
 
-async def test_a_call_that_nobody_can_serve_says_so_once_before_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unservable_call_is_logged_once_before_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         router = Router(cluster="nowhere:1", system=cluster._make_system("router"))
         host = Host(
@@ -182,7 +182,7 @@ class Careless(Actor):
         self.totals.cuont = 1  # type: ignore[attr-defined]
 
 
-async def test_a_misspelt_field_of_the_state_is_not_lost_in_silence() -> None:
+async def test_a_misspelled_field_of_the_state_is_not_lost_silently() -> None:
     async with ActorTestCluster(actors=[Careless]) as cluster:
         with pytest.raises(
             ActorFailedError, match=r"`Careless\.totals\.cuont` would be lost: Totals has no such field"
@@ -215,7 +215,7 @@ class Bookkeeper(Actor):
         setattr(self.books.years["last"][1], name, 1)
 
 
-async def test_a_misspelt_field_in_a_part_of_the_state_is_not_lost_in_silence() -> None:
+async def test_a_misspelled_field_in_a_part_of_the_state_is_not_lost_silently() -> None:
     async with ActorTestCluster(actors=[Bookkeeper]) as cluster:
         keeper = cluster.client.actor(Bookkeeper, "a")
         with pytest.raises(
@@ -249,7 +249,7 @@ async def takes_actor(self: Actor, mail: Mail) -> None:
         ),
     ],
 )
-def test_mistakes_in_a_class_are_named(mistake: Callable[[], object], text: str) -> None:
+def test_mistakes_in_a_class_are_reported(mistake: Callable[[], object], text: str) -> None:
     with pytest.raises((TypeError, AttributeError), match=text):
         mistake()
 
@@ -257,7 +257,7 @@ def test_mistakes_in_a_class_are_named(mistake: Callable[[], object], text: str)
 Numbers = TypeAliasType("Numbers", AsyncIterator[int])
 
 
-def test_an_alias_of_a_stream_is_no_mistake() -> None:
+def test_an_alias_of_a_stream_is_not_a_mistake() -> None:
     async def count(self: Actor) -> Numbers:
         yield 1
 

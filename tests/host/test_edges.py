@@ -29,17 +29,17 @@ from tests.support.cart import Cart
 pytestmark = pytest.mark.virtual_time
 
 
-def test_a_name_has_a_byte_and_not_too_many() -> None:
+def test_name_length_limits() -> None:
     accepted = [find_name_problem("name", "n" * size) is None for size in (0, 1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1)]
     assert accepted == [False, True, True, False]
 
 
-def test_an_address_for_metrics_is_checked_at_once() -> None:
+def test_an_address_for_metrics_is_checked_immediately() -> None:
     with pytest.raises(SettingError, match="metrics"):
         HostSettings(metrics="nowhere")
 
 
-def test_a_floor_has_no_fence_below_zero() -> None:
+def test_an_ownership_record_rejects_a_negative_fence() -> None:
     assert [ownership._find_fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]
 
 
@@ -54,7 +54,7 @@ def test_a_histogram_has_the_sum_of_its_times() -> None:
     assert (durations.total_s, durations.list_buckets()[-1]) == (2.25, ("+Inf", 2))
 
 
-async def test_early_calls_have_a_bound_and_give_their_places_back() -> None:
+async def test_early_calls_are_bounded_and_release_their_permits() -> None:
     early = EarlyCalls(2)
     for _ in range(2):
         waiting = [asyncio.ensure_future(early.wait("A", 0, 1000)) for _ in range(3)]
@@ -71,7 +71,7 @@ class Pair(msgspec.Struct, array_like=True):
     second: int
 
 
-def test_an_array_with_more_fields_than_its_class_is_refused() -> None:
+def test_an_array_with_more_fields_than_its_class_is_rejected() -> None:
     assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
         find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))
@@ -96,12 +96,12 @@ async def test_an_actor_that_keeps_bytes_does_not_get_those_of_a_persistent_attr
         await host.actor(Plain).load()
 
 
-async def test_a_host_counts_its_reminders_also_if_it_has_none() -> None:
+async def test_a_host_counts_its_reminders_even_if_it_has_none() -> None:
     families = {each.name: each for each in LoneHost(Plain).metrics.collect()}
     assert [each.value for each in families["callboard_host_reminder_deliveries"].samples] == [0, 0]
 
 
-def test_the_path_to_what_cannot_be_encoded_is_cut() -> None:
+def test_the_path_to_an_unencodable_value_is_truncated() -> None:
     value: object = object()
     for _ in range(50):
         value = {"a_long_name": value}
@@ -134,13 +134,13 @@ async def test_a_transaction_within_another_one_is_part_of_it() -> None:
     ]
 
 
-def test_an_alias_that_has_itself_as_a_part_is_refused_as_that(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recursive_alias_is_rejected_as_recursive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type_checks, "Codec", Mock(side_effect=RecursionError("too deep")))
     with pytest.raises(TypeError, match="an alias that has itself as a part"):
         type_checks._build_codec(int, stored=True)
 
 
-async def test_a_report_of_health_counts_the_turns_of_about_a_minute() -> None:
+async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
     host, renewal_ms = LoneHost(Cart), 2000
     host.give()
     for _ in range(3 * RECENT_MS // renewal_ms):

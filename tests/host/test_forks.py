@@ -63,7 +63,7 @@ async def exit_code(work: Callable[[], object]) -> int | None:
     return child.exitcode
 
 
-async def test_forked_processes_and_pools_work_beside_a_host(host: Host) -> None:
+async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> None:
     async with Router(cluster=",".join(host.runner.connection.replicas.addresses)) as router:
         for number in range(10):
             assert await router.client.actor(Pooled, "a").heavy(-number) == number

@@ -13,7 +13,7 @@ UNUSED = {"aiohttp", "asyncpg", "grpc", "prometheus_client", "pysyncobj", "rich"
 
 
 @pytest.mark.parametrize(("module", "also"), [("callboard.host", "click"), ("callboard.cli.dev", "msgspec")])
-def test_what_programs_and_commands_begin_with_imports_no_large_library(module: str, also: str) -> None:
+def test_entry_points_import_no_large_library(module: str, also: str) -> None:
     """`callboard dev` immediately prints what it starts."""
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     imported = subprocess.run(command, cwd=REPOSITORY / "impl", capture_output=True, text=True, check=True).stdout

@@ -53,7 +53,7 @@ class Order(Actor):
         self.context.start_timer("stock", self.place, due_ms=1000)
 
 
-async def test_a_host_answers_prometheus() -> None:
+async def test_a_host_serves_prometheus_metrics() -> None:
     ports = PortLease(3)
     cluster, listen, metrics = (f"{HOST}:{port}" for port in ports.ports)
     settings, store = HostSettings(metrics=metrics), MemoryStore()
@@ -125,7 +125,7 @@ async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> Non
         assert named["Order/timer"].parent is None, "what a turn has started is no part of its trace"
 
 
-async def test_a_turn_that_ignores_the_end_of_its_call_is_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_turn_that_ignores_the_end_of_its_call_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         with pytest.raises(CallError):
             await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
@@ -135,7 +135,7 @@ async def test_a_turn_that_ignores_the_end_of_its_call_is_named(caplog: pytest.L
         await cluster.advance(100_000)
 
 
-async def test_a_host_that_stood_still_says_whether_it_computed_or_was_frozen(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_stalled_host_reports_whether_it_was_busy_or_frozen(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         process = cluster.processes["host-1"]
         await cluster.advance(3_000)

@@ -150,13 +150,13 @@ async def test_tasks_of_an_ended_activation_write_nothing() -> None:
             await ended.pop()
 
 
-async def test_an_activation_that_waits_for_itself_ends_at_once() -> None:
+async def test_an_activation_deadlock_fails_immediately() -> None:
     async with ActorTestCluster(actors=[Asks, Replies]) as cluster:
         with pytest.raises(ActivationFailedError, match="by a chain of calls that its on_activate waits for"):
             await cluster.client.actor(Asks, "a").name()
 
 
-async def test_a_last_turn_that_waits_for_itself_ends_at_once() -> None:
+async def test_a_deactivation_deadlock_fails_immediately() -> None:
     async with ActorTestCluster(actors=[Deregistration], hosts=2) as cluster:
         await cluster.client.actor(Deregistration, "a").end()
         await cluster.client.actor(Deregistration, "b").begin()

@@ -159,7 +159,7 @@ STALL = re.compile(r"the event loop stood still|a turn held the event loop")
 
 @pytest.mark.process
 @pytest.mark.parametrize("what", PROGRAMS)
-async def test_a_program_works_or_says_what_to_do(what: str, tmp_path: Path) -> None:
+async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) -> None:
     program, expected = PROGRAMS[what]
     if (3, 12) <= sys.version_info < (3, 12, 3) and what.startswith(("threads share", "workers that were forked")):
         pytest.skip("Python 3.12.0 to 3.12.2 starts no thread while a program exits")
@@ -181,7 +181,7 @@ async def test_a_program_works_or_says_what_to_do(what: str, tmp_path: Path) -> 
 
 
 @pytest.mark.process
-def test_actors_can_be_tested_without_what_python_lacks_on_windows() -> None:
+def test_actors_can_be_tested_without_unix_only_apis() -> None:
     program = """
 import asyncio, concurrent.futures.thread, os, random, sys, time
 sys.modules |= dict.fromkeys(("resource", "fcntl", "pwd", "grp", "termios"))

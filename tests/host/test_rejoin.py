@@ -51,7 +51,7 @@ async def serves_all(cluster: ActorTestCluster, host: Host) -> None:
 
 
 @pytest.mark.parametrize("goes_out", WAYS)
-async def test_a_host_that_is_out_joins_again(goes_out: Callable[[ActorTestCluster], Awaitable[None]]) -> None:
+async def test_a_removed_host_rejoins(goes_out: Callable[[ActorTestCluster], Awaitable[None]]) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host = cluster.hosts[OUT]
         before = host.runner.protocol.incarnation
@@ -62,7 +62,7 @@ async def test_a_host_that_is_out_joins_again(goes_out: Callable[[ActorTestClust
         assert OUT in cluster.hosts
 
 
-async def test_a_host_whose_name_another_process_took_joins_again_when_the_name_is_free() -> None:
+async def test_a_host_whose_name_another_process_took_rejoins_when_the_name_is_free() -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host, twin = cluster.hosts[OUT], cluster._start_process("twin")
         other = Host(
@@ -108,7 +108,7 @@ async def test_a_host_whose_name_is_taken_a_second_time_waits_again() -> None:
 
 
 @pytest.mark.parametrize("awaits", [False, True])
-async def test_a_host_that_every_replica_refuses_ends_its_process_or_tells_the_program_that_waits(
+async def test_a_host_that_every_replica_rejects_ends_its_process_or_tells_the_program_that_waits(
     awaits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
@@ -126,9 +126,9 @@ async def test_a_host_that_every_replica_refuses_ends_its_process_or_tells_the_p
             assert process.alive
 
 
-async def test_a_program_that_asks_its_own_dead_host_is_noticed() -> None:
+async def test_a_program_that_asks_its_own_dead_host_is_detected() -> None:
     with inject_bug(BUGS["hosts_that_are_out_keep_their_table"]), pytest.raises(CallError, match="its host stops"):
-        await test_a_host_whose_name_another_process_took_joins_again_when_the_name_is_free()
+        await test_a_host_whose_name_another_process_took_rejoins_when_the_name_is_free()
 
 
 class Stubborn(Actor):

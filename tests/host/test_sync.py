@@ -61,7 +61,7 @@ async def test_a_script_calls_actors() -> None:
             router.run(router.actor(Counter, "a").double(1))
 
 
-async def test_a_router_says_when_it_is_ready_or_why_not() -> None:
+async def test_a_router_reports_readiness_or_the_reason_for_waiting() -> None:
     async with serving() as replica, host_of(replica, "h", Counter, store=MemoryStore()):
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}") as router:
             await router.ready(timeout_ms=120_000)
@@ -71,7 +71,7 @@ async def test_a_router_says_when_it_is_ready_or_why_not() -> None:
                 await router.ready(timeout_ms=300)
 
 
-def test_threads_that_come_to_the_lock_together_start_one_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_racing_threads_start_one_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     router, together, lock = SyncRouter(cluster="127.0.0.1:1"), threading.Barrier(2), threading.RLock()
 
     class HeldLock:

@@ -22,7 +22,7 @@ def ca() -> CertificateAuthority:
     return CertificateAuthority()
 
 
-def test_a_program_without_its_certificate_ends_with_one_line() -> None:
+def test_a_program_without_its_certificate_exits_with_a_one_line_error() -> None:
     async def main() -> None:
         tls = HostTls("ca.pem", "h1.pem", "h1.key")
         async with Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], tls=tls):

@@ -46,7 +46,7 @@ def held() -> st.SearchStrategy[tuple[HeldSpan, ...]]:
 
 
 @given(held(), spans(), NUMBERS, st.booleans())
-def test_renewals_answers_and_grants(
+def test_renewals_replies_and_grants_round_trip(
     held: tuple[HeldSpan, ...], runs: tuple[SlotRun, ...], number: int, flag: bool
 ) -> None:
     renewal = Renewal(number, 2, 3, 4, 5, 6, held, runs, held[:1], flag)
@@ -62,7 +62,7 @@ def _over(message: Any) -> Any:
 
 
 @given(NAMES, st.sets(NAMES, max_size=5), LABELS, st.sampled_from([Policy.EVENTUAL, Policy.EXCLUSIVE]), NUMBERS)
-def test_hello_and_welcome(
+def test_hello_and_welcome_round_trip(
     name: str, types: set[str], labels: tuple[tuple[str, str], ...], policy: Policy, number: int
 ) -> None:
     carried = host_pb2.HostDescription(callboard_version="1.0").SerializeToString()
@@ -98,7 +98,7 @@ def deltas(draw: st.DrawFn) -> TableDelta:
 
 
 @given(deltas())
-def test_table_deltas(delta: TableDelta) -> None:
+def test_table_deltas_round_trip(delta: TableDelta) -> None:
     assert convert.decode_delta(_over(convert.encode_delta(delta))) == delta
 
 
@@ -159,7 +159,7 @@ READ: dict[type, Callable[[Any], object]] = {
         (delta(gap=[0], count=[1], owner=[1], age=[0, 0]), "age has 2 entries for 1 ranges"),
     ],
 )
-def test_nonsense_is_refused(message: Any, complaint: str) -> None:
+def test_malformed_input_is_rejected(message: Any, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         READ[type(message)](message)
 

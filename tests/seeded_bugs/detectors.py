@@ -33,7 +33,7 @@ from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
 from harness.simulation.run import run_plan
-from tests.consensus.test_engine_faults import CAUGHT_BY, test_a_story_finds_the_bug
+from tests.consensus.test_engine_faults import CAUGHT_BY, test_a_scenario_catches_its_bug
 from tests.properties.reference.support import NotFoundError, SideBySide, search, steps_of
 from tests.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
 
@@ -184,7 +184,7 @@ def scenarios(bug: Bug, _limits: Limits) -> Finding:
     with pytest.MonkeyPatch.context() as patched:
         try:
             if bug.name in CAUGHT_BY:
-                test_a_story_finds_the_bug(bug.name, patched)
+                test_a_scenario_catches_its_bug(bug.name, patched)
             else:
                 test_a_seeded_bug_is_found(bug.name)
         except pytest.fail.Exception:

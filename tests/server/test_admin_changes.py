@@ -78,7 +78,7 @@ async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
 
 
 @pytest.mark.parametrize("error", [NotApplied("full"), OutcomeUnknown("no answer")])
-async def test_operators_hear_that_nothing_was_changed_only_if_that_is_sure(
+async def test_nothing_changed_is_reported_only_when_certain(
     replica: Replica, error: ProposalError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def propose(_: bytes, *, timeout_ms: int) -> ApplyResult:
@@ -116,7 +116,7 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     assert list(replica.state.native["carts"].marks) == ["h5"]
 
 
-async def test_handoff_says_who_is_waited_for(replica: Replica) -> None:
+async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
     await done(replica, "namespace", "create", "carts", "--slot-bits=4")
     await join(replica, "h1")
     await join(replica, "h2")
@@ -155,7 +155,7 @@ async def test_a_request_id_gets_the_first_answer_at_the_next_leader_too(replica
     assert "request_id one was used for another request" in reused.output
 
 
-async def test_a_namespace_of_sidecars_is_not_one_of_native_hosts(replica: Replica) -> None:
+async def test_a_namespace_of_sidecars_is_not_one_of_python_hosts(replica: Replica) -> None:
     report = report_of("10.0.0.1:50002", "Cart")
     async with sidecar(replica.grpc_port, report) as hand:
         await hand.complete_round(report)

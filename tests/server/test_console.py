@@ -107,7 +107,7 @@ async def test_actors_of_sidecars_are_found_too() -> None:
         await page.get_by_text("Cart alice is placed on 10.0.0.1:50002").wait_for()
 
 
-async def test_hundreds_of_hosts_on_a_desk_and_on_a_phone() -> None:
+async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
@@ -164,7 +164,7 @@ async def test_the_console_answers_under_an_advertised_name_with_capitals() -> N
         assert (await asked(console_of(replica), "state", {}, headers))[0] == 200
 
 
-async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certificate(tmp_path: Path) -> None:
+async def test_replicas_forward_the_browser_identity_to_the_leader(tmp_path: Path) -> None:
     ca = CertificateAuthority()
 
     async with group(tmp_path, ca) as replicas:
@@ -186,7 +186,7 @@ async def test_every_replica_asks_the_leader_in_the_name_of_the_browsers_certifi
             assert probe.status == 200, "the probes of an orchestrator have no certificate"
 
 
-async def test_the_console_refuses_json_that_is_nested_too_deeply() -> None:
+async def test_the_console_rejects_json_that_is_nested_too_deeply() -> None:
     async with serving() as replica:
         address, body = console_of(replica), b'{"a":' + b"[" * 5000
         headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}

@@ -86,7 +86,7 @@ async def test_the_first_hello_creates_a_namespace_with_what_is_configured(polic
             assert await joined.client.actor(Cart, "a").add() == 1
 
 
-async def test_hosts_with_two_stores_that_come_at_once_do_not_both_become_members(replica: Replica) -> None:
+async def test_concurrent_hosts_with_different_stores_do_not_both_join(replica: Replica) -> None:
     hosts = [host(replica, f"h{number}", f"file-{number % 2}") for number in range(4)]
     replies = await asyncio.gather(*(each.start() for each in hosts), return_exceptions=True)
     rejected = [reply for reply in replies if isinstance(reply, HostRefusedError)]
@@ -96,7 +96,7 @@ async def test_hosts_with_two_stores_that_come_at_once_do_not_both_become_member
     await asyncio.gather(*(each.kill() for each in hosts))
 
 
-async def test_tables_are_encoded_once_however_many_take_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
     encode, encoded = convert.encode_delta, Counter[tuple[int, int]]()
 
     def counted(delta: TableDelta) -> host_pb2.TableDelta:
@@ -126,7 +126,7 @@ async def test_tables_that_are_too_large_are_not_sent(replica: Replica, monkeypa
         assert await joined.client.actor(Cart, "a").add() == 1
 
 
-async def test_native_hosts_and_sidecars_do_not_meet(replica: Replica) -> None:
+async def test_python_hosts_and_sidecars_cannot_share_a_namespace(replica: Replica) -> None:
     report = report_of("10.0.0.1:50002", "Cart")
     async with sidecar(replica.grpc_port, report) as hand:
         await hand.complete_round(report)
@@ -171,7 +171,7 @@ async def test_a_replica_without_a_leader_denies_no_namespace(
             assert replica.explain_not_ready() == "no leader is known: an election"
 
 
-async def test_watches(replica: Replica) -> None:
+async def test_table_watches(replica: Replica) -> None:
     async with host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
@@ -196,7 +196,7 @@ def hello(address: str = "h:1", **changes: Any) -> host_pb2.HostMessage:
     return host_pb2.HostMessage(hello=host_pb2.Hello(**{**usual, **changes}, process="p", host=description))
 
 
-async def test_replicas_carry_what_they_do_not_know_of_a_host(replica: Replica) -> None:
+async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
     """A newer host describes itself by a field that this release does not know. It reaches the log, and operators."""
     unknown = b"\xfa\x7f\x03new"  # field 2047, three bytes
     newer = hello().hello
@@ -221,7 +221,7 @@ async def test_replicas_carry_what_they_do_not_know_of_a_host(replica: Replica) 
         ([hello(), hello(namespace="m")], "host namespace changed from n to m on one stream"),
     ],
 )
-async def test_a_stream_without_a_good_hello_or_that_speaks_for_another_host_is_refused(
+async def test_a_stream_with_a_bad_hello_or_another_hosts_identity_is_rejected(
     replica: Replica, messages: list[bytes | host_pb2.HostMessage], text: str
 ) -> None:
     encoded = [message if isinstance(message, bytes) else message.SerializeToString() for message in messages]
@@ -231,7 +231,7 @@ async def test_a_stream_without_a_good_hello_or_that_speaks_for_another_host_is_
     assert text in status.text
 
 
-async def test_nor_does_it_while_no_leader_is_known() -> None:
+async def test_a_stream_cannot_act_for_another_host_while_no_leader_is_known() -> None:
     said = host_pb2.HostMessage(hello=host_pb2.Hello(namespace="n", name="h2")).SerializeToString()
     call = SimpleNamespace(read=AsyncMock(return_value=said))
 

@@ -95,7 +95,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert "is in use. If an earlier run moved the cluster there, the move is complete" in text
 
 
-async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
+async def test_a_move_starts_no_generation_and_tolerates_a_wrong_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
@@ -107,7 +107,7 @@ async def test_a_move_begins_no_generation_and_so_needs_no_right_clock(
         assert code == 0, text
 
 
-async def test_a_full_disk_ends_no_group_or_else_resize_says_so(
+async def test_a_full_disk_retires_no_group_unless_resize_reports_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
@@ -141,7 +141,7 @@ async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(t
         assert third.state.generation > new.state.generation
 
 
-async def test_an_interrupted_move_goes_on_without_the_former_group_and_in_no_other_group(
+async def test_an_interrupted_move_continues_without_the_former_group_and_in_no_other_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer to the end is lost, then the former replicas are. The cluster has had namespaces, and has none now."""

@@ -52,7 +52,7 @@ async def test_a_position_is_named_unless_an_earlier_attempt_may_have_taken_effe
     assert await proposer.propose_at(OpenSession()) == (DONE, position)
 
 
-async def test_a_proposal_that_was_never_answered_says_so() -> None:
+async def test_an_unanswered_proposal_is_reported_as_unanswered() -> None:
     engine = cast("Engine", ScriptedEngine(*[OutcomeUnknown("no answer")] * 5))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=ProposalLimits(pause_ms=0))
     with pytest.raises(OutcomeUnknown):
@@ -75,7 +75,7 @@ class SlowEngine(MemoryEngine):
         return await super().propose(command, timeout_ms=timeout_ms)
 
 
-async def test_a_command_that_was_given_up_has_no_effect_after_a_later_one() -> None:
+async def test_an_abandoned_command_has_no_effect_after_a_later_one() -> None:
     state_machine = ReplicatedStateMachine()
     engine = SlowEngine(state_machine)
     await engine.start()
@@ -105,7 +105,7 @@ class SmallEngine(ScriptedEngine):
 
 
 @pytest.mark.virtual_time
-async def test_a_command_that_no_entry_takes_is_an_error_the_second_time() -> None:
+async def test_an_oversized_command_is_an_error_the_second_time() -> None:
     failing = FailingWork()
     engine = cast("Engine", SmallEngine(ApplyResult(5, DONE)))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, failing=failing)
@@ -123,7 +123,7 @@ async def test_a_command_that_no_entry_takes_is_an_error_the_second_time() -> No
 
 
 @pytest.mark.virtual_time
-async def test_what_may_pass_by_itself_is_an_error_after_a_while() -> None:
+async def test_a_persisting_transient_failure_becomes_an_error() -> None:
     failing, since_s = FailingWork(), asyncio.get_running_loop().time()
     with capture_logs() as logs:
         while not failing.list_persistent():

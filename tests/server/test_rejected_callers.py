@@ -24,7 +24,7 @@ from tests.support.cart import Cart
 H1 = HostIdentity("default", "h1")
 
 
-async def test_an_expired_certificate_is_named_everywhere_and_remembered(
+async def test_an_expired_certificate_is_reported_everywhere_and_remembered(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ca = CertificateAuthority()
@@ -60,7 +60,7 @@ async def test_an_expired_certificate_is_named_everywhere_and_remembered(
         assert [each.count for each in replica.rejected.list_recent()] == rejected
 
 
-async def test_a_replica_remembers_the_newest_refusals_and_survives_a_damaged_list(tmp_path: Path) -> None:
+async def test_a_replica_remembers_the_newest_rejections_and_survives_a_damaged_list(tmp_path: Path) -> None:
     (tmp_path / "refused-callers").write_bytes(b"\xff" * 9)
     async with serving(on_disk(tmp_path)) as replica:
         for number in range(REJECTIONS_KEPT + 1):

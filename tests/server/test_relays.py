@@ -75,7 +75,7 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
         await relay.close()
 
 
-async def test_what_repeats_itself_is_sent_as_a_number() -> None:
+async def test_repeated_messages_are_sent_as_a_number() -> None:
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with serving(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         stream = await streamed(channel, RELAY)
@@ -115,7 +115,7 @@ async def replies(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
                 return message
 
 
-async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_redirects_hosts_to_relays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
     async with ActorTestCluster(actors=[Cart], hosts=9, replicas=3) as cluster:
         service = cluster.replicas[cluster.log.leader or ""]._host_service
@@ -132,7 +132,7 @@ async def test_a_leader_sends_its_hosts_on_to_replicas_that_relay_them(monkeypat
         assert len(service._sent_on) == service._settings.streams_max, "the oldest host is forgotten"
 
 
-async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
     monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
@@ -145,7 +145,7 @@ async def test_hosts_are_sent_on_only_once_if_no_replica_can_relay_them(monkeypa
         assert (len(members), leader.state.native["test"].members) == (7, members)
 
 
-async def test_a_relay_dials_again_when_its_connection_to_the_leader_has_fallen_silent() -> None:
+async def test_a_relay_redials_a_silent_leader() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
         leader = cluster.log.leader or ""
         service = next(each._host_service for name, each in cluster.replicas.items() if name != leader)

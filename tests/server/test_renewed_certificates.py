@@ -142,7 +142,7 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
         (HostIdentity("shop", "h1"), HostIdentity("shop", "h2")),
     ],
 )
-def test_a_process_keeps_its_certificate_if_the_renewed_one_names_somebody_else(
+def test_a_renewed_certificate_with_another_identity_is_ignored(
     own: Identity,
     other: Identity | str,
     tmp_path: Path,

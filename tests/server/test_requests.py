@@ -55,7 +55,7 @@ LONG = "x" * 1_000_000
         ),
     ],
 )
-async def test_bad_requests_are_refused_in_one_line(
+async def test_bad_requests_are_rejected_in_one_line(
     method: str, request_bytes: bytes, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
@@ -83,7 +83,7 @@ class Silent:
 
 
 @pytest.mark.virtual_time
-async def test_no_stream_method_waits_for_its_first_message_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_stream_method_times_out_without_a_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
     methods: dict[str, StreamMethod] = {}
     make = Service.__init__
 

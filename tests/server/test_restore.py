@@ -79,7 +79,7 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
     assert [each["name"] for each in listed["marked"]] == ["x"]
 
 
-async def test_inspect_says_how_hosts_are_marked() -> None:
+async def test_inspect_reports_how_hosts_are_marked() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
@@ -91,7 +91,7 @@ async def test_inspect_says_how_hosts_are_marked() -> None:
     assert carts["marks"][0] == {"name": "x", "cordoned": True, "draining": False, "weight": 200}
 
 
-async def test_no_backup_is_made_of_one_of_two_clusters(tmp_path: Path) -> None:
+async def test_backup_rejects_addresses_from_two_clusters(tmp_path: Path) -> None:
     async with serving(on_disk(tmp_path / "one")) as one, serving(on_disk(tmp_path / "other")) as other:
         await fill(one)
         await fill(other)
@@ -146,7 +146,7 @@ async def test_a_new_leader_warns_of_the_sidecars_that_did_not_come_back() -> No
     assert min(each.name for each in HOSTS) in warned[0]["hosts"]
 
 
-async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path: Path) -> None:
+async def test_the_same_restore_can_be_repeated_and_another_is_rejected(tmp_path: Path) -> None:
     async with serving() as source:
         await fill(source)
         content = encode_state(source.state)
@@ -162,7 +162,7 @@ async def test_the_same_restore_can_be_repeated_and_another_is_refused(tmp_path:
 
 
 @pytest.mark.parametrize("damage", [b"", b"garbage", None])
-async def test_a_damaged_file_is_refused_and_changes_nothing(damage: bytes | None) -> None:
+async def test_a_damaged_file_is_rejected_and_changes_nothing(damage: bytes | None) -> None:
     async with serving() as target:
         content = damage if damage is not None else encode_state(target.state)[:-1]
         before = target.state
@@ -171,7 +171,7 @@ async def test_a_damaged_file_is_refused_and_changes_nothing(damage: bytes | Non
         assert target.state == before
 
 
-async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_out_of_range_generations_are_rejected_with_their_origin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stores keep fences as signed 64-bit numbers, with the generation in the upper half."""
     async with serving() as target:
         with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, is above"):
@@ -183,7 +183,7 @@ async def test_generations_that_fit_no_fence_are_refused_with_their_origin(monke
             Replica(memory_settings())
 
 
-async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_former_life(tmp_path: Path) -> None:
+async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> None:
     settings = evolve(LONG_TIMEOUTS, lease_ms=400_000)
     async with serving(on_disk(tmp_path / "one")) as source:
         leader_epoch = await source.wait_for_leader_epoch()
@@ -207,7 +207,7 @@ async def test_native_namespaces_are_restored_and_wait_for_the_leases_of_the_for
         assert set(namespace.grants["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted immediately"
 
 
-async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_operator_allows_it() -> None:
+async def test_a_restored_namespace_rejects_hosts_with_another_store_until_an_operator_allows_it() -> None:
     grant = HostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreOwnership())
     wrong = evolve(grant, store_id="other")
     async with serving() as source:
@@ -228,7 +228,7 @@ async def test_a_restored_namespace_refuses_hosts_with_another_store_until_an_op
         assert find_changed_store_problem("carts", target.state.native["carts"], wrong) is None
 
 
-async def test_nobody_joins_before_a_restore_is_complete_whoever_leads_meanwhile(tmp_path: Path) -> None:
+async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
     """The whole way of an operator after the loss of all replicas, while a host and a sidecar keep dialling."""
     async with serving(on_disk(tmp_path / "one")) as source:
         await fill(source)

@@ -65,7 +65,7 @@ async def stall(replica: Replica, disk: FaultyDisk) -> None:
     assert "new" not in replica.state.namespaces
 
 
-async def test_a_stall_is_named_until_the_disk_responds(disk: FaultyDisk, tmp_path: Path) -> None:
+async def test_a_stall_is_reported_until_the_disk_responds(disk: FaultyDisk, tmp_path: Path) -> None:
     async with serving(on_disk(tmp_path)) as replica:
         await stall(replica, disk)
         assert not replica.leads()
@@ -132,7 +132,7 @@ async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path
 async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.hang_s = 0.6
     with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):
-        await test_a_stall_is_named_until_the_disk_responds(disk, tmp_path)
+        await test_a_stall_is_reported_until_the_disk_responds(disk, tmp_path)
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ async def close_port(cluster: ActorTestCluster, name: str) -> None:
     ("name", "condition"),
     [(FIRST, Condition.SLOW_QUORUM), (FIRST, Condition.PORT_UNREACHABLE), ("replica-2", Condition.PORT_UNREACHABLE)],
 )
-async def test_an_unfit_replica_does_not_lead_and_every_report_says_why(name: str, condition: Condition) -> None:
+async def test_an_unfit_replica_does_not_lead_and_every_report_reports_why(name: str, condition: Condition) -> None:
     async with make_cluster() as cluster:
         await cluster.advance(3000)
         if condition is Condition.SLOW_QUORUM:

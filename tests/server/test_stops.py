@@ -41,7 +41,7 @@ async def test_a_stop_ends_host_streams_and_watches_with_unavailable() -> None:
         await replica.stop()
 
 
-async def test_a_replica_that_waits_for_calls_leads_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_replica_gives_up_leadership_before_draining_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the others would follow a Raft leader that serves no host, for as long as the calls take."""
     seen: list[Leadership] = []
     async with serving() as replica:

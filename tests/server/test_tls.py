@@ -49,7 +49,7 @@ async def test_sidecars_may_be_of_any_trust_domain(certified: Certified, setting
 
 @pytest.mark.parametrize("which", ["ca", "certificate", "key"])
 @pytest.mark.parametrize("damage", ["missing", "garbage"])
-def test_unusable_files_are_named(ca: CertificateAuthority, tmp_path: Path, which: str, damage: str) -> None:
+def test_unusable_files_are_reported(ca: CertificateAuthority, tmp_path: Path, which: str, damage: str) -> None:
     bad = tmp_path / "bad.pem"
     if damage == "garbage":
         bad.write_text("no PEM at all")
@@ -92,7 +92,7 @@ def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
 
 
 @pytest.mark.parametrize("intermediate", [False, True])
-def test_an_authority_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
+def test_a_ca_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
     identity, root = replica_identity("r1"), CertificateAuthority()
     issuer = CertificateAuthority(issuer=root) if intermediate else root
     files = issuer.write(tmp_path, identity, valid=30 * DAY)
@@ -113,7 +113,7 @@ def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, ca: Certificate
 
 
 @pytest.mark.parametrize("kind", ["Ed25519", "P-521"])
-def test_a_server_refuses_a_key_that_grpc_cannot_use(
+def test_a_server_rejects_a_key_that_grpc_cannot_use(
     tmp_path: Path,
     ca: CertificateAuthority,
     kind: str,
@@ -133,7 +133,7 @@ def test_a_server_refuses_a_key_that_grpc_cannot_use(
     CertificateReloader(files)  # a client can use such a key
 
 
-def test_a_key_that_does_not_fit_is_named(tmp_path: Path, ca: CertificateAuthority) -> None:
+def test_a_key_that_does_not_fit_is_reported(tmp_path: Path, ca: CertificateAuthority) -> None:
     other = tmp_path / "other.pem"
     other.write_bytes(ca.issue("localhost")[1])
     with pytest.raises(TlsFileError, match=r"not a matching PEM pair"):
@@ -141,7 +141,7 @@ def test_a_key_that_does_not_fit_is_named(tmp_path: Path, ca: CertificateAuthori
 
 
 @pytest.mark.parametrize("is_host", [False, True])
-def test_an_issuer_that_peers_would_refuse_is_a_problem(
+def test_an_issuer_that_peers_would_reject_is_a_problem(
     tmp_path: Path, ca: CertificateAuthority, is_host: bool
 ) -> None:
     own = replica_identity("r1")

@@ -27,7 +27,7 @@ def test_a_full_disk_ends_the_trace_and_nothing_else(caplog: pytest.LogCaptureFi
     ]
 
 
-def test_a_file_ends_at_its_bound_and_says_so(tmp_path: Path) -> None:
+def test_a_trace_file_stops_at_its_limit_and_reports_it(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
     sink = TraceFile(path, "host h1", bytes_max=300)
     for number in range(100):

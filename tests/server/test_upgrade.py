@@ -84,7 +84,7 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
         assert any(name in line.get("waits_for", "") and line["log_level"] == "warning" for line in lines)
 
 
-async def test_a_report_counts_only_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its replica may have gone back to the former version."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)

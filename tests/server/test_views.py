@@ -56,7 +56,7 @@ async def change(leader: Replica, *names: str, **more: Any) -> None:
     assert (await epoch.proposer.propose(CommitHostBatch(epoch.number, "first", hosts, **more))).succeeded
 
 
-async def test_the_console_names_each_change_once_and_keeps_a_view_for_a_moment() -> None:
+async def test_the_console_lists_each_change_once_and_caches_views_briefly() -> None:
     leader = await leader_of("a", "b", "c")
 
     async def history() -> list[str]:
@@ -101,7 +101,7 @@ async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
     assert empty <= {"vanished_seconds", "recent_losses"}, "only lost hosts have these"
 
 
-async def test_a_request_is_refused_for_its_own_fault() -> None:
+async def test_a_rejected_request_reports_its_own_error() -> None:
     with pytest.raises(StatusError, match="malformed message"):
         decode_message(admin_pb2.MarkHostRequest, b"\xff")
     with pytest.raises(StatusError, match="host"):
@@ -120,13 +120,13 @@ async def test_a_request_is_refused_for_its_own_fault() -> None:
         (("b", "c"), "an election"),
     ],
 )
-def test_a_replica_without_a_leader_says_what_it_waits_for(connected: tuple[str, ...], text: str) -> None:
+def test_a_replica_without_a_leader_reports_what_it_waits_for(connected: tuple[str, ...], text: str) -> None:
     settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))
     status = EngineStatus("", "a", Leadership(None, 1, is_local=False), 0, 0, durable=True, peers_connected=connected)
     assert health.explain_missing_leader(settings, status) == text
 
 
-async def test_the_log_has_each_kind_of_failing_work_and_counts_what_many_hosts_do() -> None:
+async def test_the_log_reports_each_failure_kind_and_aggregates_host_events() -> None:
     failing, logger = FailingWork(), Mock()
     gathered = BatchedLog(logger)
     with capture_logs():
@@ -154,7 +154,7 @@ def test_a_host_that_an_operator_has_removed_has_no_recent_losses() -> None:
 
 
 @pytest.mark.parametrize("only_here", [False, True])
-def test_the_console_refuses_other_computers_only_if_it_has_to(only_here: bool) -> None:
+def test_the_console_rejects_other_machines_only_if_it_has_to(only_here: bool) -> None:
     with pytest.raises(web.HTTPForbidden) if only_here else nullcontext():
         ConsoleWeb._check_host(Mock(_only_here=only_here, _tls=True), Mock(remote="192.0.2.1"))
 
@@ -167,20 +167,20 @@ async def test_a_leader_ends_its_epoch_once_if_a_proposal_shows_that_it_has_to(o
     assert (runner._epoch.on_deposed.call_count, runner._dispatch.call_count) == (1, 0)
 
 
-def test_a_replica_counts_each_refusal_of_a_caller_once() -> None:
+def test_a_replica_counts_each_rejection_of_a_caller_once() -> None:
     rejected = RejectedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
     for _ in range(3):
         rejected.record("a", "expired")
     assert [each.count for each in rejected.list_recent()] == [3]
 
 
-def test_links_keep_a_certificate_of_their_own_beside_that_of_sentry() -> None:
+def test_links_keep_a_certificate_of_their_own_alongside_that_of_sentry() -> None:
     own, certified = Mock(), Mock()
     settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).with_certificates(certified)
     assert (settings.tls, settings.engine.tls) == (certified, own)
 
 
-async def test_only_the_first_epoch_of_an_engine_that_forgets_raises_the_generation() -> None:
+async def test_only_the_first_epoch_of_a_volatile_engine_raises_the_generation() -> None:
     settings = ServerSettings(healthz_port=None, metrics_enabled=False, engine=MemorySettings())
     replica = Replica(settings, Group().system("r1"))
     await replica.start()

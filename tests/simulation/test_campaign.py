@@ -12,7 +12,7 @@ from harness.simulation.plan import draw
 from harness.simulation.run import Result, run_plan
 
 
-def test_goals_that_no_run_has_met_are_named() -> None:
+def test_goals_that_no_run_has_met_are_reported() -> None:
     summary = Totals(
         results=[Result(7, rare={Goal.TWIN.value: 5}), Result(8, "TurnBased", "two concurrently")]
     ).summary()
@@ -21,7 +21,7 @@ def test_goals_that_no_run_has_met_are_named() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_whose_search_gives_up_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_whose_search_gives_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkers, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))
     monkeypatch.setattr(checkers, "SEARCH_S", -1)

@@ -31,7 +31,7 @@ def test_callbacks_run_in_the_order_of_their_registration_and_no_timer_is_early(
     assert loop.perturbations.effective[Perturbation.WAKE_UP]
 
 
-def test_a_caller_is_cancelled_when_it_has_been_given_what_it_waited_for() -> None:
+def test_a_caller_is_cancelled_just_as_its_wait_completes() -> None:
     loop = PerturbedLoop()
     loop.perturbations.cancel_percent = 100
 

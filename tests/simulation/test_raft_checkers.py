@@ -21,7 +21,7 @@ def _view(term: int, log: list[LogEntry], commit: int = 1, *, leads: bool = Fals
     return CoreView("leader" if leads else "follower", term, None, tuple(log), commit, commit, 0, None)
 
 
-def test_a_run_that_is_right_is_accepted() -> None:
+def test_a_valid_run_is_accepted() -> None:
     checkers = Checkers()
     for name in "AB":
         checkers.on_started(name)
@@ -91,7 +91,7 @@ def _other_entry_committed(checkers: Checkers) -> None:
         ("StateMachineSafety", _other_entry_committed),
     ],
 )
-def test_a_run_that_is_wrong_is_refused(rule: str, wrong: Callable[[Checkers], None]) -> None:
+def test_an_invalid_run_is_rejected(rule: str, wrong: Callable[[Checkers], None]) -> None:
     checkers = Checkers()
     for name in "AB":
         checkers.on_started(name)

@@ -38,7 +38,7 @@ def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
     assert "stopped renewing its lease" not in after_faults
 
 
-def test_a_namespace_begins_anew_with_a_host_that_may_own_nothing() -> None:
+def test_a_namespace_starts_over_with_a_host_that_may_own_nothing() -> None:
     """An operator gives the store back while the only host is cordoned. Its slots have no owner, and no fence yet."""
     cordoned, lost = Fault(300, "mark", 0, 0, 3500), Fault(400, "lose_store", 0, 0, 500)
     holds(evolve(SMALL, hosts=1, duration_ms=4000, faults=(cordoned, lost)))

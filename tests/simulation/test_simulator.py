@@ -82,7 +82,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
-def test_the_effort_shows_that_pauses_do_not_grow() -> None:
+def test_the_effort_check_detects_missing_backoff() -> None:
     """This bug breaks no property."""
 
     def effort() -> Medians:
@@ -111,7 +111,7 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     assert set(kinds) == {kind for kind, count in result.effective.items() if count}
 
 
-def test_faults_bear_each_other() -> None:
+def test_faults_can_overlap() -> None:
     """A lost host was frozen before and stays lost; two sidecars that start together are two, and so are the requests
     of two operators."""
     frozen, lost = Fault(500, "freeze_host", for_ms=1000), Fault(600, "lose_host", other=1)
@@ -135,7 +135,7 @@ def digest(python: str) -> str | None:
 
 
 @pytest.mark.slow
-def test_one_seed_gives_one_run_in_every_process() -> None:
+def test_a_seed_is_deterministic_across_processes() -> None:
     """Sets of texts have another order in each process. Python 3.13 runs some tasks in another order: left out."""
     result = run_seed(3)
     assert not result.violated, result.text
@@ -146,7 +146,7 @@ def test_one_seed_gives_one_run_in_every_process() -> None:
             assert digest(python) in {None, expected}
 
 
-def test_a_failing_plan_is_made_smaller() -> None:
+def test_a_failing_plan_is_shrunk() -> None:
     def check(plan: Plan) -> str:
         return "Broken" if any(fault.kind == "elect" for fault in plan.faults) else ""
 

@@ -26,7 +26,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def test_the_loop_keeps_virtual_time_until_the_last_one_who_needs_it_has_ended() -> None:
+async def test_the_loop_keeps_virtual_time_until_its_last_user_exits() -> None:
     loop = asyncio.get_running_loop()
     own_class, real_s = type(loop), loop.time()
     first, second = virtual_time(), virtual_time()
@@ -42,7 +42,7 @@ async def test_the_loop_keeps_virtual_time_until_the_last_one_who_needs_it_has_e
     assert real_s <= now() <= time.monotonic()
 
 
-async def test_what_waited_before_goes_on_counting_real_time() -> None:
+async def test_earlier_timers_stay_on_real_time() -> None:
     """So that a test can guard itself against hanging."""
     course: list[str] = []
     loop = asyncio.get_running_loop()
@@ -58,7 +58,7 @@ async def test_what_waited_before_goes_on_counting_real_time() -> None:
     assert course == ["ready", "real timer"]
 
 
-async def test_what_waits_at_the_end_goes_on_in_real_time() -> None:
+async def test_remaining_timers_continue_on_real_time() -> None:
     async with virtual_time():
         short, long = asyncio.create_task(asyncio.sleep(0.01, "done")), asyncio.create_task(asyncio.sleep(YEAR_S))
         asyncio.get_running_loop().call_later(0.001, pytest.fail, "a cancelled timer ran").cancel()
@@ -78,7 +78,7 @@ async def test_a_fixture_may_open_the_cluster(open_cluster: ActorTestCluster) ->
     assert await open_cluster.client.actor(Patient, "a").wait(1) == "done"
 
 
-def test_other_loops_get_an_error_that_says_what_to_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_loops_get_an_error_that_reports_what_to_use(monkeypatch: pytest.MonkeyPatch) -> None:
     class OtherLoop:
         """As uvloop's: it has no queues that somebody could take over."""
 
@@ -187,7 +187,7 @@ async def test_the_rest_of_a_large_answer_is_waited_for(monkeypatch: pytest.Monk
         assert [await connection.reader.readline() for _ in range(2)] == [large, b"rest\n"]
 
 
-async def test_a_socket_that_gets_no_answer_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_wait_for_a_silent_socket_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IO_TIMEOUT_S", 0.01)
     async with virtual_time(), Connection() as connection:
         connection.writer.write(b"no whole line")
@@ -196,7 +196,7 @@ async def test_a_socket_that_gets_no_answer_is_not_waited_for_for_ever(monkeypat
         assert await connection.reader.readline() == b"no whole line\n"
 
 
-async def test_a_cluster_says_so_if_it_is_used_in_another_event_loop() -> None:
+async def test_a_cluster_reports_it_if_it_is_used_in_another_event_loop() -> None:
     cluster = ActorTestCluster(actors=[Idle])
     with pytest.raises(RuntimeError, match="this test cluster is not started: use `async with"):
         _ = cluster.client

@@ -164,7 +164,7 @@ async def test_a_stream_that_clears_what_it_yielded_loses_nothing_when_its_reade
         assert [[each async for each in inbox.drain()] for _ in range(2)] == [[1, 2, 3], []]
 
 
-async def test_early_calls_are_bounded_and_give_their_place_back_however_they_end() -> None:
+async def test_early_calls_are_bounded_and_always_release_their_permits() -> None:
     host = LoneHost(Cart, limits=RuntimeLimits(early_calls_max=2))
     host.give(granted=False)
     for end in ("cancel", "deadline", "grant"):
@@ -187,10 +187,10 @@ async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
         inject_bug(BUGS["cancelled_early_calls_leak"]),
         pytest.raises(AssertionError, match="assert 2 == 0"),
     ):
-        await test_early_calls_are_bounded_and_give_their_place_back_however_they_end()
+        await test_early_calls_are_bounded_and_always_release_their_permits()
 
 
-async def test_a_caller_remembers_few_owners_beside_its_table_and_finds_all(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "HINTS_MAX", 2)
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         cluster.network.cut("client", "replica-1")
@@ -204,7 +204,7 @@ async def test_a_caller_remembers_few_owners_beside_its_table_and_finds_all(monk
         await joining
 
 
-async def test_a_call_does_not_wait_for_long_for_a_host_that_left_the_table() -> None:
+async def test_the_wait_for_a_host_that_left_the_table_is_bounded() -> None:
     async with ActorTestCluster([Endless], hosts=2) as cluster:
         call, owner = await working(cluster), cluster.owner(Endless, "a")
         cluster.processes[owner].freeze()
@@ -217,7 +217,7 @@ async def test_a_call_does_not_wait_for_long_for_a_host_that_left_the_table() ->
         await cluster.kill(owner)
 
 
-async def test_turns_of_moved_actors_end_at_last_and_the_longest_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retained_turns_time_out_and_the_longest_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "MOVED_NAMED_MAX", 2)
     async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
         calls = [await working(cluster, name) for name in "abc"]
@@ -230,7 +230,7 @@ async def test_turns_of_moved_actors_end_at_last_and_the_longest_are_named(monke
         assert all(isinstance(call.exception(), OutcomeUnknownError) for call in calls)
 
 
-async def test_a_host_that_stops_waits_for_seconds_for_an_answer_to_its_farewell() -> None:
+async def test_the_wait_for_deregistration_is_bounded() -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         await cluster.isolate("host-1")
         await cluster.advance(20_000)
@@ -259,7 +259,7 @@ async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
         assert status.result().code is Code.RESOURCE_EXHAUSTED
 
 
-async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relay_batching_delay_and_queue_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "WAITING_BYTES", 3 * relay.PART_BYTES)
     writer, written, reads = relay._Writer(), list[int](), asyncio.Event()
 
@@ -285,7 +285,7 @@ async def test_a_relay_gathers_messages_briefly_and_ends_when_too_many_wait(monk
     writer.close()
 
 
-async def test_a_relay_gathers_unchanged_renewals_for_a_part_of_the_tick() -> None:
+async def test_a_relay_batches_unchanged_renewals_for_part_of_a_tick() -> None:
     async with ActorTestCluster([Cart], hosts=3, replicas=3, handoff=HandoffSettings(tick_ms=100)) as cluster:
         with patch.object(relay._Writer, "post", autospec=True, side_effect=relay._Writer.post) as post:
             await cluster.advance(5000)
@@ -293,7 +293,7 @@ async def test_a_relay_gathers_unchanged_renewals_for_a_part_of_the_tick() -> No
     assert {each.kwargs["within_s"] for each in renewals} == {0.04}
 
 
-async def test_a_leader_sends_few_hosts_on_in_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_redirects_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_service, "REDIRECTS_PER_SECOND", 1)
     async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
         service = cluster.replicas[cluster.log.leader or ""]._host_service
@@ -343,7 +343,7 @@ async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkey
         await channel.close()
 
 
-async def test_the_console_keeps_few_changes_and_views(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_history_and_view_cache_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "CHANGES_KEPT", 2)
     monkeypatch.setattr(console, "VIEWS_KEPT", 2)
     async with ActorTestCluster([Cart], hosts=1) as cluster:
@@ -363,7 +363,7 @@ async def test_the_console_keeps_few_changes_and_views(monkeypatch: pytest.Monke
         assert await changes("a") == newest
 
 
-async def test_few_troubles_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_throttle_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (log_throttle, failing_work):
         monkeypatch.setattr(module, "REJECTIONS_KEPT", 2)
     rejections, work = RejectionThrottle(), FailingWork()
@@ -375,7 +375,7 @@ async def test_few_troubles_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     assert work.list_persistent() == ["b: no", "c: no"]
 
 
-def test_a_drawn_generation_follows_the_last_one_of_a_store() -> None:
+def test_a_random_generation_follows_the_maximum_store_generation() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 1, "first") == MAX_NEW_GENERATION
     generated = generation_after(MAX_NEW_GENERATION, 1, "second")
     assert generated in RANDOM_GENERATIONS
@@ -437,7 +437,7 @@ class Tally(Actor):
 
 
 @pytest.mark.parametrize("loads_max", [10, 300])
-async def test_a_burst_of_calls_to_inactive_actors_ends_as_many_calls_as_the_store_allows(
+async def test_a_burst_of_activations_completes_as_many_calls_as_the_store_allows(
     loads_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor, "LOADS_MAX", loads_max)

@@ -133,7 +133,7 @@ def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCapture
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
-async def test_an_actor_gets_the_text_of_an_id_or_a_name_that_is_an_enum() -> None:
+async def test_enum_ids_and_names_reach_the_actor_as_strings() -> None:
     class Named(Actor):
         @method
         async def id_type(self) -> str:
@@ -152,7 +152,7 @@ async def waiting_for(task: asyncio.Task[int]) -> int:
     return await task
 
 
-async def test_calls_of_a_turn_end_with_the_call_that_the_turn_is_for() -> None:
+async def test_nested_calls_inherit_the_deadline_of_their_turn() -> None:
     ends_ms: list[int] = []
 
     class Asks(Actor):
@@ -175,7 +175,7 @@ async def test_calls_of_a_turn_end_with_the_call_that_the_turn_is_for() -> None:
         assert sorted(ends_ms) == [700 - 2 * REPLY_MS, 700 - REPLY_MS], "each host answers a little earlier"
 
 
-async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused() -> None:
+async def test_an_isolated_host_stops_automatically_and_its_late_writes_are_rejected() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:
         cart = cluster.client.actor(Cart, "alice", timeout_ms=60_000)
@@ -196,7 +196,7 @@ async def test_an_isolated_host_stops_by_itself_and_its_late_writes_are_refused(
         assert await cart.add() == 4
 
 
-async def test_reminders_and_minutes_pass_in_a_moment() -> None:
+async def test_reminders_run_on_virtual_time() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
         await cluster.client.actor(Cart, "alice").remind(600_000)
         await cluster.advance(300_000)
@@ -229,11 +229,11 @@ async def course() -> list[object]:
     return [*seen, *Cart.ends]
 
 
-async def test_the_course_is_the_same_each_time() -> None:
+async def test_runs_are_deterministic() -> None:
     assert await course() == await course()
 
 
-async def test_chance_comes_from_the_seed_and_not_from_earlier_clusters() -> None:
+async def test_randomness_depends_only_on_the_seed() -> None:
     async def start_ms(seed: int) -> int:
         async with ActorTestCluster([Cart], seed=seed, latency_ms=(1, 100)) as cluster:
             return cluster.clock.now_ms()
@@ -250,7 +250,7 @@ class WithoutOwnership:
         return 0
 
 
-async def test_mistakes_are_named() -> None:
+async def test_usage_errors_are_reported() -> None:
     with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
         ActorTestCluster(actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
     with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
@@ -283,7 +283,7 @@ async def test_mistakes_are_named() -> None:
             await cluster.until(cluster.client.actor(Cart, "alice").add)  # type: ignore[arg-type]
 
 
-async def test_wrong_arguments_are_refused_when_a_program_runs_and_by_mypy() -> None:
+async def test_wrong_arguments_are_rejected_when_a_program_runs_and_by_mypy() -> None:
     """`make lint` fails if mypy has nothing against one of these calls: then its comment is superfluous."""
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "alice")

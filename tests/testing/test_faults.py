@@ -48,7 +48,7 @@ async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others
         assert after == before
 
 
-async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_go_on() -> None:
+async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_continue() -> None:
     """Calls are tried again more often than a replica can answer, and each attempt looks for a silent replica."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
         cart, watch = cluster.client.actor(Cart, "alice"), cluster.client.tables
@@ -67,7 +67,7 @@ async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_go_on() -> 
         assert is_served
 
 
-async def test_a_router_follows_the_tables_again_after_more_than_a_thousand_attempts_in_vain() -> None:
+async def test_a_router_recovers_after_more_than_a_thousand_failed_attempts() -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         await cluster.kill("host-1")
         await cluster.kill("replica-1")
@@ -97,7 +97,7 @@ async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypat
     assert max(pause_s for address, pause_s in pauses_s if address == "new:1") == 1
 
 
-async def test_a_leader_that_stood_still_hears_its_hosts_before_it_takes_them_for_dead() -> None:
+async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
     """It would move all slots otherwise, in the moment at which it has the most to do."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
         before = {name: host.runner.protocol.incarnation for name, host in cluster.hosts.items()}
@@ -125,7 +125,7 @@ async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
         assert {len(host.view.hosts) for host in cluster.hosts.values() if host.view is not None} == {164}
 
 
-async def test_a_cluster_goes_on_after_all_replicas_died(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=2, replicas=3) as cluster:
         for name in list(cluster.replicas):
             await cluster.kill(name)
@@ -145,7 +145,7 @@ async def test_a_cluster_goes_on_after_all_replicas_died(caplog: pytest.LogCaptu
         assert sum("start the server there" in line for line in lines) == 3
 
 
-async def test_a_host_that_is_cut_off_says_so_soon_after_its_lease(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_host_that_is_cut_off_reports_it_soon_after_its_lease(caplog: pytest.LogCaptureFixture) -> None:
     """And not only when it has waited for each replica, twice as long for each next one."""
     async with ActorTestCluster([Cart], hosts=2, replicas=5) as cluster:
         await cluster.isolate("host-1")
@@ -202,7 +202,7 @@ async def test_a_second_ctrl_c_cancels_the_turns_that_a_leaving_host_waits_for(
 
 
 @pytest.mark.parametrize("waits_for", ["its turn", "a quorum", "on_activate"])
-async def test_a_call_that_did_not_begin_says_so_though_clocks_are_wrong(waits_for: str) -> None:
+async def test_an_unstarted_call_fails_definitely_despite_clock_errors(waits_for: str) -> None:
     """By its own clock, the host would answer after the caller's deadline."""
     sloppy = HandoffSettings(rate_error_ppm=100_000, lease_ms=9000, failure_timeout_ms=12_000)
 
@@ -226,7 +226,7 @@ async def test_a_call_that_did_not_begin_says_so_though_clocks_are_wrong(waits_f
         busy.cancel()
 
 
-async def test_a_client_whose_call_is_not_served_leaves_a_replica_that_it_does_not_hear() -> None:
+async def test_a_client_with_an_unserved_call_leaves_a_silent_replica() -> None:
     """With leases of an hour replicas are silent for long, so that silence alone says nothing."""
     hours = HandoffSettings(lease_ms=3_600_000, failure_timeout_ms=7_200_000)
     async with ActorTestCluster([Cart], hosts=2, replicas=3, handoff=hours) as cluster:
@@ -249,7 +249,7 @@ async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool
     return admin_pb2.LookupReply.FromString(reply).host
 
 
-async def test_without_a_quorum_lookups_are_refused_and_routers_go_on_to_the_next_replica() -> None:
+async def test_without_a_quorum_lookups_fail_and_routers_try_the_next_replica() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         router = cluster._router
         assert router.watched is not None
@@ -268,7 +268,7 @@ async def test_without_a_quorum_lookups_are_refused_and_routers_go_on_to_the_nex
         assert await look_up(cluster, last, linearizable=True) == "host-1"
 
 
-async def test_a_host_says_once_that_it_ignores_a_leader_of_an_older_epoch(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_host_reports_once_that_it_ignores_a_leader_of_an_older_epoch(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         cluster.hosts["host-1"].runner.protocol.epoch = 9  # as if the data of the replicas had gone back
         for _ in range(2):

@@ -49,7 +49,7 @@ def test_a_month_with_leases_of_a_day_takes_few_events() -> None:
     assert run(timers_of(30 * DAY_MS, times)) < 10_000, "one each five minutes"
 
 
-def test_with_ordinary_leases_little_else_than_renewals_and_probes_wakes_up() -> None:
+def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
     renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1750
     assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3 * probes
 
@@ -109,7 +109,7 @@ async def test_no_time_is_skipped_while_a_thread_works() -> None:
 
 
 @pytest.mark.parametrize("replicas", [1, 3])
-async def test_a_cluster_goes_on_after_skipped_time(replicas: int, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cluster_continues_after_skipped_time(replicas: int, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Worker], hosts=3, replicas=replicas) as cluster:
         worker, times = cluster.client.actor(Worker, "a", timeout_ms=2 * DAY_MS), HandoffSettings()
         assert await worker.work(900) == 900

@@ -83,7 +83,7 @@ async def test_no_message_overtakes_another() -> None:
 # -- resets and failures -------------------------------------------------------------------------------------------
 
 
-async def test_who_is_cut_off_does_not_notice_that_a_process_ended(network: Network) -> None:
+async def test_a_partitioned_peer_does_not_notice_a_process_exit(network: Network) -> None:
     await serve(network, "r1")
     stream = dial(network, "h1", "r1").stream("/S/EchoAll")
     await stream.write(b"1")
@@ -103,7 +103,7 @@ async def test_who_is_cut_off_does_not_notice_that_a_process_ended(network: Netw
 
 
 @pytest.mark.parametrize("frozen", ["r1", "h1"])
-async def test_what_arrives_at_a_frozen_process_waits(network: Network, frozen: str) -> None:
+async def test_messages_to_a_frozen_process_are_queued(network: Network, frozen: str) -> None:
     processes = {"r1": Process("r1"), "h1": Process("h1")}
     await processes["r1"].start(serve(network, "r1", limits=ServerLimits(1000, keepalive_ms=10 * HOUR_S * 1000)))
     replies = []

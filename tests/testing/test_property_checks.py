@@ -36,7 +36,7 @@ def releases_delete_nothing(data: st.DataObject) -> None:
 
 @TRIALS
 @given(st.data())
-def test_what_is_saved_or_sent_comes_back_equal(data: st.DataObject) -> None:
+def test_saved_and_sent_values_round_trip(data: st.DataObject) -> None:
     values_come_back(data)
 
 
@@ -50,7 +50,7 @@ def test_a_release_deletes_nothing_that_another_one_has_stored(data: st.DataObje
     ("bug", "invariant"),
     [("models_are_read_by_aliases", values_come_back), ("unknown_fields_are_dropped", releases_delete_nothing)],
 )
-def test_a_law_finds_its_bug(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
+def test_each_invariant_catches_its_bug(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
     """Registration itself may notice the bug in a drawn class, and refuse the class with a TypeError."""
     first_failure = settings(TRIALS, phases=[Phase.generate], max_examples=2000, report_multiple_bugs=False)
     with inject_bug(BUGS[bug]), pytest.raises((AssertionError, TypeError), match=r"Drawn.*field_\d"):
@@ -105,7 +105,7 @@ class Door(Actor):
 
 @settings(TRIALS, max_examples=20)
 @given(st.data())
-def test_drawn_values_keep_constraints(data: st.DataObject) -> None:
+def test_generated_values_keep_constraints(data: st.DataObject) -> None:
     check_values(Shop, data=data)
 
 
@@ -114,7 +114,7 @@ def test_a_validator_that_changes_only_some_values_is_found() -> None:
         check_values(Article)
 
 
-def test_a_check_that_could_try_nothing_does_not_pass() -> None:
+def test_a_check_without_examples_does_not_pass() -> None:
     with pytest.raises(ValueError, match="accept none of the drawn values: give `strategies`"):
         check_values(Door)
     check_values(Door, strategies={Code: st.just(Code("open sesame"))})
@@ -187,7 +187,7 @@ def test_only_these_checks_need_hypothesis() -> None:
     assert said.endswith("callboard.testing.property_checks needs Hypothesis: pip install hypothesis\n")
 
 
-def test_drawn_arguments_keep_the_rules_of_pydantic() -> None:
+def test_generated_arguments_keep_the_rules_of_pydantic() -> None:
     class Tagged(Actor):
         @method
         async def tag(self, key: pydantic.UUID4, name: Annotated[str, pydantic.AfterValidator(str.lower)]) -> None: ...
@@ -195,7 +195,7 @@ def test_drawn_arguments_keep_the_rules_of_pydantic() -> None:
     check_values(Tagged)
 
 
-def test_numbers_are_drawn_between_close_or_inexact_limits() -> None:
+def test_numbers_are_generated_between_close_or_inexact_limits() -> None:
     rate = Annotated[Decimal, pydantic.Field(gt=Decimal("0.001"), lt=Decimal("0.002"))]
 
     class Fee(Actor):

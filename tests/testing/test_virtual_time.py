@@ -38,7 +38,7 @@ def virtual_loop() -> VirtualLoop:
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-async def test_time_goes_to_the_next_timer_and_nowhere_else() -> None:
+async def test_time_advances_exactly_to_the_next_timer() -> None:
     begun = now()
     await asyncio.sleep(HOUR_S)
     assert now() == begun + HOUR_S
@@ -152,14 +152,14 @@ async def varied_program(kept: list[object]) -> list[object]:
 
 
 @pytest.mark.parametrize("debug", [False, True])
-def test_a_program_takes_the_course_that_it_takes_on_asyncios_loop(debug: bool) -> None:
+def test_execution_order_matches_asyncio(debug: bool) -> None:
     kept: list[object] = []
     course = run(varied_program(kept), debug=debug)
     assert course == asyncio.run(varied_program(kept), debug=debug)
     assert {"a generator fails to close", "generator ends", "c4 ends"} <= set(map(str, course[-3:]))
 
 
-async def test_sockets_and_subprocesses_are_refused_with_what_to_use_instead() -> None:
+async def test_sockets_and_subprocesses_are_rejected_with_what_to_use_instead() -> None:
     with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
         await asyncio.open_connection("localhost", 80)
     with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
@@ -184,7 +184,7 @@ def test_sets_of_tasks_have_the_same_order_in_each_run() -> None:
     assert run(main()) == run(main())
 
 
-def test_a_program_whose_tasks_all_wait_for_ever_ends_with_their_names() -> None:
+def test_a_deadlock_reports_task_names() -> None:
     async def wait_for_message(queue: asyncio.Queue[int]) -> None:
         await queue.get()
 
@@ -208,7 +208,7 @@ def test_a_program_whose_tasks_all_wait_for_ever_ends_with_their_names() -> None
     assert "all tasks of frozen-one, which is frozen" in text
 
 
-def test_a_program_that_lets_no_time_pass_ends_with_the_names_of_its_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_livelock_reports_task_names(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(virtual_time, "ROUNDS_MAX", 1000)
 
     async def retry_without_a_pause() -> None:
@@ -256,7 +256,7 @@ async def test_all_that_a_process_creates_belongs_to_it() -> None:
     assert set(seen.values()) == {process}
 
 
-def test_nothing_of_a_killed_process_runs_while_the_simulation_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_nothing_of_a_killed_process_runs_while_the_simulation_continues(caplog: pytest.LogCaptureFixture) -> None:
     """Not even what Python runs when it frees a coroutine."""
     gc.collect()  # futures of earlier tests may log when Python frees them
     caplog.clear()
@@ -308,7 +308,7 @@ def test_nothing_of_a_killed_process_runs_while_the_simulation_goes_on(caplog: p
     assert caplog.messages == []
 
 
-async def test_a_frozen_process_runs_later_what_became_ready_in_its_order() -> None:
+async def test_a_thawed_process_runs_pending_callbacks_in_order() -> None:
     loop, course, queue = asyncio.get_running_loop(), list[object](), asyncio.Queue[int]()
     process = Process("p")
 
@@ -385,9 +385,7 @@ def test_a_timer_is_never_early_by_the_clock_of_its_process(
 # -- tests of users ----------------------------------------------------------------------------------------------------
 
 
-def test_pytest_runs_tests_and_fixtures_on_virtual_time_with_the_conftest_of_the_description(
-    pytester: pytest.Pytester,
-) -> None:
+def test_the_documented_conftest_runs_tests_and_fixtures_on_virtual_time(pytester: pytest.Pytester) -> None:
     description = (virtual_time.__doc__ or "").partition("conftest.py has\n")[2]
     pytester.makeini("[pytest]\nasyncio_mode = auto\nasyncio_default_fixture_loop_scope = function")
     pytester.makeconftest("from callboard.testing.virtual_time import VirtualLoop\n" + textwrap.dedent(description))

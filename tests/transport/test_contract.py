@@ -94,7 +94,7 @@ class Endless:
 # -- unary calls ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_method_answers_a_message_with_a_message(world: World) -> None:
+async def test_a_unary_call_returns_its_response(world: World) -> None:
     async with serving(world, unary={"Echo": echo}) as channel:
         assert await channel.unary("/S/Echo", b"1", timeout_ms=LONG_TIMEOUT_MS) == b"1"
         assert await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS) == b""
@@ -385,7 +385,7 @@ async def test_a_message_above_the_limit_ends_its_call(world: World, too_large: 
 # -- connections ---------------------------------------------------------------------------------------------------
 
 
-async def test_calls_to_nobody_are_surely_not_sent(world: World) -> None:
+async def test_calls_without_a_server_are_definitely_not_sent(world: World) -> None:
     channel = world.client.dial(NOBODY, message_bytes=MESSAGE_BYTES)
     stream = channel.stream("/S/Echo")
     errors = []
@@ -455,7 +455,7 @@ async def test_a_broken_connection_ends_its_calls_and_is_replaced(world: World) 
         await answered(channel)
 
 
-async def test_a_cut_delays_what_is_sent(world: World) -> None:
+async def test_a_partition_delays_messages(world: World) -> None:
     async def echo_all(call: ServerCall) -> Status:
         while (message := await call.read()) is not None:
             await call.write(message)
@@ -476,7 +476,7 @@ async def test_a_cut_delays_what_is_sent(world: World) -> None:
         stream.close()
 
 
-async def test_a_server_ends_the_calls_of_a_client_that_gives_no_sign_of_life(world: World) -> None:
+async def test_a_server_ends_the_calls_of_an_unresponsive_client(world: World) -> None:
     endless = Endless()
     limits = ServerLimits(MESSAGE_BYTES, keepalive_ms=1000, keepalive_timeout_ms=1000)
     async with serving(world, streams={"Endless": endless.stream}, limits=limits) as channel:
@@ -523,7 +523,7 @@ async def test_a_client_has_a_limit_of_open_calls(world: World, monkeypatch: pyt
         streams.pop().close()
 
 
-async def test_a_closed_channel_ends_its_calls_and_refuses_new_ones(world: World) -> None:
+async def test_a_closed_channel_ends_its_calls_and_rejects_new_ones(world: World) -> None:
     endless = Endless()
     async with serving(world, unary={"Echo": echo, "Endless": endless.unary}) as channel:
         call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS))
@@ -623,13 +623,13 @@ async def who(_message: bytes, call: ServerCall) -> bytes:
     return str(call.peer).encode()
 
 
-async def test_both_sides_see_whom_the_other_certificate_speaks_for(world: World, tmp_path: Path) -> None:
+async def test_both_sides_see_the_peer_identity(world: World, tmp_path: Path) -> None:
     """A server admits the callers of each service, and a client only the server that it expects."""
     await identities_are_checked(world, tmp_path)
 
 
 @pytest.mark.parametrize("bug", ["services_admit_everybody", "callers_compare_addresses"])
-async def test_a_side_that_does_not_look_is_found(bug: str, tmp_path: Path) -> None:
+async def test_a_side_that_skips_the_identity_check_is_caught(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()
     with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
         await identities_are_checked(world, tmp_path)
@@ -658,7 +658,7 @@ async def identities_are_checked(world: World, tmp_path: Path) -> None:
         await _not_connected(world.client.dial(address, message_bytes=MESSAGE_BYTES))
 
 
-async def test_authorities_may_have_others_issue_certificates(tmp_path: Path) -> None:
+async def test_intermediate_cas_are_accepted(tmp_path: Path) -> None:
     """Companies do so, and Dapr. The certificates of such authorities say that they are for this."""
     highest, host = CertificateAuthority(), HostIdentity("shop", "b")
     between = CertificateAuthority(issuer=highest)
@@ -674,7 +674,7 @@ async def test_authorities_may_have_others_issue_certificates(tmp_path: Path) ->
         await channel.close()
 
 
-async def test_the_authority_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
+async def test_the_ca_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
     root = CertificateAuthority()
     ours, theirs = CertificateAuthority(issuer=root), CertificateAuthority(issuer=root)
 
@@ -702,7 +702,7 @@ class _Unreadable(CertificateAuthority):
         return super()._builder(*args, **kwargs).add_extension(nonsense, critical=False)
 
 
-async def test_servers_that_cannot_be_looked_at_are_not_called(tmp_path: Path) -> None:
+async def test_servers_with_an_unverifiable_identity_are_not_called(tmp_path: Path) -> None:
     """Callers get a StatusError, whether the certificate cannot be read or no server can have the host name."""
     certificates = CertificateReloader(_Unreadable().write(tmp_path, replica_identity("r1")))
     async with served(Service("S", {"Who": who}), certificates=certificates) as server:
@@ -723,6 +723,6 @@ async def _not_connected(channel: Channel) -> None:
     await channel.close()
 
 
-async def test_without_certificates_a_client_is_nobody(world: World) -> None:
+async def test_a_client_without_a_certificate_has_no_identity(world: World) -> None:
     async with serving(world, unary={"Who": who}) as channel:
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"None"

@@ -134,7 +134,7 @@ async def test_a_server_lets_streams_wait_beyond_the_limit_of_their_connection(m
         await channel.close()
 
 
-async def test_a_channel_keeps_no_connection_that_its_server_has_refused(tmp_path: Path) -> None:
+async def test_a_channel_keeps_no_connection_that_its_server_has_rejected(tmp_path: Path) -> None:
     """gRPC would dial it again each second, with the expired certificate, also after the files were renewed."""
     ca, rejections = CertificateAuthority(), []
     own = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r")))

@@ -150,7 +150,7 @@ def at_most_open(count: int, connections: list[socket.socket]) -> bool:
     return len(connections) - len(ends.poll(0)) <= count
 
 
-def test_no_port_is_left_out(besieged: Besieged) -> None:
+def test_every_port_is_covered(besieged: Besieged) -> None:
     """A new port of replicas or hosts belongs into attack_target.py."""
     process, own = Path(f"/proc/{besieged.pid}"), set()
     for descriptor in (process / "fd").iterdir():
@@ -161,7 +161,7 @@ def test_no_port_is_left_out(besieged: Besieged) -> None:
     assert listening == {port.number for port in besieged.ports}
 
 
-async def test_a_flood_takes_half_of_the_files_at_most_and_keeps_no_other_computer_out(besieged: Besieged) -> None:
+async def test_a_flood_uses_at_most_half_the_descriptors_and_blocks_no_other_machine(besieged: Besieged) -> None:
     for port in besieged.patient():
         with ExitStack() as stack:
             flood = [stack.enter_context(connect(port, machine="127.0.0.2")) for _ in range(FILES // 2 + 10)]
@@ -176,7 +176,7 @@ async def test_a_flood_takes_half_of_the_files_at_most_and_keeps_no_other_comput
     assert "can serve only 37 concurrent clients: raise the open file limit" in besieged.log()
 
 
-async def test_a_stranger_that_stops_talking_is_cut_off(besieged: Besieged) -> None:
+async def test_a_silent_unauthenticated_client_is_disconnected(besieged: Besieged) -> None:
     hurried = [port for port in besieged.ports if port.hurried]
     client = besieged.certificates().current().client
     with ExitStack() as stack:
@@ -235,7 +235,7 @@ async def test_garbage_and_resets_leave_few_lines_in_the_log(besieged: Besieged)
         assert not [line for line in lines if "[error" in line]
 
 
-async def test_what_strangers_send_is_logged_in_quotes_and_without_a_traceback(besieged: Besieged) -> None:
+async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged: Besieged) -> None:
     (besieged.directory / "verbose").touch()
     for port in besieged.patient():
         await attack(besieged, port, reset=False)

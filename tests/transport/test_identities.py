@@ -33,14 +33,14 @@ def _identity(*names: str) -> Identity:
 
 
 @given(IDENTITIES)
-def test_a_certificate_speaks_for_the_identity_whose_names_it_has(identity: ReplicaIdentity | HostIdentity) -> None:
+def test_certificate_names_determine_the_identity(identity: ReplicaIdentity | HostIdentity) -> None:
     """Also beside names for browsers, and where somebody wrote capitals or a final dot."""
     assert _identity(*identity.names) == identity
     assert _identity(*(f"{name.upper()}." for name in identity.names), "console.example.org", "10.0.0.1") == identity
 
 
 @given(IDENTITIES, IDENTITIES)
-def test_two_identities_in_one_certificate_speak_for_nobody(one: HostIdentity, other: HostIdentity) -> None:
+def test_a_certificate_with_two_identities_has_none(one: HostIdentity, other: HostIdentity) -> None:
     """So no two identities have the same name, however their names are written. Replicas may share a certificate."""
     if one == other or (isinstance(one, ReplicaIdentity) and isinstance(other, ReplicaIdentity)):
         return
@@ -66,13 +66,13 @@ def test_two_identities_in_one_certificate_speak_for_nobody(one: HostIdentity, o
         (("a.shop.host.callboard", "spiffe://public/ns/shop/cart"), "has 2 identities"),
     ],
 )
-def test_other_names_speak_for_nobody(names: tuple[str, ...], reason: str) -> None:
+def test_unrelated_names_give_no_identity(names: tuple[str, ...], reason: str) -> None:
     """The error says which names the certificate has."""
     with pytest.raises(CertificateError, match=reason):
         _identity(*names)
 
 
-def test_a_certificate_that_may_issue_others_speaks_for_nobody() -> None:
+def test_a_ca_certificate_has_no_identity() -> None:
     """Its owner could make one for any identity."""
     ca = CertificateAuthority()
     with pytest.raises(CertificateError, match="is a CA certificate"):

@@ -68,7 +68,7 @@ async def test_the_oldest_caller_makes_room_and_trusted_ones_stay() -> None:
         listener.listen("--port", "a..b", 0)
 
 
-async def test_callers_of_one_computer_take_no_place_of_another() -> None:
+async def test_callers_from_one_machine_do_not_displace_another_machines() -> None:
     listener = Listener(Echo, callers_max=4, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = []
@@ -102,7 +102,9 @@ def no_descriptor_left() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_process_without_descriptors_says_so_once_and_accepts_later(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_process_without_descriptors_reports_it_once_and_accepts_later(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     listener = Listener(Echo, callers_max=100, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = [socket.socket() for _ in range(20)]

@@ -83,7 +83,7 @@ async def test_clients_and_servers_may_have_keys_of_every_kind(kind: str, tmp_pa
         assert await channel.unary("/S/Echo", BLOCK, timeout_ms=LONG_TIMEOUT_MS) == BLOCK
 
 
-async def test_a_client_of_another_authority_reads_the_reason_and_the_server_logs_it_once(
+async def test_a_client_of_another_ca_reads_the_reason_and_the_server_logs_it_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(tmp_path, CertificateAuthority()) as server:
@@ -123,7 +123,7 @@ def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path
                 bystander.read()
 
 
-async def test_a_client_that_goes_on_talking_gets_the_last_answers(tmp_path: Path) -> None:
+async def test_a_client_that_keeps_sending_gets_the_final_responses(tmp_path: Path) -> None:
     """A bare Unix socket stands for the gRPC server: it fills every buffer, and leaves without reading."""
     ca = CertificateAuthority()
     terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
@@ -153,7 +153,7 @@ async def test_a_client_that_goes_on_talking_gets_the_last_answers(tmp_path: Pat
     await terminator.close()
 
 
-async def test_a_client_that_reads_nothing_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_terminator, "STALLED_S", 0.1)
     cancelled = asyncio.Event()
 
@@ -327,7 +327,7 @@ async def test_nothing_is_left_of_a_connection_whoever_ends_it_first(
         assert bare.holds() == before
 
 
-async def test_a_client_that_pauses_again_and_again_gets_everything_and_is_forgiven(bare: Bare) -> None:
+async def test_a_repeatedly_pausing_client_receives_everything(bare: Bare) -> None:
     client, server = await bare.connect()
     with client, server:
         for _ in range(3):
@@ -339,7 +339,7 @@ async def test_a_client_that_pauses_again_and_again_gets_everything_and_is_forgi
             assert timers() == 0, "a client that has read everything would be cut off"
 
 
-async def test_a_client_that_stays_after_the_end_is_cut_off(bare: Bare, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lingering_client_is_disconnected(bare: Bare, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_terminator, "LAST_BYTES_S", 0.01)
     before = bare.holds()
     client, server = await bare.connect()

@@ -10,7 +10,7 @@ def test_the_first_warning_waits_and_the_next_come_once_a_minute() -> None:
     assert [second for second in range(130) if problem.record_failure(second)] == [2, 62, 122]
 
 
-def test_a_success_or_a_long_pause_begins_anew() -> None:
+def test_a_success_or_a_long_pause_resets_the_throttle() -> None:
     problem = LogThrottle(after_s=2)
     assert not problem.record_failure(0)
     assert not problem.record_success(), "nobody was warned"
@@ -21,7 +21,7 @@ def test_a_success_or_a_long_pause_begins_anew() -> None:
     assert not problem.record_success(), "the end was logged"
 
 
-def test_what_does_not_pass_by_itself_is_due_at_once() -> None:
+def test_a_permanent_failure_is_logged_immediately() -> None:
     problem = LogThrottle(after_s=2)
     assert problem.record_failure(0, passing=False)
     assert not problem.record_failure(1, passing=False)

@@ -105,7 +105,7 @@ async def test_a_watch_resumes_over_compaction_by_others(two: EtcdReplicas) -> N
     assert two.state_machines[follower].restores == 0, "the log was all there, only the history was gone"
 
 
-async def test_the_leader_writes_snapshots_in_parts_and_clears_up(
+async def test_the_leader_writes_chunked_snapshots_and_cleans_up(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A leader that loses its lease, or gets no answer, leaves the log to the next snapshot. No pause may cause that.
@@ -136,7 +136,7 @@ async def test_the_leader_writes_snapshots_in_parts_and_clears_up(
         assert await settled(cluster) == before
 
 
-async def test_snapshots_that_are_asked_for_at_once_do_not_delete_each_other(
+async def test_concurrent_snapshots_do_not_delete_each_other(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clear, clearing, may_continue = SnapshotWriter._clear, asyncio.Event(), asyncio.Event()
@@ -194,7 +194,7 @@ async def test_a_lost_lease_costs_the_leadership_and_no_command(two: EtcdReplica
     await clients.stop()
 
 
-async def test_a_replica_that_stops_in_order_is_no_candidate_any_more(two: EtcdReplicas) -> None:
+async def test_a_gracefully_stopped_replica_withdraws_its_candidacy(two: EtcdReplicas) -> None:
     """So its successor need not wait for its lease."""
     leader = await two.leader()
     for name in sorted(two.engines, key=leader.__eq__):
@@ -204,7 +204,7 @@ async def test_a_replica_that_stops_in_order_is_no_candidate_any_more(two: EtcdR
         assert int(left["TTL"]) < 0
 
 
-async def test_an_etcd_without_space_refuses_changes_and_serves_reads(
+async def test_an_etcd_without_space_rejects_changes_and_serves_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine_module, "ETCD_POLL_S", 0.05)
@@ -241,7 +241,7 @@ async def test_damaged_entries_stop_the_engine_loudly(two: EtcdReplicas) -> None
         await two.engines["a"].read_barrier(timeout_ms=TIMEOUT_MS)
 
 
-async def test_an_etcd_that_went_back_stops_the_engine(two: EtcdReplicas) -> None:
+async def test_an_etcd_rollback_stops_the_engine(two: EtcdReplicas) -> None:
     await two.append(b"one")
     failure = asyncio.ensure_future(two.engines["b"].wait_failed())
     await asyncio.to_thread(two.etcd.delete, f"{two.prefix}/head".encode())
@@ -251,7 +251,7 @@ async def test_an_etcd_that_went_back_stops_the_engine(two: EtcdReplicas) -> Non
     assert "has no head" in str(await asyncio.wait_for(failure, DEADLINE_S))
 
 
-async def test_a_log_that_went_back_under_a_higher_revision_stops_each_engine(two: EtcdReplicas) -> None:
+async def test_a_log_rollback_under_a_higher_revision_stops_every_engine(two: EtcdReplicas) -> None:
     for command in (b"one", b"two"):
         await two.append(command)
     await settled(two)
@@ -279,7 +279,7 @@ async def test_no_replica_starts_on_a_shorter_log(etcd1: EtcdCluster, tmp_path: 
                 await one.start("a")
 
 
-async def test_two_processes_with_one_id_do_not_go_on(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_two_processes_cannot_run_with_one_id(etcd1: EtcdCluster, tmp_path: Path) -> None:
     async with EtcdReplicas(["a"], etcd1, tmp_path / "1") as first:
         await first.leader()
         second = EtcdReplicas(["a"], etcd1, tmp_path / "2")

@@ -42,7 +42,7 @@ async def rejection(engine: EtcdEngine) -> str:
     return str(rejected.value)
 
 
-async def test_a_directory_of_another_cluster_replica_or_prefix_is_refused(
+async def test_a_directory_of_another_cluster_replica_or_prefix_is_rejected(
     etcd1: EtcdCluster, etcd3: EtcdCluster, tmp_path: Path
 ) -> None:
     for etcd, name in ((etcd1, "one"), (etcd3, "three")):
@@ -66,12 +66,12 @@ async def test_a_known_directory_never_starts_on_an_empty_prefix(etcd1: EtcdClus
     )
 
 
-async def test_a_prefix_with_strange_keys_is_refused(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_a_prefix_with_foreign_keys_is_rejected(etcd1: EtcdCluster, tmp_path: Path) -> None:
     await asyncio.to_thread(etcd1.put, b"/joining/strange/thing", b"x")
     assert "holds /joining/strange/thing" in await rejection(engine_on(etcd1, tmp_path, prefix="/joining/strange"))
 
 
-async def test_damaged_locked_and_foreign_directories_are_refused(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_damaged_locked_and_foreign_directories_are_rejected(etcd1: EtcdCluster, tmp_path: Path) -> None:
     engine = engine_on(etcd1, tmp_path / "used", prefix="/joining/used")
     await engine.start()
     assert "is used by another process" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
@@ -91,7 +91,7 @@ async def test_damaged_locked_and_foreign_directories_are_refused(etcd1: EtcdClu
     assert f"directory {tmp_path / 'file'} cannot be created" in await rejection(engine_on(etcd1, tmp_path / "file"))
 
 
-async def test_unreachable_etcd_is_named(tmp_path: Path) -> None:
+async def test_unreachable_etcd_is_reported(tmp_path: Path) -> None:
     lease = PortLease(1)
     endpoint = f"127.0.0.1:{lease.ports[0]}"
     settings = EtcdSettings(data_dir=tmp_path, endpoints=endpoint, start_timeout_ms=300)
@@ -111,7 +111,7 @@ async def test_calls_go_to_the_endpoint_that_answers(etcd1: EtcdCluster) -> None
     lease.release()
 
 
-async def test_endpoints_of_two_etcd_clusters_are_noticed(etcd1: EtcdCluster, etcd3: EtcdCluster) -> None:
+async def test_endpoints_of_two_etcd_clusters_are_detected(etcd1: EtcdCluster, etcd3: EtcdCluster) -> None:
     client = EtcdClient((etcd1.endpoints[0], etcd3.endpoints[0]))
     await client.open()
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
@@ -121,7 +121,7 @@ async def test_endpoints_of_two_etcd_clusters_are_noticed(etcd1: EtcdCluster, et
     await client.close()
 
 
-async def test_user_and_password(tmp_path: Path) -> None:
+async def test_password_authentication(tmp_path: Path) -> None:
     known, unknown = tmp_path / "known", tmp_path / "unknown"
     known.write_text("s3cret\n")
     unknown.write_text("wrong")
@@ -143,7 +143,7 @@ async def test_user_and_password(tmp_path: Path) -> None:
             assert "permission denied" in await rejection(elsewhere)
 
 
-async def test_a_leader_that_etcd_refuses_everything_but_renewals_gives_way(
+async def test_a_leader_steps_down_if_etcd_accepts_only_renewals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So it is when the leader's user is deleted: etcd checks no permission for the renewal of a lease."""
@@ -171,7 +171,7 @@ async def test_a_leader_whose_renewals_arrive_but_go_unanswered_steps_down(
         await cluster.leader(["a" if former == "b" else "b"])
 
 
-async def test_the_password_is_used_once_etcd_begins_to_ask_for_users() -> None:
+async def test_the_password_is_used_once_etcd_enables_authentication() -> None:
     asks = False
 
     def rejected(code: grpc.StatusCode, text: str) -> Exception:
@@ -207,7 +207,7 @@ def flags(files: ClientTlsFiles) -> dict[str, Any]:
     return {"ca_file": files.ca, "cert_file": files.certificate, "key_file": files.key}
 
 
-async def test_tls_keeps_strangers_out_and_its_files_may_be_renewed(tmp_path: Path) -> None:
+async def test_tls_rejects_unauthenticated_clients_and_supports_rotation(tmp_path: Path) -> None:
     ours, theirs = certified(tmp_path / "ours"), certified(tmp_path / "theirs")
     with EtcdCluster(tmp_path / "etcd", 1, tls=ours) as etcd:
         async with EtcdReplicas(["a"], etcd, tmp_path, **flags(ours)) as cluster:
@@ -247,12 +247,12 @@ async def test_tls_keeps_strangers_out_and_its_files_may_be_renewed(tmp_path: Pa
         ({"endpoints": "127.0.0.1:2379", "lease_ms": 1500}, "--etcd-lease 1.5s: whole seconds"),
     ],
 )
-def test_bad_settings_are_named(settings: dict[str, Any], words: str) -> None:
+def test_bad_settings_are_reported(settings: dict[str, Any], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         EtcdSettings(**settings)
 
 
-def test_bad_names_and_limits_are_named(tmp_path: Path) -> None:
+def test_bad_names_and_limits_are_reported(tmp_path: Path) -> None:
     settings = EtcdSettings(data_dir=tmp_path, endpoints="127.0.0.1:2379")
     with pytest.raises(EngineStartError, match="replica id 'a/b'"):
         EtcdEngine(ListMachine(), replica_id="a/b", settings=settings)

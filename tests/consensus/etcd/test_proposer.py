@@ -216,7 +216,7 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer_module, "SEND_PAUSE_S", 0)
 
 
-async def test_outcomes_are_true_in_random_schedules() -> None:
+async def test_outcomes_are_correct_in_random_schedules() -> None:
     kinds: set[type] = set()
     for seed in range(SCHEDULES):
         log, outcomes = await run_schedule(seed)
@@ -256,7 +256,7 @@ async def test_a_mutant_without_the_head_is_caught() -> None:
     assert await fails_within_schedules(forget_the_head)
 
 
-async def test_a_mutant_that_calls_doubt_a_refusal_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_mutant_that_reports_unknown_outcomes_as_rejected_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hasty(self: EtcdProposer, batch: Any) -> None:
         try:
             verdict = self._determine_outcome(batch, await self._send(batch))

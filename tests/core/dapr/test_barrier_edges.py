@@ -86,7 +86,7 @@ STARTED, OPENED = Started(Version(), {}), StreamOpened(1, report("a", "T1"))
         ((Started(Version(0, 3), {}),), TablesChanged(Version(0, 2), {}), "version 2 is below 3"),
     ],
 )
-def test_events_that_no_correct_server_produces(before: tuple[Event, ...], event: Event, words: str) -> None:
+def test_invalid_server_events_are_rejected(before: tuple[Event, ...], event: Event, words: str) -> None:
     protocol = BarrierNamespace(BarrierSettings())
     for each in before:
         protocol.handle(each, 0)
@@ -94,7 +94,7 @@ def test_events_that_no_correct_server_produces(before: tuple[Event, ...], event
         protocol.handle(event, 0)
 
 
-def test_only_the_tables_of_the_present_version_and_of_a_running_round_are_at_hand() -> None:
+def test_only_current_and_in_round_tables_are_available() -> None:
     protocol = started()
     protocol.handle(StreamOpened(1, report("client")), 0)
     for event in (BarrierTick(), TablesChanged(Version(0, 1), {})):
@@ -122,7 +122,7 @@ def test_a_report_needs_no_name_but_an_acknowledgement_needs_an_order() -> None:
     assert protocol.handle(early, 0) == [], "that stream has ended"
 
 
-def test_counts() -> None:
+def test_protocol_counters() -> None:
     protocol = started()
     protocol.handle(StreamOpened(1, report("a", "T1")), 0)
     protocol.handle(StreamOpened(2, report("client")), 0)
@@ -176,7 +176,7 @@ def with_old_sidecar(
     return protocol
 
 
-def test_a_round_before_the_repeated_push_puts_it_off() -> None:
+def test_a_round_postpones_the_repeated_push() -> None:
     """The old sidecar counts from its last lock on: a push before it forgets its tables would only be another lock."""
     protocol = with_old_sidecar(BarrierSettings(repeat_push_ms=20_000), 100)
     write(protocol, 3, 100)
@@ -189,7 +189,7 @@ def test_a_round_before_the_repeated_push_puts_it_off() -> None:
     assert protocol.handle(BarrierTick(), 30_000) == [SendOrder(1, phase, 4) for phase in Phase]
 
 
-def test_a_repeated_push_waits_for_orders_under_way_and_ends_with_the_stream() -> None:
+def test_a_repeated_push_waits_for_orders_in_flight_and_ends_with_the_stream() -> None:
     protocol = with_old_sidecar(BarrierSettings(repeat_push_ms=20_000, round_timeout_ms=60_000))
     assert protocol.handle(BarrierTick(), 20_000) == [], "its first push is not acknowledged yet"
     assert protocol.next_deadline_ms() == 40_000, "and it is not looked at again and again"
@@ -291,7 +291,7 @@ def test_after_two_quick_changes_the_next_batch_waits_for_half_as_long_as_the_la
     assert protocol.next_deadline_ms() == 1300
 
 
-def test_the_time_for_collecting_changes_begins_anew_after_a_round() -> None:
+def test_the_coalescing_window_restarts_after_a_round() -> None:
     protocol = started(BarrierSettings(collect_ms_max=400))
     for event in (OPENED, BatchCommitted(1, Version(0, 1), member("a", "T1")), StreamOpened(2, report("b", "T1"))):
         protocol.handle(event, 0)
@@ -302,14 +302,14 @@ def test_the_time_for_collecting_changes_begins_anew_after_a_round() -> None:
     assert protocol.next_deadline_ms() == 600 + 400
 
 
-def test_a_batch_that_may_be_tried_again_waits_but_a_sidecar_that_gives_up_its_types_does_not() -> None:
+def test_a_batch_that_may_be_retried_waits_but_a_sidecar_that_gives_up_its_types_does_not() -> None:
     protocol = started()
     batch = batch_of(come_together(protocol, "ab", 0))
     assert protocol.handle(BatchFailed(batch.batch_id, retry=True), 200) == []
     assert protocol.handle(MessageReceived(1, report("a")), 200) == [SendOrder(1, phase, 0) for phase in Phase]
 
 
-def test_a_sidecar_whose_batch_changes_no_table_gets_the_present_one_without_a_round() -> None:
+def test_a_sidecar_whose_batch_changes_no_table_gets_the_current_one_without_a_round() -> None:
     protocol = started()
     assert step_of(batch_of(protocol.handle(OPENED, 0))) == ("ProposeBatch", {"joins": ["a"], "leaves": []})
     effects = protocol.handle(BatchCommitted(1, Version(), member("a", "T1")), 0)
@@ -328,7 +328,7 @@ def test_a_batch_without_effect_is_repeated_after_a_pause_if_a_host_needs_it(
     assert protocol.next_deadline_ms() == (now_ms + protocol.settings.retry_ms if pauses else None)
 
 
-def test_a_refused_batch_is_halved_until_one_commits_and_does_not_delay_the_round_for_that_one() -> None:
+def test_a_rejected_batch_is_halved_until_one_commits_and_does_not_delay_the_round_for_that_one() -> None:
     protocol = started(BarrierSettings(batch_items_max=2))
     assert names(come_together(protocol, "abcde", 0)) == "bc"
     assert names(protocol.handle(BatchFailed(2, retry=False), 1000)) == "d"

@@ -94,11 +94,11 @@ def test_good_messages_pass() -> None:
         ),
     ],
 )
-def test_refused_messages(message: SidecarMessage, status: str, text: str) -> None:
+def test_rejected_messages(message: SidecarMessage, status: str, text: str) -> None:
     assert rejected(message) == (status, text)
 
 
-def test_identity_of_the_certificate() -> None:
+def test_certificate_identity_is_checked() -> None:
     assert rejected(GOOD, ("prod", "till")) == (
         "PERMISSION_DENIED",
         "provided app ID shop doesn't match the one in the SPIFFE ID (till)",
@@ -140,14 +140,14 @@ def test_own_internal_types_are_allowed(actor_type: str) -> None:
         "dapr.internal.test.shop.workflow",
     ],
 )
-def test_internal_types_of_others_are_refused(actor_type: str) -> None:
+def test_internal_types_of_others_are_rejected(actor_type: str) -> None:
     assert rejected(evolve(GOOD, actor_types=("Cart", actor_type))) == (
         "PERMISSION_DENIED",
         f"entity {actor_type} is not allowed for app ID shop in namespace prod",
     )
 
 
-def test_first_messages() -> None:
+def test_first_message_validation() -> None:
     assert find_first_message_problem(evolve(GOOD, operation=HostOperation.UNLOCK, version=1)) == Rejection(
         "INVALID_ARGUMENT", "the first message must be a report, not the acknowledgement UNLOCK"
     )
@@ -171,7 +171,7 @@ def test_reports_have_sorted_types() -> None:
         version=st.none() | st.integers(0, (1 << 64) - 1),
     )
 )
-def test_whatever_passes_fits_the_log(message: SidecarMessage) -> None:
+def test_every_accepted_message_fits_the_log(message: SidecarMessage) -> None:
     """A report that passes can be committed: the replicated state machine never has to refuse it. Of an acknowledgement
     the leader takes in the version only."""
     if message.operation not in ACKNOWLEDGED_PHASE and check_message(message, None) is None:
@@ -196,7 +196,7 @@ def test_messages_at_the_limits_pass(message: SidecarMessage) -> None:
     assert check_message(message, None) is None
 
 
-def test_one_byte_beyond_the_largest_record_is_refused() -> None:
+def test_one_byte_beyond_the_largest_record_is_rejected() -> None:
     types = tuple(f"{number}".rjust(250, "x") for number in range(129))
     size = encoded_bytes(SidecarRecord("10.0.0.1:500021", GOOD.app_id, (*types, "y" * 32), GOOD.port))
     fitting = evolve(GOOD, name="10.0.0.1:500021", actor_types=(*types, "y" * (32 + 32768 - size)))

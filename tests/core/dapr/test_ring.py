@@ -24,7 +24,7 @@ def test_golden_values() -> None:
     assert virtual_nodes("192.168.1.89:62362", 3) == (13384490355354205375, 11281728843146723001, 694935339057032644)
 
 
-def test_names_that_continue_each_other_share_virtual_nodes() -> None:
+def test_names_with_a_common_prefix_can_share_virtual_nodes() -> None:
     shorter, longer = "10.0.0.1:5000", "10.0.0.1:50002"
     built = Ring([longer, shorter])
     shared = f"{shorter}21"
@@ -33,7 +33,7 @@ def test_names_that_continue_each_other_share_virtual_nodes() -> None:
     assert Ring([longer]).lookup(shared) == longer
 
 
-def test_an_actor_beyond_the_last_place_belongs_to_the_host_of_the_first() -> None:
+def test_the_ring_wraps_around() -> None:
     places = {ring_hash(f"{host}0"): host for host in "abc"}
     beyond = next(actor_id for actor_id in map(str, range(1000)) if ring_hash(actor_id) > max(places))
     assert Ring("abc", replication_factor=1).lookup(beyond) == places[min(places)]

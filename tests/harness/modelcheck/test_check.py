@@ -74,7 +74,7 @@ def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str
 
 
 @pytest.mark.slow
-def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
+def test_the_summary_explains_the_result(tmp_path: Path) -> None:
     write_model(tmp_path / "SIMOwn", "Init == x = TRUE\nNext == x' = ~x", "INIT Init NEXT Next")
     assert "at most 100 steps, not in all states" in check(tmp_path, "SIMOwn.tla").stdout
     write_model(tmp_path / "SIMNone", "Init == x = FALSE\nNext == x' = ~x\nC == x", "INIT Init NEXT Next CONSTRAINT C")
@@ -83,7 +83,7 @@ def test_the_last_words_say_what_a_result_means(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_tlc_leaves_unsaid_is_said(tmp_path: Path) -> None:
+def test_the_output_adds_what_tlc_omits(tmp_path: Path) -> None:
     model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
     write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P CHECK_DEADLOCK FALSE")
     said = check(tmp_path, "SIMPLE.tla").stdout
@@ -130,7 +130,7 @@ def test_a_model_without_a_state_does_not_pass(tmp_path: Path, config: str) -> N
 
 
 @pytest.mark.slow
-def test_a_model_with_a_misspelt_constant_does_not_pass(tmp_path: Path) -> None:
+def test_a_model_with_a_misspelled_constant_does_not_pass(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Wait == 1\nInit == x = Wait\nNext == x' = x", "INIT Init NEXT Next CONSTANT wait = 0"
     )

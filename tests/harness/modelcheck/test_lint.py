@@ -120,7 +120,7 @@ def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
         ("  \\* @owner: server\n", "", "variable table has no @owner"),
     ],
 )
-def test_a_seeded_fault_is_named(old: str, new: str, message: str) -> None:
+def test_a_seeded_fault_is_reported(old: str, new: str, message: str) -> None:
     assert any(message in fault for fault in faults_after(old, new)), faults_after(old, new)
 
 
@@ -140,14 +140,14 @@ View == <<table, Kept, now>>
 """
 
 
-def test_a_view_forgets_nothing_for_good() -> None:
+def test_a_view_drops_no_variable_permanently() -> None:
     assert list(lint_view(VIEW, "View")) == []
     (fault,) = lint_view(VIEW.replace("OTHER -> TRUE", "OTHER -> FALSE"), "View")
     assert fault == "view View: Useful hides state unconditionally: -> FALSE"
     assert list(lint_view(VIEW.replace(", now>>", ">>"), "View")) == ["view View does not mention now"]
 
 
-def test_a_new_action_that_the_proof_lacks_is_named() -> None:
+def test_a_new_action_that_the_proof_lacks_is_reported() -> None:
     path = REPOSITORY / "tla" / "leases" / "LeasesProof.tla"
     action = "\\* @actor: everybody\n\\* Breaks the leases.\nSelfRenew == base' = hostClock\n"
     changed = replace_once(read_whole_text(path), "\nNext ==", f"\n{action}\nNext == SelfRenew \\/")
@@ -156,7 +156,7 @@ def test_a_new_action_that_the_proof_lacks_is_named() -> None:
         assert list(faults) == [f"action {name} is not in ProofNext, so TLC never takes it"]
 
 
-def test_an_action_that_was_taken_out_of_next_is_named() -> None:
+def test_an_action_that_was_taken_out_of_next_is_reported() -> None:
     changed = replace_once(read_module(REPOSITORY / "tla" / "leases" / "Leases.tla"), r" \/ Cancel(h)", "")
     assert list(lint_next(changed, changed)) == ["action Cancel is not in Next, so TLC never takes it"]
 
@@ -174,7 +174,7 @@ def test_an_action_that_was_taken_out_of_next_is_named() -> None:
         ),
     ],
 )
-def test_a_condition_in_next_that_a_model_would_ignore_is_named(old: str, new: str, ignored: str) -> None:
+def test_a_condition_in_next_that_a_model_would_ignore_is_reported(old: str, new: str, ignored: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     (fault,) = lint_next(read_module(path), replace_once(read_whole_text(path), old, new))
     assert fault == f"MCNext does not evaluate Next, so TLC would ignore `{ignored}` there: put it into an action"
@@ -199,14 +199,14 @@ def test_a_guard_of_a_wrapper_does_not_count_as_a_choice_of_the_list() -> None:
     assert r"`\E i \in members :`" in fault
 
 
-def test_a_step_beside_next_is_named() -> None:
+def test_a_step_outside_next_is_reported() -> None:
     path = REPOSITORY / "tla" / "leases" / "Leases.tla"
     changed = replace_once(read_module(path), "[][Next]_vars", r"[][Next \/ Evil]_vars")
     (fault,) = lint_next(changed, changed)
     assert fault == r"Spec has the step `Next \/ Evil`, which no model reads: put its actions into Next"
 
 
-def test_a_view_that_is_not_defined_is_named() -> None:
+def test_a_view_that_is_not_defined_is_reported() -> None:
     assert list(lint_view(GOOD, "MyView")) == ["a config names the VIEW MyView, which is not defined"]
 
 

@@ -56,19 +56,19 @@ def test_the_tests_own_manifest_is_good() -> None:
         ("[[config]]", "[[config]", "line 1"),
     ],
 )
-def test_bad_entries_are_named(tmp_path: Path, old: str, new: str, message: str) -> None:
+def test_bad_entries_are_reported(tmp_path: Path, old: str, new: str, message: str) -> None:
     with pytest.raises(TlaError, match=r"Counter\.toml") as caught:
         load_changed(tmp_path, "counter/Counter.toml", old, new)
     assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("line", ["SYMMETRY Symmetry", "VIEW View", "CONSTRAINT Small", "ACTION_CONSTRAINT Small"])
-def test_liveness_with_a_reduced_state_space_is_refused(tmp_path: Path, line: str) -> None:
+def test_liveness_with_a_reduced_state_space_is_rejected(tmp_path: Path, line: str) -> None:
     with pytest.raises(TlaError, match="makes liveness checking unsound"):
         load_changed(tmp_path, "counter/Counter.toml", "PROPERTY Returns", f"{line}\nPROPERTY Returns")
 
 
-def test_a_config_that_checks_nothing_is_refused(tmp_path: Path) -> None:
+def test_a_config_that_checks_nothing_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(TlaError, match="checks nothing"):
         load_changed(tmp_path, "counter/Counter.toml", "INVARIANT Bounded", "INVARIANT")
 
@@ -79,7 +79,7 @@ def test_a_violated_property_that_tlc_would_not_name_must_stand_alone(tmp_path: 
         load_changed(tmp_path, "counter/Counter.toml", violates, changed)
 
 
-def test_a_cfg_in_no_manifest_is_refused(tmp_path: Path) -> None:
+def test_a_cfg_in_no_manifest_is_rejected(tmp_path: Path) -> None:
     directory = Path(shutil.copytree(SPECS, tmp_path / "specs"))
     (directory / "counter" / "MCForgotten.cfg").write_text("SPECIFICATION Spec\n", encoding="utf-8")
     with pytest.raises(TlaError, match=r"MCForgotten\.cfg is in no manifest"):

@@ -88,7 +88,7 @@ def test_functions_and_intervals_are_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "]", "<<1", "[a |->", "1 2"])
-def test_what_is_no_value_is_refused(text: str) -> None:
+def test_invalid_values_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"value|expected|unexpected"):
         parse_value(text)
 
@@ -104,7 +104,7 @@ def test_what_is_no_value_is_refused(text: str) -> None:
         ("[a |-> 1]", "[b |-> 1]", ["v: [a |-> 1] -> [b |-> 1]"]),
     ],
 )
-def test_differences_are_the_smallest(before: str, after: str, changes: list[str]) -> None:
+def test_differences_are_minimal(before: str, after: str, changes: list[str]) -> None:
     assert [str(c) for c in find_differences("v", parse_value(before), parse_value(after))] == changes
 
 
@@ -147,7 +147,7 @@ def test_success_needs_the_message_the_exit_code_and_no_error(config: Config) ->
 
 
 @pytest.mark.parametrize("field", ["generated", "distinct", "depth"])
-def test_a_changed_count_is_a_surprise(config: Config, field: str) -> None:
+def test_a_changed_state_count_is_unexpected(config: Config, field: str) -> None:
     output = attrs.evolve(GOOD_OUTPUT)
     setattr(output, field, 7)
     verdict = check_run(config, CFG, run(0, output))

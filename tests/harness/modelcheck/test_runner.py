@@ -58,14 +58,14 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
 
 
 @pytest.mark.slow
-def test_a_module_with_an_unknown_name_is_refused_with_the_line_and_the_name(tmp_path: Path) -> None:
+def test_a_module_with_an_unknown_name_is_rejected_with_the_line_and_the_name(tmp_path: Path) -> None:
     (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nOne == misspelt\n====\n")
     with pytest.raises(TlaError, match=r"line 2, .*misspelt"):
         tlc.check_syntax(tmp_path / "Own.tla")
 
 
 @pytest.mark.slow
-def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run: Run, specs: Path) -> None:
+def test_an_error_of_tlc_is_not_a_counterexample_and_a_misspelled_module_is_reported(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
     assert (explained.exit_code, "MCCounter could not be explained" in explained.output) == (2, True)
@@ -74,7 +74,7 @@ def test_an_error_of_tlc_is_no_counterexample_and_a_misspelt_module_is_named(run
 
 
 @pytest.mark.slow
-def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, specs: Path, tmp_path: Path) -> None:
+def test_expected_results_pass_and_unexpected_ones_are_reported(run: Run, specs: Path, tmp_path: Path) -> None:
     """One test, because TLC does not repeat the runs that the changes of the manifest leave as they were."""
     result = run("--tier", "all", "-o", "json")
     assert result.exit_code == 0, result.output
@@ -112,7 +112,7 @@ def test_what_is_expected_passes_and_every_kind_of_surprise_is_named(run: Run, s
 
 
 @pytest.mark.slow
-def test_a_property_that_needs_no_fairness_is_a_surprise(run: Run, specs: Path) -> None:
+def test_a_property_that_holds_without_fairness_is_unexpected(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Returns == []<>(count = 0)", "Returns == []<>(count <= 3)")
     result = run("--only", "MCCounter_Live*", "-o", "json")
     assert result.exit_code == 1
@@ -131,14 +131,14 @@ def test_a_deadlock_is_found_where_it_is_asked_for(run: Run, specs: Path) -> Non
     assert runs_of(result)["MCCounter"]["violated"] == "Deadlock"
 
 
-def test_a_module_that_does_not_parse_is_a_surprise(run: Run, specs: Path) -> None:
+def test_a_parse_failure_is_unexpected(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= ")
     result = run("--only", "MCCounter", "-o", "json")
     assert result.exit_code == 1
     assert runs_of(result)["MCCounter"]["result"] == "error"
 
 
-def test_a_run_without_an_end_is_no_surprise_and_no_pass(run: Run, specs: Path) -> None:
+def test_an_unfinished_run_is_inconclusive(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Init == sent", "Init == (\\A n \\in 1..2000000000 : n > 0) /\\ sent")
     change(specs, "counter/Counter.toml", "depth = 8\n", "depth = 8\ntimeout_s = 1\n")
     result = run("--only", "MCCounter")
@@ -240,7 +240,7 @@ def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, spe
 @pytest.mark.parametrize(
     ("file", "old"), [("MCCounter.cfg", "CHECK_DEADLOCK FALSE"), ("Counter.toml", "INVARIANT Bounded")]
 )
-def test_a_misspelt_constant_stops_everything(run: Run, specs: Path, file: str, old: str) -> None:
+def test_a_misspelled_constant_stops_everything(run: Run, specs: Path, file: str, old: str) -> None:
     change(specs, f"counter/{file}", old, f"{old} CONSTANT Limits = 4")
     result = run()
     assert (result.exit_code, "TLC ignores Limits" in result.stderr) == (2, True)

@@ -208,7 +208,7 @@ def test_claims_about_states_that_are_proved_hold_for_tlc(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("claim", REJECTED)
-def test_claims_that_mean_nothing_are_not_proved(tmp_path: Path, claim: str) -> None:
+def test_meaningless_claims_are_not_proved(tmp_path: Path, claim: str) -> None:
     toy = theory(tmp_path, f"{STATES}\nClaim ==\n    {claim}", SHAPES, lemmas=("Bounds",))
     assert any(re.match(r"Toy\.tla:\d+:\d+: ", gap) for gap in gaps_or_rejection(toy))
 
@@ -415,7 +415,7 @@ def test_a_false_claim_is_not_proved(tmp_path: Path, name: str) -> None:
     assert any(gap.startswith(reason) for gap in found), found
 
 
-def test_a_module_that_tlc_refuses_has_no_proof(tmp_path: Path) -> None:
+def test_a_module_that_tlc_rejects_has_no_proof(tmp_path: Path) -> None:
     """Does the conjunction come first, or the disjunction? TLC wants parentheses."""
     text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == TRUE \\/ TRUE /\\ FALSE"
     with pytest.raises(TlaError, match=r"TLC cannot parse Toy\.tla: .*Precedence conflict"):
@@ -434,7 +434,7 @@ def test_a_local_definition_does_not_replace_the_claim(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("claim", "is_proved"), [("x >= 0", True), ("x = 0", False)])
-def test_a_step_may_choose_a_function_of_texts(tmp_path: Path, claim: str, is_proved: bool) -> None:
+def test_a_step_may_choose_a_function_over_strings(tmp_path: Path, claim: str, is_proved: bool) -> None:
     step = r"""\E said \in [{"a", "b"} -> Nat] : x' = said["a"]"""
     text = (
         f"VARIABLE x\nInit == x = 0\n\\* @actor: host\nSay == {step}\nNext == Say\nBounds == {claim}\nClaim == Bounds"

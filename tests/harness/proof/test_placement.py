@@ -24,7 +24,7 @@ def replies(text: str) -> list[str]:
     return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
 
-def test_a_dropped_rule_is_noticed() -> None:
+def test_a_dropped_rule_is_detected() -> None:
     text = PAGE.read_text()
     assert replies(text) == ["unsat"] * 9
     has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # an earlier owner, when Grant comes
@@ -32,7 +32,7 @@ def test_a_dropped_rule_is_noticed() -> None:
     assert "sat" in replies(text.replace(has_stopped, "true) (not (lease s h))"))
 
 
-def test_the_proof_has_the_steps_of_the_page() -> None:
+def test_the_proof_has_the_same_steps_as_the_specification() -> None:
     """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
     graph = build_state_graph(make_config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
     questions = [

@@ -128,14 +128,14 @@ def local_types() -> type[Actor]:
         ([local_types()], r"Local\.put: name 'Hidden' is not defined; annotations need names of their module$"),
     ],
 )
-def test_classes_that_cannot_be_called_are_refused(actors: Sequence[type[Actor]], text: str) -> None:
+def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]], text: str) -> None:
     with pytest.raises(TypeError, match=text):
         Host(listen="127.0.0.1:7301", cluster="127.0.0.1:50005", actors=actors)
     with pytest.raises(TypeError, match=text):
         ActorTestCluster(actors)
 
 
-def test_a_method_that_is_not_async_is_refused() -> None:
+def test_a_method_that_is_not_async_is_rejected() -> None:
     """Also by type checkers: mypy fails if its error below is gone."""
     with pytest.raises(TypeError, match="add is not async: methods of actors are"):
 
@@ -171,7 +171,7 @@ async def test_pydantic_models_travel_with_their_aliases() -> None:
             customer.move(address, [])  # type: ignore[unused-coroutine]
 
 
-async def test_first_mistakes_name_the_value_and_what_is_needed() -> None:
+async def test_common_mistakes_report_the_value_and_the_fix() -> None:
     class Credit(Account):
         cents = persistent(int)
 
@@ -207,7 +207,7 @@ async def test_a_dataclass_may_have_its_persistent_attribute_as_a_field() -> Non
 
 
 @pytest.mark.parametrize("decorate", [attrs.define, attrs.define(slots=False), dataclass(slots=True)])
-async def test_a_field_that_hides_the_persistent_attribute_is_refused(decorate: Any) -> None:
+async def test_a_field_that_hides_the_persistent_attribute_is_rejected(decorate: Any) -> None:
     class Annotated(Account):
         cents: int = persistent(int)
 
@@ -248,7 +248,7 @@ async def test_classes_of_one_name_can_live_side_by_side() -> None:
         ("0.0.0.0:7301", "a..b:1", "advertise: 'a..b:1': invalid host name"),
     ],
 )
-def test_addresses_that_nobody_can_dial_are_refused(listen: str, advertise: str | None, text: str) -> None:
+def test_undialable_addresses_are_rejected(listen: str, advertise: str | None, text: str) -> None:
     with pytest.raises(ValueError, match=text.replace("[", r"\[")):
         Host(listen=listen, advertise=advertise, cluster="127.0.0.1:50005", actors=[Account])
 
@@ -281,7 +281,7 @@ NO_NAME = "is not a name of 1 to 255 bytes without control characters"
         ),
     ],
 )
-def test_a_host_names_what_it_cannot_use(given: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_reports_invalid_arguments(given: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CALLBOARD_ADDRESS", "here")
     with pytest.raises((TypeError, ValueError), match=text):
         Host(**{"listen": "127.0.0.1:7301", "cluster": "127.0.0.1:50005", "actors": [Account]} | given)
@@ -311,7 +311,7 @@ def test_a_host_may_listen_on_all_addresses_if_it_names_one() -> None:
     assert host.address == "10.0.0.1:7301"
 
 
-def test_a_program_whose_host_cannot_start_ends_with_one_line() -> None:
+def test_a_program_whose_host_cannot_start_exits_with_a_one_line_error() -> None:
     async def main() -> None:
         async with Host(listen="0.0.0.0:7301", cluster="127.0.0.1:1", actors=[Account]):
             raise NotImplementedError
@@ -334,7 +334,7 @@ class Job(Actor):
     assert ActorType.from_class(names["Job"]).name == "Job"
 
 
-async def test_state_that_is_declared_in_init_is_refused() -> None:
+async def test_state_that_is_declared_in_init_is_rejected() -> None:
     class Late(Account):
         def __init__(self) -> None:
             self.cents = persistent(int)

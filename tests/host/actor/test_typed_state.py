@@ -144,7 +144,7 @@ async def test_a_failed_turn_changes_nothing() -> None:
         assert await cart.peek() == {"tea": 1, "tries": 2}
 
 
-async def test_a_turn_that_is_cancelled_changes_nothing_but_what_others_share() -> None:
+async def test_a_cancelled_turn_rolls_back_except_for_shared_changes() -> None:
     async with ActorTestCluster(actors=[Slow]) as cluster:
         with pytest.raises(CallError):
             await cluster.client.actor(Slow, "a", timeout_ms=1000).add_slowly()
@@ -169,7 +169,7 @@ class FarStore(MemoryStore):
         return await super().commit(commit)
 
 
-async def test_an_actor_whose_calls_ran_into_their_deadlines_catches_up_under_steady_load() -> None:
+async def test_an_actor_catches_up_after_timeouts_under_steady_load() -> None:
     """A cancelled save costs the next turn a load, so that it would be cancelled in its save too, and so on."""
     async with ActorTestCluster(actors=[Cart], store=FarStore()) as cluster:
         cart = cluster.client.actor(Cart, "a", timeout_ms=1000)
@@ -213,7 +213,7 @@ async def test_a_reader_that_leaves_an_interleaving_stream_undoes_no_change_of_a
         assert await anext(job.progress()) == [*range(10)]
 
 
-async def test_a_deleted_actor_begins_anew() -> None:
+async def test_a_deleted_actor_starts_with_fresh_state() -> None:
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await cart.add("tea")
@@ -282,7 +282,7 @@ class Priced(Actor):
         return self.price.cents
 
 
-async def test_earlier_versions_are_upgraded_and_later_ones_refused() -> None:
+async def test_earlier_versions_are_upgraded_and_later_ones_rejected() -> None:
     store = MemoryStore()
     for actor_id, value in (
         ("blob", b"250"),
@@ -398,7 +398,7 @@ class Bought(Event):
     article: str = ""
 
 
-async def test_fields_that_a_reload_would_lose_are_refused() -> None:
+async def test_fields_that_a_reload_would_lose_are_rejected() -> None:
     """A set is encoded in any order, and a whole number may stand for a float: neither counts as a loss."""
 
     @dataclass
@@ -459,7 +459,7 @@ def test_unchanged_items_are_checked_against_another_member_of_a_union() -> None
             declared.check(value, declared.encode(value), declared.encode(former))
 
 
-def test_mistakes_are_named_where_they_are_made() -> None:
+def test_state_errors_are_raised_where_they_occur() -> None:
     @dataclass
     class Needy:
         name: str
@@ -539,7 +539,7 @@ class Queued:
     item: InDataclass | None = field(default=None, compare=False)
 
 
-async def test_a_subclass_is_refused_also_in_a_field_that_equality_leaves_out() -> None:
+async def test_a_subclass_is_rejected_also_in_a_field_that_equality_leaves_out() -> None:
     class Queue(Actor):
         first = persistent(Queued)
 
@@ -659,7 +659,7 @@ async def test_a_stream_that_catches_its_cancellation_does_not_wait_for_its_read
         assert await cluster.client.actor(Chat, "a").get() == ["a"]
 
 
-async def test_a_load_by_hand_does_not_hide_a_save_whose_outcome_is_unknown() -> None:
+async def test_a_manual_load_does_not_hide_a_save_with_unknown_outcome() -> None:
     class LosesReply(MemoryStore):
         async def commit(self, *arguments: Any, **options: Any) -> int:
             if (version := await super().commit(*arguments, **options)) == 1:

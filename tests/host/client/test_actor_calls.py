@@ -124,7 +124,7 @@ async def test_an_actor_calls_others_through_its_context() -> None:
         assert failed.value.__cause__.error_type == ReentrancyError.__name__
 
 
-async def test_a_call_that_is_given_up_cancels_its_turn(session: Session) -> None:
+async def test_an_abandoned_call_cancels_its_turn(session: Session) -> None:
     call = asyncio.ensure_future(session.think())
     await asyncio.sleep(0.1)
     call.cancel()
@@ -138,9 +138,7 @@ async def test_a_call_that_is_given_up_cancels_its_turn(session: Session) -> Non
 
 
 @pytest.mark.parametrize(("timeout_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
-async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
-    timeout_s: float | None, error: type[Exception]
-) -> None:
+async def test_later_calls_to_a_silent_host_fail_definitely(timeout_s: float | None, error: type[Exception]) -> None:
     """A silent connection is not used again, also if its callers never wait until their deadlines."""
     async with ActorTestCluster(actors=[Session], calls=CallSettings(timeout_ms=2_000)) as cluster:
         session = cluster.client.actor(Session, "a")
@@ -154,7 +152,7 @@ async def test_calls_to_a_silent_host_are_definite_from_the_second_on(
         assert await session.pass_on([]) == ["a"]
 
 
-async def test_results_are_streamed_no_further_than_the_reader_takes_them(session: Session) -> None:
+async def test_streamed_results_apply_backpressure(session: Session) -> None:
     assert [part async for part in session.reply(100)] == [str(part) for part in range(100)]
     parts = session.reply(1_000)
     assert [await anext(parts) for _ in range(3)] == ["0", "1", "2"]
@@ -166,7 +164,7 @@ async def test_results_are_streamed_no_further_than_the_reader_takes_them(sessio
     assert Session.ended == ["answered 100", f"answered {100 + 3 + ahead}"]
 
 
-async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> None:
+async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -> None:
     parts = session.reply(1_000, pause_ms=9_000)
     taken = [await anext(parts) for _ in range(5)]
     assert taken[-1] == "4", "each part has the time of a call"
@@ -187,7 +185,7 @@ async def test_a_stream_lasts_as_long_as_both_sides_go_on(session: Session) -> N
         [part async for part in parts]
 
 
-async def test_a_reader_that_leaves_while_results_come_is_no_failure_of_the_actor(
+async def test_a_reader_that_leaves_while_results_come_is_not_a_failure_of_the_actor(
     session: Session, caplog: pytest.LogCaptureFixture
 ) -> None:
     parts = session.reply(1_000)
@@ -197,7 +195,7 @@ async def test_a_reader_that_leaves_while_results_come_is_no_failure_of_the_acto
     assert "an actor raised an exception" not in caplog.text
 
 
-async def test_readers_of_what_happens_do_not_hold_up_a_move() -> None:
+async def test_event_subscribers_do_not_delay_a_move() -> None:
     async with ActorTestCluster(actors=[Session], hosts=2) as cluster:
         followed = asyncio.ensure_future(_count(cluster.client))
         await asyncio.sleep(700)  # longer than an idle activation lives
@@ -219,7 +217,7 @@ async def _count(client: Client) -> int:
     raise AssertionError("the stream ended by itself")
 
 
-async def test_a_host_names_its_own_limit_before_the_method_runs() -> None:
+async def test_a_host_reports_its_payload_limit_before_the_method_runs() -> None:
     Session.ended = []
     async with ActorTestCluster(actors=[Session], calls=CallSettings(payload_bytes_max=2_000)) as cluster:
         cluster.client.settings = cluster.client.pool._settings = CallSettings(payload_bytes_max=10_000)
@@ -286,7 +284,7 @@ async def test_branches_of_one_chain_take_turns_unless_the_actor_is_reentrant(
         assert await cluster.client.actor(Batch, "all").fan_out() == reports
 
 
-async def test_a_host_that_the_program_lets_leave_has_not_stopped_by_itself() -> None:
+async def test_a_requested_leave_is_not_an_unexpected_stop() -> None:
     async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
         host = cluster.hosts["host-1"]
         await cluster.stop("host-1")

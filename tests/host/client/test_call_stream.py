@@ -119,7 +119,7 @@ async def test_unread_replies_are_bounded_and_no_call_is_lost(method: str, calle
 @pytest.mark.parametrize(
     "sizes", [{}, {("A", "slow small"): ReplySize(MB, MB)}], ids=["a new method", "after a large reply"]
 )
-async def test_calls_that_wait_for_room_all_begin_once_their_replies_prove_small(
+async def test_calls_waiting_for_buffer_space_start_once_replies_prove_small(
     sizes: ReplySizes, caller: Caller, actors: Actors
 ) -> None:
     serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, MB, dict(sizes)).serve())
@@ -130,16 +130,14 @@ async def test_calls_that_wait_for_room_all_begin_once_their_replies_prove_small
     serving.cancel()
 
 
-def test_small_replies_leave_a_share_of_the_room_for_the_largest_one() -> None:
+def test_small_replies_leave_buffer_space_for_the_largest() -> None:
     size = ReplySize()
     for size_bytes in (16 * MB, *[10] * 100):
         size.record(size_bytes)
     assert size.expected_bytes == MB
 
 
-async def test_room_that_was_guessed_is_given_back_also_if_the_size_has_become_known_meanwhile(
-    caller: Caller, actors: Actors
-) -> None:
+async def test_estimated_buffer_space_is_released_after_the_size_becomes_known(caller: Caller, actors: Actors) -> None:
     sizes: ReplySizes = {}
     serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, REPLY_BYTES_MAX, sizes).serve())
     caller.reads.set()
@@ -151,7 +149,7 @@ async def test_room_that_was_guessed_is_given_back_also_if_the_size_has_become_k
     serving.cancel()
 
 
-async def test_a_call_that_gets_no_room_fails_as_busy_before_its_deadline(caller: Caller, actors: Actors) -> None:
+async def test_a_call_without_buffer_space_fails_as_busy_before_its_deadline(caller: Caller, actors: Actors) -> None:
     serving = asyncio.ensure_future(
         ServerCallStream(caller, actors.reply, MB, MB, {("A", "waits"): ReplySize(MB, MB)}).serve()
     )
@@ -175,7 +173,7 @@ async def test_unread_streamed_results_are_bounded(caller: Caller, actors: Actor
     assert serving.result().code is Code.RESOURCE_EXHAUSTED
 
 
-async def test_a_stream_ends_when_nobody_reads_its_many_replies(caller: Caller, actors: Actors) -> None:
+async def test_a_stream_with_too_many_unread_replies_is_closed(caller: Caller, actors: Actors) -> None:
     serving = serve(caller, actors)
     caller.call(["large"] * CALLS)
     await advance(UNREAD_MS - 1000)
@@ -194,9 +192,7 @@ async def test_calls_that_wait_for_a_later_call_leave_room_for_it(caller: Caller
 
 
 @pytest.mark.parametrize("depth", range(DEPTHS_MAX - 1))
-async def test_outer_calls_leave_room_for_the_inner_ones_that_they_wait_for(
-    caller: Caller, actors: Actors, depth: int
-) -> None:
+async def test_outer_calls_leave_buffer_space_for_nested_calls(caller: Caller, actors: Actors, depth: int) -> None:
     sizes = {("A", "waits"): ReplySize(MB, MB), ("A", "wakes"): ReplySize(MB, MB)}
     serving = asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, 2 * MB, sizes).serve())
     caller.reads.set()
@@ -211,7 +207,7 @@ async def test_outer_calls_leave_room_for_the_inner_ones_that_they_wait_for(
 
 
 @pytest.mark.parametrize(("bound", "limit", "answered"), [("ARGUMENT_BYTES_MAX", 30, 0), ("CALLS_MAX", 2, 8)])
-async def test_a_host_takes_in_a_bounded_load_of_calls_from_one_caller(
+async def test_calls_from_one_caller_are_bounded(
     *, bound: str, limit: int, answered: int, caller: Caller, actors: Actors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It leaves further arguments unread, and refuses further calls."""
@@ -228,7 +224,7 @@ async def test_a_host_takes_in_a_bounded_load_of_calls_from_one_caller(
     serving.cancel()
 
 
-async def test_a_call_that_is_given_up_before_it_begins_is_forgotten(caller: Caller, actors: Actors) -> None:
+async def test_a_call_that_is_abandoned_before_it_begins_is_forgotten(caller: Caller, actors: Actors) -> None:
     serving = serve(caller, actors)
     caller.call(["small"])
     caller.messages.put_nowait(CallerMessage(given_up=[1]).SerializeToString())
@@ -237,7 +233,7 @@ async def test_a_call_that_is_given_up_before_it_begins_is_forgotten(caller: Cal
     assert serving.result().code is Code.OK, "the stream ends when no call runs any more"
 
 
-async def test_a_host_that_streams_more_than_was_asked_for_is_refused() -> None:
+async def test_a_host_that_streams_more_than_was_asked_for_is_rejected() -> None:
     results = Results(1000)
     for _ in range(32):
         results.put_nowait(b"")
@@ -245,9 +241,7 @@ async def test_a_host_that_streams_more_than_was_asked_for_is_refused() -> None:
         results.put_nowait(b"")
 
 
-async def test_a_first_call_gets_room_beside_small_ones_whatever_its_caller_accepts(
-    caller: Caller, actors: Actors
-) -> None:
+async def test_a_first_call_gets_buffer_space_alongside_small_calls(caller: Caller, actors: Actors) -> None:
     served = ServerCallStream(caller, actors.reply, MB, REPLY_BYTES_MAX, {("A", "waits"): ReplySize(10, 10)})
     serving = asyncio.ensure_future(served.serve())
     caller.reads.set()

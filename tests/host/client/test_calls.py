@@ -100,7 +100,7 @@ def owner_name(client: Client, actor_id: str) -> str:
     return "" if entry is None else entry.name
 
 
-async def test_an_answer_heals_an_older_table_at_once(replica: Replica) -> None:
+async def test_a_redirect_immediately_corrects_a_stale_table(replica: Replica) -> None:
     """The table of this router stays what it was; the answers of hosts lead it to the owner all the same."""
     store = MemoryStore()
     cluster = f"127.0.0.1:{replica.grpc_port}"
@@ -133,7 +133,7 @@ class Bell(Actor):
         return Bell.waiting
 
 
-async def test_a_call_beyond_the_limit_surely_did_not_run(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_beyond_the_limit_fails_definitely(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     Bell.waiting, Bell.rings = 0, asyncio.Event()
     monkeypatch.setattr(stream, "CALLS_MAX", 4)
     host = host_of(replica, "h1", Bell, store=MemoryStore())
@@ -149,7 +149,7 @@ async def test_a_call_beyond_the_limit_surely_did_not_run(replica: Replica, monk
         assert Bell.waiting == 5, "the late call never ran"
 
 
-async def test_a_host_does_not_repeat_endless_names(replica: Replica) -> None:
+async def test_a_host_does_not_echo_oversized_names(replica: Replica) -> None:
     opening = actors_pb2.CallerMessage(namespace="x" * 500_000)
     async with host_of(replica, "h1", Cart, store=MemoryStore()) as host, open_channel(host.address) as channel:
         status = await ending(await streamed(channel, EXCHANGE, opening.SerializeToString()))

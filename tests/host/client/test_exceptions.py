@@ -137,7 +137,7 @@ def test_the_exceptions_of_a_group_arrive_with_it() -> None:
     assert arrived.subgroup(SoldOutError) is not None
 
 
-def test_what_cannot_travel_hides_neither_class_nor_text() -> None:
+def test_unserializable_exceptions_keep_class_and_message() -> None:
     assert repr(caught(ValueError(object)).to_exception()) == f"ValueError({str(object)!r})"
     large = caught(ValueError("x" * 2 * STATE_BYTES_MAX))
     assert len(large.state) <= STATE_BYTES_MAX
@@ -163,7 +163,7 @@ def test_a_caller_can_print_an_error_whose_cause_lacks_an_attribute() -> None:
             assert "raise error" in "".join(traceback.format_exception(arrived))
 
 
-def test_only_exceptions_that_this_program_has_are_made() -> None:
+def test_only_locally_known_exception_classes_are_rebuilt() -> None:
     travelled = caught(SoldOutError("tea", 0))
     for name in ("nowhere:SoldOutError", "builtins:object", "os:system", "", f"{__name__}:caught"):
         assert evolve(travelled, class_name=name).to_exception() is None

@@ -251,7 +251,7 @@ async def ending_as_expected(client: Client, expected: Ending) -> str:
 
 
 @pytest.mark.parametrize("place", [in_test_cluster, in_one_host, between_processes])
-async def test_calls_end_alike_everywhere(place: Callable[[], Any]) -> None:
+async def test_call_outcomes_are_the_same_locally_remotely_and_in_tests(place: Callable[[], Any]) -> None:
     Shop.began, Shop.door = set(), asyncio.Event()
     async with place() as client:
         held = [asyncio.ensure_future(client.actor(Shop, each.actor_id, timeout_ms=60_000).hold()) for each in HELD]

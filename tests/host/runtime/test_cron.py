@@ -35,7 +35,7 @@ def times(schedule: str, after: str, count: int) -> list[str]:
         ("0 0 29 2 * UTC", "2026-01-01T00:00Z", ["29 00:00"]),
     ],
 )
-def test_times_follow_the_clock_on_the_wall(schedule: str, after: str, expected: list[str]) -> None:
+def test_schedules_follow_the_wall_clock(schedule: str, after: str, expected: list[str]) -> None:
     assert times(schedule, after, len(expected)) == expected
 
 
@@ -48,7 +48,7 @@ def test_times_follow_the_clock_on_the_wall(schedule: str, after: str, expected:
         ("61 9 * * * UTC", "Bad minute"),
     ],
 )
-def test_what_is_no_schedule_is_named(schedule: str, text: str) -> None:
+def test_invalid_schedules_are_reported(schedule: str, text: str) -> None:
     with pytest.raises(ValueError, match=f"^schedule '{re.escape(schedule)}': {text}"):
         compute_next_time_ms(schedule, 0)
 

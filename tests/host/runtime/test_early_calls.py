@@ -35,7 +35,7 @@ class OneTable:
         await asyncio.sleep(timeout_s)
 
 
-async def test_a_host_without_a_table_is_asked_again(tmp_path: Path) -> None:
+async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> None:
     host = Host(
         listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Lamp], name="h1", store=SqliteStore(tmp_path / "state.db")
     )

@@ -170,14 +170,14 @@ async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Ho
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck", 0, 1 << 16, 1 << 60)) == ()
 
 
-async def test_a_refused_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> None:
+async def test_a_rejected_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> None:
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="StoreError"):
         await host.actor(Sleeper).remind("x" * 10_000, 1000)
     assert not host.runtime.reminders._queue.entries
 
 
-async def test_times_that_passed_come_once(hosts: Hosts) -> None:
+async def test_missed_runs_are_delivered_once(hosts: Hosts) -> None:
     first = hosts.add()
     await first.actor(Sleeper).remind("tick", 1000, 1000)
     first.take_away()
@@ -190,7 +190,7 @@ async def test_times_that_passed_come_once(hosts: Hosts) -> None:
     assert len(Sleeper.woken) == 2, "and then in its old rhythm"
 
 
-async def test_failures_are_tried_again(hosts: Hosts) -> None:
+async def test_failures_are_retried(hosts: Hosts) -> None:
     host = hosts.add(retry_ms=1000, retry_max_ms=4000)
     Sleeper.failures = 4
     await host.actor(Sleeper).remind("wake", 1000)
@@ -204,7 +204,7 @@ async def test_failures_are_tried_again(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
-async def test_a_reminder_that_ends_its_host_each_time_costs_few_hosts(
+async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whatever is killed may be the cause, or not: so the pause grows, and operators hear of it after three times."""
@@ -231,17 +231,17 @@ async def test_a_reminder_that_ends_its_host_each_time_costs_few_hosts(
     assert host.runtime.reminders.delivery.describe_lost_attempts() == []
 
 
-async def test_the_seeded_bug_of_uncounted_lost_attempts_is_noticed(
+async def test_the_seeded_bug_of_uncounted_lost_attempts_is_detected(
     hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The seeded bug: the store does not learn that an attempt has begun."""
     save = hosts.store.save_reminder
     monkeypatch.setattr(hosts.store, "save_reminder", lambda each, **how: save(evolve(each, unfinished=0), **how))
     with pytest.raises(AssertionError, match=r"\(1, 0\) == \(0, 0\)"):
-        await test_a_reminder_that_ends_its_host_each_time_costs_few_hosts("a web hook", hosts, caplog)
+        await test_a_reminder_that_always_crashes_its_host_is_backed_off("a web hook", hosts, caplog)
 
 
-async def test_attempts_for_one_time_are_counted_over_hosts(hosts: Hosts) -> None:
+async def test_delivery_attempts_are_counted_across_hosts(hosts: Hosts) -> None:
     host, due_ms = hosts.add(), now_ms() + 1000
     Sleeper.failures = 4
     await host.actor(Sleeper).remind("wake", 1000, MINUTE_MS)
@@ -331,7 +331,7 @@ async def test_a_clock_that_is_wrong_for_a_minute_changes_nothing(
 
 
 @pytest.mark.parametrize("then", ["is set right", "leaves"])
-async def test_times_that_a_wrong_clock_has_set_are_computed_anew(
+async def test_due_times_from_a_wrong_clock_are_recomputed(
     hosts: Hosts, then: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     set_clock(monkeypatch, YEAR_MS)
@@ -389,7 +389,7 @@ async def test_handlers_that_hang_stop_no_others(
 
 
 @pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
-async def test_a_handler_that_sets_its_own_reminder_anew_loses_no_run(hosts: Hosts, mishap: str) -> None:
+async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts, mishap: str) -> None:
     await hosts.store.save_reminder(Reminder(ActorKey(NAMESPACE, "Sleeper", "a"), "again", 0, None, b"", "t"), fence=0)
     first, Sleeper.failures = hosts.add(), int(mishap == "it raises")
     await advance(500)
@@ -465,7 +465,7 @@ class LosesReplies(MemoryStore):
 
 
 @pytest.mark.parametrize("store", [LosesReplies()])
-async def test_a_reminder_comes_in_time_if_nobody_knows_whether_it_is_stored(hosts: Hosts, store: LosesReplies) -> None:
+async def test_a_reminder_is_on_time_after_a_write_with_unknown_outcome(hosts: Hosts, store: LosesReplies) -> None:
     host = hosts.add()
     for call in (host.actor(Sleeper).remind("wake", 500), host.actor(Sleeper).cancel("wake")):
         with pytest.raises(ActorFailedError, match="no answer"):
@@ -486,7 +486,7 @@ async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_i
     assert host.runtime.reminders.delivery.count_running() == (1, 0)
 
 
-async def test_a_busy_actor_is_no_failure_and_delays_no_other(hosts: Hosts) -> None:
+async def test_a_busy_actor_is_not_a_failure_and_delays_no_other(hosts: Hosts) -> None:
     host = hosts.add(deliveries_max=2)
     minutes = 3  # longer than an idle activation lives
     works = [
@@ -504,7 +504,7 @@ async def test_a_busy_actor_is_no_failure_and_delays_no_other(hosts: Hosts) -> N
     assert sorted(actor_id for actor_id, *_ in Sleeper.woken) == [*(f"busy-{number}" for number in range(5)), "idle"]
 
 
-async def test_schedules_go_on(hosts: Hosts) -> None:
+async def test_schedules_recur(hosts: Hosts) -> None:
     host, schedule = hosts.add(), "*/2 * * * * Asia/Kolkata"
     await host.actor(Sleeper).plan("report", schedule)
     for count in (1, 2, 3):
@@ -551,7 +551,7 @@ async def test_a_store_that_does_not_answer_delays_reminders_and_is_logged_once(
     ]
 
 
-async def test_mistakes_are_named(hosts: Hosts) -> None:
+async def test_invalid_reminders_are_reported(hosts: Hosts) -> None:
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="TypeError: actor type Deaf has no on_reminder"):
         await host.actor(Deaf).remind()
@@ -572,7 +572,7 @@ async def test_mistakes_are_named(hosts: Hosts) -> None:
             await host.actor(Sleeper).plan("r", schedule)
 
 
-async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_others(hosts: Hosts) -> None:
+async def test_repeatedly_granted_slots_do_not_delay_scanning_others(hosts: Hosts) -> None:
     host = hosts.add()
     await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
     for _ in range(11):
@@ -581,7 +581,7 @@ async def test_slots_that_come_again_and_again_do_not_put_off_the_scan_of_the_ot
     assert Sleeper.woken == [("a", "far", b"")]
 
 
-async def test_a_reminder_that_waits_for_a_place_outlasts_a_small_step_back_of_the_clock(
+async def test_a_queued_reminder_survives_a_small_backward_clock_step(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = hosts.add(deliveries_max=1)
@@ -801,14 +801,14 @@ async def test_a_reminder_keeps_its_times_whenever_it_replaces_another(replanned
     assert [attempt for payload, attempt in await replanned.report() if payload] == [1, 1, 1]
 
 
-async def test_of_two_reminders_that_are_set_at_once_the_stored_one_is_punctual(replanned: Replanned) -> None:
+async def test_the_stored_one_of_two_concurrently_set_reminders_is_on_time(replanned: Replanned) -> None:
     await replanned.report()
     await asyncio.gather(replanned.plan(30_000, None, b"slow"), replanned.plan(1000, None, b"last"))
     await advance(2000)
     assert await replanned.report() == [(b"last", 1)]
 
 
-async def test_a_deletion_just_before_a_delivery_is_no_failure(
+async def test_a_deletion_just_before_a_delivery_is_not_a_failure(
     replanned: Replanned, caplog: pytest.LogCaptureFixture
 ) -> None:
     await asyncio.gather(replanned.plan(1000), asyncio.sleep(1.004))

@@ -89,7 +89,7 @@ async def replace_everything(cluster: ActorTestCluster) -> list[asyncio.Task[boo
     return stops
 
 
-async def test_long_turns_survive_a_rolling_deploy_and_nobody_waits_for_them() -> None:
+async def test_long_turns_survive_a_rolling_deploy_and_delay_no_other_actor() -> None:
     """Only the limit of an orderly stop is set: the default would cut off turns of twelve minutes."""
     async with ActorTestCluster(actors=[Export], hosts=3, replicas=3, leave_timeout_ms=2 * TURN_MS) as cluster:
         client, waits = cluster.client, list[int]()
@@ -146,7 +146,7 @@ class Game(Actor):
 
 
 @pytest.mark.parametrize("change", ["stop", "move", "add_host"])
-async def test_a_slow_last_turn_loses_no_state(change: str) -> None:
+async def test_a_slow_deactivation_loses_no_state(change: str) -> None:
     async with ActorTestCluster(actors=[Game], hosts=2) as cluster:
         games = [cluster.client.actor(Game, str(number)) for number in range(20)]
         for game in games:

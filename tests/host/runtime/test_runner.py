@@ -88,7 +88,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
     assert "this host can never join again, and ends its process by SIGTERM" in caplog.text
 
 
-async def test_renewals_leave_in_their_order_also_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)
     encode, stop_admitting = convert.encode_host_message, Handoff.stop_admitting
@@ -150,7 +150,7 @@ async def test_a_member_with_one_address_redials_it_and_waits_longer() -> None:
         assert hellos.count(2) == 3, "one each second, for twice the timeout of a hello"
 
 
-async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store() -> None:
+async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() -> None:
     """A deposed leader that still knows the host's former incarnation welcomes it, and names a former floor. The store
     does not answer: the deregistration of the former incarnation must not wait for that."""
     asked = asyncio.Event()
@@ -204,7 +204,7 @@ async def test_a_host_that_leaves_while_it_joins_again_does_not_touch_its_store(
         (StoreOwnership("u" * 256), "the owner in a store's floor has 256 characters"),
     ],
 )
-async def test_a_host_writes_no_floor_into_its_store_that_no_cluster_has(
+async def test_a_host_never_writes_an_impossible_ownership_record(
     ownership: StoreOwnership, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     comes_again, hellos = asyncio.Event(), list[int]()

@@ -169,7 +169,7 @@ async def open_door(name: str) -> None:
 # -- turns -----------------------------------------------------------------------------------------------
 
 
-async def test_chains_come_back_only_to_reentrant_actors() -> None:
+async def test_only_reentrant_actors_accept_call_cycles() -> None:
     host = host_of()
     assert await host.actor(Circle).ring(3) == 3
     too_deep = await host.begin(host.actor(Circle).ring(6))
@@ -180,7 +180,7 @@ async def test_chains_come_back_only_to_reentrant_actors() -> None:
     assert await host.actor(Straight).quick() == "quick", "the actor is stuck"
 
 
-async def test_calls_with_endless_chains_or_ids_are_refused() -> None:
+async def test_oversized_call_chains_and_ids_are_rejected() -> None:
     host = host_of()
 
     def call(actor_id: str, chain: Chain) -> Coroutine[Any, Any, bytes]:
@@ -217,7 +217,7 @@ class Stuck(Actor):
         await asyncio.Event().wait()
 
 
-async def test_no_actor_hangs_for_ever_as_it_is_activated_or_deactivated(caplog: pytest.LogCaptureFixture) -> None:
+async def test_activation_and_deactivation_hooks_time_out(caplog: pytest.LogCaptureFixture) -> None:
     Stuck.begun.clear()
     host = host_of(Stuck)
     for activations, hook in ((2, "on_activate"), (3, "on_deactivate")):
@@ -237,7 +237,7 @@ async def test_no_actor_hangs_for_ever_as_it_is_activated_or_deactivated(caplog:
 # -- deactivation ----------------------------------------------------------------------------------------
 
 
-async def test_a_call_waits_for_the_next_activation_while_a_method_still_runs_beside_the_last_turn() -> None:
+async def test_a_call_waits_for_the_next_activation_while_a_method_overlaps_deactivation() -> None:
     host = host_of(Open)
     await host.begin(host.actor(Open).hold("one"))
     await host.actor(Open).leave()
@@ -251,7 +251,7 @@ async def test_a_call_waits_for_the_next_activation_while_a_method_still_runs_be
 # -- drains and gates ------------------------------------------------------------------------------------
 
 
-async def test_last_turns_end_before_the_gate() -> None:
+async def test_deactivations_finish_before_the_lease_expires() -> None:
     """An `on_deactivate` that begins after the cancellation has half of the margin: the slot is let go in time."""
     host = host_of()
     running = await host.begin(host.actor(Worker).work("one"))
@@ -287,7 +287,7 @@ async def test_calls_that_wait_go_to_the_next_owner_before_the_running_turn_ends
     assert (running.done(), host.client.stats.retried) == (False, 1)
 
 
-async def test_no_reply_passes_a_shut_gate() -> None:
+async def test_no_reply_is_sent_after_a_failed_lease_check() -> None:
     for fails in (False, True):
         host = host_of()
         running = await host.begin(host.actor(Worker).stubborn(fails=fails))
@@ -298,7 +298,7 @@ async def test_no_reply_passes_a_shut_gate() -> None:
         assert host.runtime.stats.failed_lease_checks == 1
 
 
-async def test_no_effect_passes_a_shut_gate(caplog: pytest.LogCaptureFixture) -> None:
+async def test_no_effect_happens_after_a_failed_lease_check(caplog: pytest.LogCaptureFixture) -> None:
     host = host_of()
     running = await host.begin(host.actor(Worker).stubborn(saves=True))
     compute(LATE_MS)
@@ -308,7 +308,7 @@ async def test_no_effect_passes_a_shut_gate(caplog: pytest.LogCaptureFixture) ->
     assert "Traceback" not in caplog.text, "a lost right is no bug of the actor"
 
 
-async def test_no_method_begins_after_its_right() -> None:
+async def test_no_method_starts_after_its_grant_ends() -> None:
     """The host was stopped while it activated the actor: the method definitely did not run, and the client retries."""
     host = host_of(Sleepy)
     call = await host.begin(host.actor(Sleepy).quick())
@@ -352,7 +352,7 @@ async def test_a_timer_that_is_replaced_just_as_it_is_due_does_not_fire() -> Non
     assert Worker.told == ["tick"]
 
 
-async def test_timers_need_a_right() -> None:
+async def test_timers_need_a_grant() -> None:
     host = host_of()
     await host.actor(Worker).tick_every(SETTINGS.lease_ms - SETTINGS.margin_ms - 1)
     host.replies = False
@@ -525,7 +525,7 @@ async def test_a_finally_that_hangs_is_cancelled_long_after_the_deadline() -> No
     assert await host.actor(Restless).report() == []
 
 
-async def test_an_interleaving_call_does_not_activate_an_actor_without_end() -> None:
+async def test_an_interleaving_call_does_not_reactivate_an_actor_endlessly() -> None:
     activations = iter(range(100))
 
     class Brief(Actor):

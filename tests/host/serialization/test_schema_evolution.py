@@ -284,7 +284,7 @@ class Shop(Actor):
         return ANN
 
 
-async def test_an_object_of_a_subclass_is_refused_if_it_would_lose_fields() -> None:
+async def test_an_object_of_a_subclass_is_rejected_if_it_would_lose_fields() -> None:
     async with ActorTestCluster(actors=[Shop]) as cluster:
         shop = cluster.client.actor(Shop, "a")
         with pytest.raises(BadCallError, match=r"argument person of Shop\.greet: `person\.email` would be lost"):

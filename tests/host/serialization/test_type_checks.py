@@ -125,7 +125,7 @@ def everywhere(kind: Any, value: Any = None) -> list[tuple[Any, Any]]:
 
 
 @pytest.mark.parametrize(("kind", "value"), COME_BACK, ids=lambda each: type(each).__name__)
-def test_values_come_back_equal(kind: Any, value: Any) -> None:
+def test_values_round_trip(kind: Any, value: Any) -> None:
     for annotation, whole in everywhere(kind, value):
         for codec in (build_codec(annotation), build_codec(annotation, stored=True)):
             codec.check(whole)
@@ -148,7 +148,7 @@ def test_an_entry_can_change_under_each_kind_of_key() -> None:
             declared.check({key: 2}, declared.encode({key: 2}), declared.encode({key: 1}))
 
 
-def test_values_that_equality_says_little_about_come_back_too() -> None:
+def test_values_with_weak_equality_round_trip() -> None:
     for kind, value in ((list[Any], [math.nan]), (Decimal, Decimal("nan")), (Sku, Sku("a"))):
         codec = build_codec(kind, stored=True)
         codec.check(value)
@@ -236,7 +236,7 @@ class Unannotated:
         (Counter[str], "Counter would not come back as it was: use dict"),
     ],
 )
-def test_classes_whose_values_change_are_refused(kind: Any, message: str) -> None:
+def test_classes_whose_values_change_are_rejected(kind: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
         build_codec(kind, stored=True)
 
@@ -257,7 +257,7 @@ def test_classes_whose_values_change_are_refused(kind: Any, message: str) -> Non
         dict[make_dataclass("Point", [("x", int)], frozen=True), int],  # type: ignore[misc]
     ],
 )
-def test_a_refusal_names_the_field(kind: Any) -> None:
+def test_a_rejection_names_the_field(kind: Any) -> None:
     for annotation, _ in everywhere(kind)[1:]:
         with pytest.raises(TypeError, match=r"\.part\b"):
             build_codec(annotation, stored=True)
@@ -292,7 +292,7 @@ def test_a_refusal_names_the_field(kind: Any) -> None:
         ),
     ],
 )
-def test_values_that_would_change_are_refused(kind: Any, value: Any, message: str) -> None:
+def test_values_that_would_change_are_rejected(kind: Any, value: Any, message: str) -> None:
     for annotation, whole in everywhere(kind, value):
         with pytest.raises(TypeError, match=message):
             build_codec(annotation, stored=True).check(whole)
@@ -450,7 +450,7 @@ def with_default(library: str, annotation: Any, default: Any) -> Any:
 
 
 @pytest.mark.parametrize("library", ["attrs", "dataclass", "NamedTuple", "msgspec", "pydantic"])
-def test_a_state_is_refused_exactly_if_its_objects_share_a_mutable_default(library: str) -> None:
+def test_a_state_is_rejected_exactly_if_its_objects_share_a_mutable_default(library: str) -> None:
     mutable: list[Any] = [[], {}, set(), bytearray(), Listed([]), Changeable(), Fixed(Changeable())]
     for default in (*mutable, 1, "a", (1,), frozenset({1}), Path("a"), Fixed()):
         try:
@@ -470,7 +470,7 @@ def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
         build_codec(with_default("attrs", list[int], default), stored=True)
 
 
-def test_a_default_that_is_copied_only_in_part_is_refused() -> None:
+def test_a_default_that_is_copied_only_in_part_is_rejected() -> None:
     defaults: dict[str, list[int]] = {"a": []}
     declared = [("required", int), ("value", dict[str, list[int]], field(default_factory=defaults.copy))]
     with pytest.raises(TypeError, match=r"State\.value has the mutable default \[\]"):
@@ -524,7 +524,7 @@ def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
 
 
 @pytest.mark.parametrize("mark", [pydantic.Field(description="pieces"), pydantic.PlainSerializer(str), "pieces"])
-def test_a_mark_that_checks_nothing_fits_each_class(mark: Any) -> None:
+def test_a_non_validating_annotation_fits_any_class(mark: Any) -> None:
     build_codec(HOLDERS["attrs"](Annotated[int, mark]))
 
 
@@ -543,7 +543,7 @@ def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
 @pytest.mark.parametrize(
     "default", [pydantic.Field(1, gt=0), field(default=1), attrs.field(), attrs.Factory(int), msgspec.field(default=1)]
 )
-def test_the_declaration_of_a_field_is_no_default_of_a_parameter(default: Any) -> None:
+def test_the_declaration_of_a_field_is_not_a_default_of_a_parameter(default: Any) -> None:
     class Account(Actor):
         @method
         async def withdraw(self, n: int = default) -> None: ...
@@ -562,7 +562,7 @@ def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
 
 
 @pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
-def test_a_field_of_pydantic_is_refused_where_nothing_applies_it(make: Any) -> None:
+def test_a_field_of_pydantic_is_rejected_where_nothing_applies_it(make: Any) -> None:
     kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
     with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
         build_codec(kind)

@@ -51,7 +51,7 @@ def primary() -> Iterator[PostgresServer]:
         yield server
 
 
-async def test_after_a_failover_old_fences_are_refused_and_hosts_load_their_actors_again(
+async def test_after_a_failover_old_fences_are_rejected_and_hosts_load_their_actors_again(
     primary: PostgresServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Standby(primary) as standby:

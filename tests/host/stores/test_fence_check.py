@@ -36,7 +36,7 @@ def context(fence: int, actor_id: str = """a:b %s 'ä' "c" \\x :d ? $1 {e} --"""
     return SimpleNamespace(key=key, fence=fence, namespace="shop", actor_type="Account", actor_id=actor_id)
 
 
-async def test_in_postgres(database_server: PostgresServer) -> None:
+async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store, hasty = PostgresStore(dsn), PostgresStore(dsn, timeout_ms=1_000)
     await store.open()
@@ -73,7 +73,7 @@ async def test_in_postgres(database_server: PostgresServer) -> None:
     await hasty.close()
 
 
-async def test_who_waited_for_the_lock_of_an_actor_sees_the_newest_floor(database_server: PostgresServer) -> None:
+async def test_a_lock_waiter_sees_the_newest_ownership_record(database_server: PostgresServer) -> None:
     """Another cluster takes the store, and uses the actor, while accesses of the former one wait for the same row."""
     dsn, actor = database_server.new_database(), context(5)
     store = PostgresStore(dsn)
@@ -142,7 +142,7 @@ async def test_the_store_does_not_take_the_isolation_level_of_its_database(datab
         await each.close()
 
 
-async def test_in_sqlite(tmp_path: Path) -> None:
+async def test_fence_check_in_sqlite(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "state.db", timeout_ms=20)
     await store.open()
     with closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as application:
@@ -176,7 +176,7 @@ async def test_in_sqlite(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_a_pooler_that_ignores_settings_is_noticed(database_server: PostgresServer) -> None:
+async def test_a_pooler_that_ignores_settings_is_detected(database_server: PostgresServer) -> None:
     """Statements that asyncpg had prepared in one session would be missing in the next one."""
     ignored = "lock_timeout, idle_in_transaction_session_timeout, callboard.session"
     with PgBouncer(database_server, f"ignore_startup_parameters = {ignored}") as pooler:

@@ -263,7 +263,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
 
 @pytest.mark.parametrize("period_ms", [None, HOUR_MS])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-async def test_each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
+async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
     await each_job_counts_once(cluster, period_ms)
     with pytest.raises(ActorFailedError, match="finish is only for on_reminder, and test/Job/a is not in it"):
         await cluster.client.actor(Job, "a").finish()
@@ -271,7 +271,7 @@ async def test_each_job_counts_once(cluster: ActorTestCluster, period_ms: int | 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
 @pytest.mark.parametrize("bug", ["the host does not ask what is stored", "the host believes in each commit"])
-async def test_seeded_bugs_are_noticed(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_seeded_bugs_are_detected(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if "ask" in bug:
         monkeypatch.setattr(ActivationTransaction, "resolve_finish", lambda *_: asyncio.sleep(0))
     else:

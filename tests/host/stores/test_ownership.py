@@ -81,7 +81,7 @@ async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_
     )
 
 
-async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_ends(
+async def test_the_dev_server_logs_the_start_and_end_of_a_takeover_wait_once(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def watch(cluster: ActorTestCluster) -> None:
@@ -102,7 +102,7 @@ async def test_the_server_for_development_says_once_when_such_a_wait_begins_and_
 
 
 @pytest.mark.parametrize("in_postgres", [False, True])
-def test_a_test_cluster_begins_at_once_with_the_store_of_an_earlier_one(
+def test_a_test_cluster_begins_immediately_with_the_store_of_an_earlier_one(
     in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     dsn = request.getfixturevalue("database_server").new_database() if in_postgres else None
@@ -132,7 +132,7 @@ class Alarm(Actor):
         self.rings += 1
 
 
-async def test_the_date_goes_on_in_the_next_cluster_of_a_store() -> None:
+async def test_the_wall_clock_continues_in_the_next_cluster_of_a_store() -> None:
     store, dates = MemoryStore(), []
     for days in (1, 2, 3):
         async with ActorTestCluster(actors=[Alarm], store=store) as cluster:
@@ -147,7 +147,7 @@ async def test_the_date_goes_on_in_the_next_cluster_of_a_store() -> None:
         assert await other.client.actor(Alarm, "a").look() == (dates[0] - timedelta(days=1), 0)
 
 
-async def test_two_clusters_that_live_do_not_take_the_store_from_each_other() -> None:
+async def test_two_live_clusters_do_not_take_the_store_from_each_other() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
         assert await first.client.actor(Cart, "a").add() == 1
@@ -157,7 +157,7 @@ async def test_two_clusters_that_live_do_not_take_the_store_from_each_other() ->
         assert await first.client.actor(Cart, "a").add() == 2
 
 
-async def test_a_cluster_that_lost_the_race_for_a_store_is_refused() -> None:
+async def test_a_cluster_that_lost_the_race_for_a_store_is_rejected() -> None:
     class Raced(MemoryStore):
         """Another cluster is a moment faster."""
 
@@ -174,7 +174,7 @@ async def test_a_cluster_that_lost_the_race_for_a_store_is_refused() -> None:
 
 
 @pytest.mark.parametrize("fence", [-1, 1 << 62, ((1 << 31) - 2) << 32, (1 << 63) - 1, 1 << 64])
-async def test_no_number_in_a_store_takes_it_away_for_good(fence: int) -> None:
+async def test_no_stored_generation_makes_a_store_permanently_unusable(fence: int) -> None:
     """An operator leads the cluster out, whatever stands in the floor and in the rows of actors."""
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:

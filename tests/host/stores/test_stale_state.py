@@ -106,7 +106,7 @@ async def test_changes_of_failed_calls_are_not_written_later() -> None:
 
 
 @pytest.mark.parametrize("last_error", ["fails", "answer lost", "hangs"])
-async def test_it_does_not_matter_whether_the_actor_hides_the_error(last_error: str) -> None:
+async def test_state_is_reloaded_even_if_the_actor_swallows_the_error(last_error: str) -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("works", last_error)) as cluster:
         cart = cluster.client.actor(Cart, "a")
         assert await cart.add() == 1
@@ -160,7 +160,7 @@ async def test_a_background_task_has_no_part_in_the_turn_that_started_it() -> No
         assert notes == ["noted", "hi"]
 
 
-async def test_a_turn_that_holds_the_event_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     class Busy(Actor):
         @method
         async def crunch(self, duration_ms: int) -> str:

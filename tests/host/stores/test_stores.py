@@ -226,7 +226,7 @@ async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> 
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_store_queue_is_bounded(kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.host.stores.batching.WAITING_MAX", 2)
     store = await connect()
     for _ in range(2):
@@ -235,7 +235,7 @@ async def test_few_accesses_wait_for_a_store(kind: str, connect: Connect, monkey
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-async def test_the_next_release_leaves_a_store_to_this_one(
+async def test_a_store_stays_usable_after_the_next_release_opens_it(
     kind: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An invented release knows format 2, and adds a column to each table. Hosts of this release go on, and start."""
@@ -277,12 +277,12 @@ class TwoSteps(MemoryStore):
 @pytest.mark.parametrize(
     "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
 )
-async def test_scenarios_catch_bugs_of_fences(bug: str) -> None:
+async def test_scenarios_catch_fencing_bugs(bug: str) -> None:
     with inject_bug(seeded_bugs.BUGS[bug]):
         assert await scenarios_that_fail(MemoryStore)
 
 
-async def test_scenarios_catch_writes_in_two_steps() -> None:
+async def test_scenarios_catch_non_atomic_writes() -> None:
     assert await scenarios_that_fail(TwoSteps)
 
 
@@ -317,7 +317,7 @@ async def opening(store: StateStore) -> str:
     return str(caught.value)
 
 
-async def test_sqlite_says_what_is_wrong_with_its_file(tmp_path: Path) -> None:
+async def test_sqlite_reports_file_errors(tmp_path: Path) -> None:
     missing = tmp_path / "nowhere" / "state.db"
     assert await opening(SqliteStore(missing)) == f"store {missing}: unable to open database file"
     garbage = tmp_path / "garbage.db"
@@ -336,7 +336,7 @@ async def test_sqlite_says_what_is_wrong_with_its_file(tmp_path: Path) -> None:
         await SqliteStore(tmp_path / "closed.db").load(KEY, 0)
 
 
-async def test_leases_in_an_sqlite_file_count_while_somebody_has_it_open(tmp_path: Path) -> None:
+async def test_sqlite_leases_count_while_the_file_is_open(tmp_path: Path) -> None:
     first, second = SqliteStore(tmp_path / "state.db"), SqliteStore(tmp_path / "state.db")
     await first.open()
     await first.set_ownership("shop", StoreOwnership("dev", 1 << 32, 120_000), replaces="")
@@ -358,7 +358,7 @@ async def test_a_host_waits_for_another_one_that_creates_the_same_sqlite_file(
         await store.close()
 
 
-async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
+async def test_sqlite_reports_a_locked_or_damaged_file(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     store = SqliteStore(path, timeout_ms=20)
     await store.open()
@@ -379,9 +379,7 @@ async def test_sqlite_that_is_locked_or_damaged(tmp_path: Path) -> None:
     assert text == f"store {path}: database disk image is malformed"
 
 
-async def test_sqlite_stores_nothing_in_a_file_that_somebody_has_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_sqlite_does_not_write_to_a_deleted_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     store = SqliteStore(Path("state.db"))
     await store.open()
@@ -399,7 +397,7 @@ async def test_sqlite_stores_nothing_in_a_file_that_somebody_has_deleted(
 # -- PostgreSQL: what is wrong with the server -----------------------------------------------------------
 
 
-async def test_postgres_says_what_is_wrong_with_its_server(database_server: PostgresServer) -> None:
+async def test_postgres_reports_server_errors(database_server: PostgresServer) -> None:
     text = await opening(PostgresStore(database_server.dsn("nowhere")))
     assert text == f'store postgresql://127.0.0.1:{database_server.port}/nowhere: database "nowhere" does not exist'
     secret = f"postgresql://nobody:s3cret@127.0.0.1:{database_server.port}/postgres"
@@ -422,7 +420,7 @@ async def test_postgres_says_what_is_wrong_with_its_server(database_server: Post
     assert PostgresStore("postgresql:///d?host=h&port=6432&password=s3cret").name == "postgresql://h:6432/d"
 
 
-async def test_postgres_of_a_newer_format(database_server: PostgresServer) -> None:
+async def test_postgres_with_a_newer_format_is_rejected(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store = PostgresStore(dsn)
     await store.open()
@@ -444,14 +442,14 @@ async def test_postgres_whose_tables_were_dropped_is_a_new_store(database_server
     await new.close()
 
 
-async def test_hosts_may_open_a_new_database_at_once(database_server: PostgresServer) -> None:
+async def test_hosts_may_open_a_new_database_concurrently(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     stores = [PostgresStore(dsn, connections_max=1) for _ in range(8)]
     assert len(set(await asyncio.gather(*(store.open() for store in stores)))) == 1
     await asyncio.gather(*(store.close() for store in stores))
 
 
-async def test_postgres_rows_that_are_locked(database_server: PostgresServer) -> None:
+async def test_postgres_handles_locked_rows(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store, other = PostgresStore(dsn, timeout_ms=2000), PostgresStore(dsn)
     await other.open()  # it makes the tables, which may take longer than `store` waits
@@ -467,7 +465,7 @@ async def test_postgres_rows_that_are_locked(database_server: PostgresServer) ->
     await other.close()
 
 
-async def test_postgres_goes_on_after_its_server_was_gone(database_server: PostgresServer) -> None:
+async def test_postgres_recovers_after_a_server_outage(database_server: PostgresServer) -> None:
     store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
     await store.open()
     await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
@@ -479,7 +477,7 @@ async def test_postgres_goes_on_after_its_server_was_gone(database_server: Postg
     await store.close()
 
 
-async def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_postgres_driver_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     text = await opening(PostgresStore("postgresql://h:1/d"))
     assert text == (

@@ -76,7 +76,7 @@ class GrpcAdapter(TcpAdapter):
 
 @each_disruption
 @pytest.mark.parametrize("tls", [pytest.param(False, marks=pytest.mark.slow), True])
-async def test_grpc(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
+async def test_grpc_survives_a_disruption_at_each_await(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
@@ -168,7 +168,7 @@ class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
 @pytest.mark.process
 @each_disruption
 @pytest.mark.parametrize("adapter", [EtcdClientAdapter, EtcdEngineAdapter])
-async def test_etcd(
+async def test_etcd_survives_a_disruption_at_each_await(
     adapter: type[EtcdClientAdapter | EtcdEngineAdapter], disruption: Disruption, etcd: EtcdCluster
 ) -> None:
     await sweep(adapter(etcd), disruption)
@@ -196,7 +196,7 @@ class RaftAdapter(EngineAdapter):
 
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft(disruption: Disruption) -> None:
+async def test_raft_survives_a_disruption_at_each_await(disruption: Disruption) -> None:
     await sweep(RaftAdapter(), disruption)
 
 

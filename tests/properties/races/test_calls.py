@@ -294,7 +294,7 @@ async def test_a_call_whose_deadline_comes_just_before_it_can_be_written_is_not_
 
 
 @pytest.mark.virtual_time
-async def test_a_host_forgets_a_call_that_is_given_up_before_it_begins() -> None:
+async def test_a_host_forgets_a_call_that_is_abandoned_before_it_begins() -> None:
     machine = OneStream()
     await machine.begin()
     machine.call()

@@ -106,7 +106,7 @@ test_hosts_start_and_stop_in_any_order = guarantees_hold(Lives, scripts=50)
 
 
 @pytest.mark.virtual_time
-async def test_a_host_that_stops_does_not_close_the_store_that_another_one_is_opening() -> None:
+async def test_a_stopping_host_does_not_close_the_store_that_another_one_is_opening() -> None:
     machine = Lives()
     await machine.begin()
     machine.gate.held.add("store")

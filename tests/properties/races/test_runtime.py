@@ -249,9 +249,7 @@ async def test_a_late_write_of_an_earlier_activation_replaces_nothing_that_a_cal
 
 
 @pytest.mark.parametrize(("carried_out", "left"), [(False, {10, 20}), (True, set())])
-def test_a_turn_beside_a_delete_without_an_answer_learns_whether_it_was_carried_out(
-    carried_out: bool, left: set[int]
-) -> None:
+def test_a_turn_overlapping_an_unacknowledged_delete_learns_its_outcome(carried_out: bool, left: set[int]) -> None:
     async def main() -> None:
         machine = Saves()
         await machine.begin()

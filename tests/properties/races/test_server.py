@@ -491,7 +491,7 @@ test_watchers_have_the_newest_table = guarantees_hold(Watches, scripts=40)
 
 
 @pytest.mark.virtual_time
-async def test_a_replica_refuses_watches_beyond_its_bound() -> None:
+async def test_a_replica_rejects_watches_beyond_its_bound() -> None:
     machine = Watches()
     await machine.begin()
     for _ in range(machine.host_service.streams_max):
@@ -503,7 +503,7 @@ async def test_a_replica_refuses_watches_beyond_its_bound() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_a_replica_refuses_host_streams_beyond_its_bound() -> None:
+async def test_a_replica_rejects_host_streams_beyond_its_bound() -> None:
     machine = Watches()
     await machine.begin()
     streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.host_service.streams_max + 1)]

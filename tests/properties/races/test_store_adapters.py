@@ -104,12 +104,12 @@ class PostgresAdapter(StoreAdapter, TcpAdapter):
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_sqlite(disruption: Disruption, tmp_path: Path) -> None:
+async def test_sqlite_survives_a_disruption_at_each_await(disruption: Disruption, tmp_path: Path) -> None:
     await sweep(SqliteAdapter(tmp_path), disruption)
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_postgres(
+async def test_postgres_survives_a_disruption_at_each_await(
     disruption: Disruption, database_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sweep(PostgresAdapter(database_server, monkeypatch), disruption)

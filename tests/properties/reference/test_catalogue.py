@@ -36,7 +36,7 @@ def test_the_table_in_the_readme_is_up_to_date() -> None:
         (" configs |", "00 configs |", "00 configs, there are"),
     ],
 )
-def test_drift_is_noticed(find: str, put: str, words: str) -> None:
+def test_drift_is_detected(find: str, put: str, words: str) -> None:
     """Also in one cell of one row."""
     text = catalogue.README.read_text(encoding="utf-8")
     at = text.index(find, text.index("| `ApplyOnce` |"))

@@ -32,7 +32,7 @@ settings_ = st.builds(
 
 
 @given(HOSTS, HOSTS)
-def test_rings(before: list[str], after: list[str]) -> None:
+def test_rings_match_the_model(before: list[str], after: list[str]) -> None:
     """OwnerAgreement beside the implementation; MinimalMovement of the model, and so of both."""
     for actor in ACTORS:
         assert ring.OwnerAgreement(
@@ -41,7 +41,7 @@ def test_rings(before: list[str], after: list[str]) -> None:
     assert ring.MinimalMovement(ACTORS, before, after)
 
 
-def test_the_models_ring_is_that_of_the_protocol() -> None:
+def test_the_model_ring_matches_the_protocol() -> None:
     assert ring.place("123") == 13625949068923063526
     assert ring.place("192.168.1.83:609920") == 11414427053803968138
     hosts = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
@@ -49,7 +49,7 @@ def test_the_models_ring_is_that_of_the_protocol() -> None:
 
 
 @given(settings_, st.none() | st.integers(0, 10**6), st.booleans())
-def test_deadlines(settings: HandoffSettings, base_ms: int | None, exclusive: bool) -> None:
+def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | None, exclusive: bool) -> None:
     policy, times = Policy.EXCLUSIVE if exclusive else Policy.EVENTUAL, times_of(settings)
     found = compute_deadlines(policy, settings, base_ms)
     expiry = leases.lease_expires_at(times, base_ms, exclusive=exclusive)
@@ -62,7 +62,7 @@ def test_deadlines(settings: HandoffSettings, base_ms: int | None, exclusive: bo
 
 
 @given(settings_)
-def test_waits_are_those_of_the_exact_arithmetic(settings: HandoffSettings) -> None:
+def test_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
     times = times_of(settings)
     assert settings.wait_ms() == leases.wait_ms(times)
     assert overdue_after_ms(settings) == leases.overdue_after_ms(times)

@@ -14,7 +14,7 @@ from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, missed, run_
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_what_a_bug_replaces_is_there(name: str) -> None:
+def test_seeded_bug_patch_targets_exist(name: str) -> None:
     with inject_bug(BUGS[name]):
         assert BUGS[name].what
 
@@ -26,7 +26,7 @@ def test_the_command_finds_a_bug() -> None:
     assert BUGS["any_epoch_may_write"].what in ran.output
 
 
-def test_a_finder_that_has_become_weaker_and_a_bug_that_nobody_finds_are_errors() -> None:
+def test_weakened_detectors_and_undetected_bugs_are_errors() -> None:
     assert missed("any_epoch_may_write", {"traces": "3 of 80 traces"}) == []
     assert missed("any_epoch_may_write", {"traces": "no (80 traces)"}) != []
     in_vain = dict.fromkeys(DETECTORS, "-") | {"simulator": "no (20 seeds)", "TLC": "MCModel"}

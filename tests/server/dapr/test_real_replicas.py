@@ -24,7 +24,7 @@ QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_paus
 
 
 @pytest.mark.process
-async def test_tables_survive_the_death_of_all_replicas_and_rounds_that_of_the_leader(tmp_path: Path) -> None:
+async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tmp_path: Path) -> None:
     sidecars, checks = list[Sidecar](), OrderChecker()
 
     def start(number: int, kind: type[ModernSidecar | HeartbeatSidecar]) -> None:

@@ -93,7 +93,7 @@ async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -
     assert asked.token_validator == SignCertificateRequest.TokenValidator.KUBERNETES
 
 
-async def test_a_certificate_is_renewed_before_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
     monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.0)
     service = Sentry(CertificateAuthority())
@@ -126,7 +126,7 @@ async def rejection(settings: SentrySettings) -> str:
     return str(rejected.value)
 
 
-async def test_who_gives_no_certificate_is_named_with_the_cause(tmp_path: Path) -> None:
+async def test_a_failed_certificate_request_reports_the_cause(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
     async with serving(tmp_path, service) as settings:
         service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
@@ -150,7 +150,7 @@ async def test_who_gives_no_certificate_is_named_with_the_cause(tmp_path: Path) 
         )
 
 
-async def test_a_sentry_that_says_nothing_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_sentry_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "REPLY_MS", 100)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         anchors = CertificateAuthority().write(tmp_path, "x").ca
@@ -205,7 +205,7 @@ async def test_replicas_with_certificates_from_sentry_call_only_each_other(
 
 
 @pytest.mark.parametrize(("part", "other"), [("dapr-system", "shop"), ("dapr-placement", "shop"), ("local", "far")])
-async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: Path) -> None:
+async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp_path: Path) -> None:
     ca, tunnels = CertificateAuthority(), Tunnels()
     own = CertificateReloader(ca.write(tmp_path / "a", PLACEMENT))
     sidecar = CertificateReloader(ca.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
@@ -219,7 +219,7 @@ async def test_no_sidecar_passes_for_a_replica(part: str, other: str, tmp_path: 
     assert not Path(address.removeprefix("unix:")).parent.exists()
 
 
-async def test_a_certificate_from_sentry_is_no_problem_and_makes_no_operator(tmp_path: Path) -> None:
+async def test_a_sentry_certificate_is_valid_but_grants_no_operator_access(tmp_path: Path) -> None:
     """Also with an engine that has no links between replicas."""
     files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))

@@ -30,7 +30,7 @@ def members(replica: Replica, namespace: str = "default") -> list[str]:
     return sorted(known.members) if known else []
 
 
-async def test_a_host_that_joins_gets_lock_update_unlock_with_its_table() -> None:
+async def test_a_joining_host_gets_lock_update_unlock_with_its_table() -> None:
     report = report_of("10.0.0.1:50002", "Lamp", "Cart")
     async with serving() as replica, sidecar(replica.grpc_port, report) as hand:
         update = await hand.complete_round(report)
@@ -72,7 +72,7 @@ BAD_FIRST_MESSAGES = [
 
 
 @pytest.mark.parametrize(("message", "code", "text"), BAD_FIRST_MESSAGES)
-async def test_a_bad_first_message_is_refused_and_harms_nobody(
+async def test_a_bad_first_message_is_rejected_and_harms_nobody(
     message: placement_pb2.Host | bytes, code: str, text: str
 ) -> None:
     good = report_of("10.0.0.7:50002", "Cart")
@@ -89,7 +89,7 @@ async def test_a_bad_first_message_is_refused_and_harms_nobody(
         assert replica.state.namespaces["default"].version.wire == before.version
 
 
-async def test_a_message_over_the_limit_is_refused() -> None:
+async def test_a_message_over_the_limit_is_rejected() -> None:
     settings = evolve(memory_settings(), message_bytes_max=64 * 1024)
     async with serving(settings) as replica, sidecar(replica.grpc_port) as hand:
         await hand.send(report_of("10.0.0.1:50002", "x" * 70_000))
@@ -97,7 +97,7 @@ async def test_a_message_over_the_limit_is_refused() -> None:
         assert code == "RESOURCE_EXHAUSTED"
 
 
-async def test_a_silent_host_is_cut_by_the_round_timeout_and_the_round_goes_on() -> None:
+async def test_a_silent_host_is_disconnected_at_the_round_timeout() -> None:
     """SlowHostIsolation on the wire, with upstream's text."""
     first, silent = report_of("10.0.0.1:50002", "Cart"), report_of("10.0.0.2:50002", "Cart")
     async with serving(memory_settings(round_timeout_ms=2000)) as replica, sidecar(replica.grpc_port, first) as one:
@@ -112,7 +112,7 @@ async def test_a_silent_host_is_cut_by_the_round_timeout_and_the_round_goes_on()
         await until(lambda: members(replica) == ["10.0.0.1:50002"], "the silent host is removed")
 
 
-async def test_a_replica_that_does_not_lead_refuses_before_reading() -> None:
+async def test_a_replica_that_does_not_lead_rejects_before_reading() -> None:
     async with serving() as replica:
         assert replica.leader_epoch is not None
         replica.epochs.current = None
@@ -234,7 +234,7 @@ def in_flight_bytes(replica: Replica) -> float:
     return replica.metrics.registry.get_sample_value("callboard_sidecar_window_bytes") or 0
 
 
-async def test_a_stream_that_does_not_read_is_cut_when_others_wait_for_the_window() -> None:
+async def test_a_stalled_stream_is_closed_when_others_wait_for_the_window() -> None:
     """SlowHostIsolation in bytes: a full window does not hold the others up until the round timeout."""
     types = tuple(f"{number:0100}" for number in range(250))
     hosts = tuple(SidecarRecord(f"10.1.0.{number}:50002", "shop", types) for number in range(64))
@@ -260,9 +260,7 @@ async def test_a_stream_that_does_not_read_is_cut_when_others_wait_for_the_windo
             deaf.close()
 
 
-async def test_an_unexpected_error_in_the_log_does_not_leave_a_namespace_standing_still(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_an_unexpected_log_error_does_not_stall_a_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new epoch starts, and the sidecar that comes back is served."""
     report = report_of("10.0.0.1:50002", "Cart")
     async with serving() as replica, sidecar(replica.grpc_port) as hand:
@@ -284,7 +282,7 @@ async def test_an_unexpected_error_in_the_log_does_not_leave_a_namespace_standin
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("alone_s", [0.5, 1.5, 7.5])
-async def test_a_stream_that_does_not_read_is_cut_whenever_others_begin_to_wait(alone_s: float) -> None:
+async def test_a_stalled_stream_is_closed_when_others_start_waiting(alone_s: float) -> None:
     window, stream = Permits("bytes", 1), SidecarStream(1, report_of())
     await window.acquire(1)
     StallWatch(stream, window, 1, stall_s=1)
