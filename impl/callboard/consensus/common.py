@@ -1,4 +1,4 @@
-"""Parts of all engines: they apply commands to a state machine that may raise, and report the leader to observers."""
+"""Helpers shared by all engines for applying commands and publishing leadership changes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ logger = logging.getLogger(__name__)
 
 
 def apply_safely(state_machine: StateMachine, index: int, command: bytes) -> object:
-    """Apply one committed command; an exception becomes its result, so that the log position is spent all the same."""
+    """Apply a committed command and return its result or exception. Either way, the entry counts as applied."""
     try:
         return state_machine.apply(index, command)
     except Exception as error:
@@ -30,7 +30,7 @@ class LeadershipFeed:
         self._observers.append(observer)
 
     def publish(self, leadership: Leadership) -> None:
-        """Make `leadership` current and, if it differs, tell every observer. Their exceptions are logged."""
+        """Update the leadership and notify observers if it changed. Observer exceptions are logged."""
         if leadership == self.current:
             return
         self.current = leadership

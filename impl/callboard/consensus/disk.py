@@ -1,7 +1,7 @@
-"""Reads and writes a replica's data directory. A simulation replaces `Disk`, and loses what was not synced.
+"""Access to a replica's data directory. Simulations replace `Disk` to drop unsynced writes.
 
-The rules are POSIX's strict ones: bytes of a file are durable only after `Handle.sync`, and a name that was
-created, renamed or removed only after `Disk.sync_directory`.
+The code assumes strict POSIX semantics: file contents are durable only after `Handle.sync`, and creations, renames and
+removals only after `Disk.sync_directory`.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from callboard.consensus.interface import EngineStartError
 TEMPORARY_SUFFIX = ".tmp"
 LOCK_FILE = "lock"
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
-"""The error numbers of opening a file while the process, or the computer, has too many open. The condition passes."""
+"""The transient errors from opening a file when the process or system is out of file descriptors or memory."""
 REJECTIONS_FILE = "refused-callers"
-"""The replica's list of the callers that it refused."""
+"""The file in which the replica lists rejected clients."""
 WITHOUT_STATE = frozenset({LOCK_FILE, REJECTIONS_FILE, "lost+found"})
 """A data directory with only these names counts as empty."""
 IDENTITY_FILES = {"pysyncobj": "identity", "etcd": "identity.json"}
-"""The file that makes a data directory a replica's, by the name of the engine."""
+"""The file that identifies a replica's data directory, by engine name."""
 
 
 class NoDescriptorError(OSError):
-    """No file could be opened for now, and nothing was changed: the caller can try the same again later."""
+    """No file descriptor was available. Nothing was changed, so the caller can retry later."""
 
 
 class Handle(Protocol):
-    """A file that is only ever appended to, also after it was renamed."""
+    """An open append-only file. It stays valid if the file is renamed."""
 
     def write(self, data: bytes) -> None:
         """Append all of `data`. Raises OSError."""
@@ -45,16 +45,16 @@ class Handle(Protocol):
 
 
 class Disk(Protocol):
-    """One flat directory. Names are relative to it. Everything raises OSError on failure."""
+    """A flat directory. Names are relative to it, and all methods raise OSError on failure."""
 
     def list_files(self) -> list[str]:
-        """The files that exist, in any order."""
+        """Return the file names, in any order."""
 
     def read(self, name: str) -> bytes:
-        """The whole file. Raises FileNotFoundError."""
+        """Return a file's contents."""
 
     def create(self, name: str) -> Handle:
-        """A new empty file; an old one of that name is emptied."""
+        """Create an empty file, truncating any existing one."""
 
     def rename(self, old: str, new: str) -> None:
         """Rename atomically; `new` is replaced."""
@@ -85,42 +85,49 @@ class _RealHandle:
 
 
 class RealDisk:
-    """A directory of the file system. It must exist."""
+    """A `Disk` backed by an existing directory."""
 
     def __init__(self, directory: Path) -> None:
-        """Keeps a descriptor of the directory, so that a rename can be made durable when no other can be had."""
+        """Open the directory up front, so that it can be synced even when file descriptors run out."""
         self._directory = directory
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._descriptor)
 
     def list_files(self) -> list[str]:
+        """Return the file names, in any order."""
         return [path.name for path in self._directory.iterdir()]
 
     def read(self, name: str) -> bytes:
+        """Return a file's contents."""
         return (self._directory / name).read_bytes()
 
     def create(self, name: str) -> Handle:
+        """Create or truncate a file. New files are accessible only to their owner."""
         flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC
         return _RealHandle(os.open(self._directory / name, flags, 0o600))
 
     def rename(self, old: str, new: str) -> None:
+        """Rename a file atomically, replacing `new`."""
         (self._directory / old).rename(self._directory / new)
 
     def remove(self, name: str) -> None:
+        """Remove a file."""
         (self._directory / name).unlink()
 
     def sync_directory(self) -> None:
+        """Make creations, renames and removals durable."""
         os.fsync(self._descriptor)
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> Handle:
-    """Replace a file, so that after a crash it has its old or its new content, complete.
+    """Replace a file atomically and durably.
 
-    Returns the new file, open at its end.
+    Returns:
+        The new file, open for appending.
 
     Raises:
-        NoDescriptorError: nothing was changed.
-        OSError: the disk failed; either file may be there.
+        NoDescriptorError: No file descriptor was available, and nothing was changed.
+        OSError: The disk failed. The file has either its old or its new contents.
     """
     temporary = name + TEMPORARY_SUFFIX
     try:
@@ -141,12 +148,12 @@ def replace_file(disk: Disk, name: str, data: bytes) -> Handle:
 
 
 def write_atomically(disk: Disk, name: str, data: bytes) -> None:
-    """`replace_file` for a file that is not continued."""
+    """Replace a file with `replace_file` and close it."""
     replace_file(disk, name, data).close()
 
 
 def remove_stale_files(disk: Disk) -> None:
-    """Remove the temporary files of writes that a crash cut short."""
+    """Remove temporary files left by a crash."""
     stale_files = [name for name in disk.list_files() if name.endswith(TEMPORARY_SUFFIX)]
     for name in stale_files:
         disk.remove(name)
@@ -162,11 +169,15 @@ class DirectoryLock:
         self._descriptor = -1
 
     def acquire(self) -> None:
-        """Take the lock. Raises EngineStartError if another process has it, or the file cannot be opened."""
-        import fcntl  # which Windows lacks, where actors can be written and tested
+        """Acquire the lock without blocking.
+
+        Raises:
+            EngineStartError: Another process holds the lock, or the lock file cannot be opened.
+        """
+        import fcntl  # imported lazily so that actors can be developed on Windows
 
         try:
-            is_read_only = os.statvfs(self._path.parent).f_flag & os.ST_RDONLY  # as a disk that is being rescued
+            is_read_only = os.statvfs(self._path.parent).f_flag & os.ST_RDONLY  # for example, during disk recovery
             mode = os.O_RDONLY if is_read_only else os.O_RDWR | os.O_CREAT
             self._descriptor = os.open(self._path, mode | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -185,7 +196,11 @@ class DirectoryLock:
 
 
 def prepare_directory(directory: Path) -> None:
-    """Create the directory if it is missing. Raises EngineStartError if it cannot be created or written."""
+    """Create the directory if it is missing.
+
+    Raises:
+        EngineStartError: It cannot be created or is not writable.
+    """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -195,13 +210,17 @@ def prepare_directory(directory: Path) -> None:
 
 
 def require_empty(directory: str, names: Iterable[str], identity_file: str) -> None:
-    """Raise EngineStartError unless a directory without `identity_file` counts as empty. `names`: of its files."""
+    """Check that a directory without `identity_file` holds no other state, given its file `names`.
+
+    Raises:
+        EngineStartError: It contains another engine's files or unknown files.
+    """
     unknown = sorted(set(names) - WITHOUT_STATE - {identity_file + TEMPORARY_SUFFIX})
     for engine, file in IDENTITY_FILES.items():
         if file in unknown:
-            raise EngineStartError(f"{directory} is that of a replica with --engine {engine}")
+            raise EngineStartError(f"{directory} belongs to a replica with --engine {engine}")
     if unknown:
         raise EngineStartError(
             f"{directory} holds {', '.join(unknown[:3])} but no file {identity_file}: "
-            "it is not empty and not a replica's"
+            "use an empty directory or a replica's data directory"
         )

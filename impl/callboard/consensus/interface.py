@@ -1,29 +1,27 @@
-"""The contract between callboard and the consensus engine below it.
+"""The contract between callboard and its consensus engines.
 
-An engine keeps a log of opaque commands (bytes) in one order on a fixed set of replicas and feeds every
-committed command to a state machine. callboard never looks below this interface, and every engine passes
-the same conformance suite (tests/consensus/conformance.py).
+An engine replicates an ordered log of opaque commands across a fixed set of replicas, and feeds committed commands to a
+state machine. callboard depends only on this interface, and every engine passes the same conformance suite
+(tests/consensus/conformance.py).
 
-What an engine promises:
+An engine guarantees:
 
-* **Linearizable.** `propose` takes effect at one instant between its call and its return; after `read_barrier`
-  returns, the local state machine has applied every command whose `propose` returned anywhere before
-  `read_barrier` was called.
-* **Outcomes never lie.** `propose` returns only for a command that is committed and applied here. It raises
-  `NotApplied` only when the command can never take effect, and `OutcomeUnknown` when this replica does not know.
-* **Durable before acknowledged.** What `propose` acknowledged survives the death of every replica, and the
-  loss of everything unsynced on a minority (the memory engine is exempt and says so).
-* **Applied once per position.** Every replica calls `StateMachine.apply` exactly once for each log position,
-  in order, also when `apply` or a callback raises; an `apply` that raises counts as applied with the error.
-* **Zombies are possible.** A command whose outcome is unknown may still be applied later. The caller makes
-  it harmless with request ids kept in the state (ApplyOnce).
-* **Leadership is an event.** `Leadership` changes reach every observer. Terms only order leaders of one
-  replica group; callboard's own leader epoch is a command in the log.
-* **Eligible replicas are preferred.** An ineligible leader steps down if an eligible replica is connected, and keeps
-  leading otherwise. A group elects a leader even if no replica is eligible. See `Engine.set_eligible`.
-* **Bounded.** At most `EngineLimits.pending_proposals` proposals wait; one more is refused with `NotApplied`.
+* **Linearizability.** `propose` takes effect at one instant between its call and its return. When `read_barrier`
+  returns, the local state machine has applied every command acknowledged anywhere before it was called.
+* **Accurate outcomes.** `propose` returns only once the command is committed and applied locally. It raises
+  `NotApplied` only if the command can never take effect, and `OutcomeUnknown` if it cannot tell. In that case the
+  command may still be applied later, so callers deduplicate by request ID (ApplyOnce).
+* **Durability.** Acknowledged commands survive a crash of all replicas, and the loss of unsynced data on a minority.
+  The memory engine is exempt.
+* **Exactly-once apply.** Each replica calls `StateMachine.apply` once per log position, in order, even if `apply` or a
+  callback raises. An exception from `apply` becomes the command's result.
+* **Leadership events.** Every observer sees `Leadership` changes. Terms order leaders only within one replica group;
+  callboard's leader epoch is a separate command in the log.
+* **Preference for eligible replicas.** An ineligible leader steps down only if an eligible replica is connected. A
+  group elects a leader even if no replica is eligible. See `Engine.set_eligible`.
+* **Bounded queues.** Proposals beyond `EngineLimits.pending_proposals` are rejected with `NotApplied`.
 
-An engine runs in the event loop that called `start`; none of its methods may be called from another thread.
+Engines are not thread-safe. Call them only from the event loop that called `start`.
 """
 
 from __future__ import annotations
@@ -41,11 +39,11 @@ from callboard.transport.tls import CertificateReloader, ClientTlsFiles, TlsFile
 from callboard.util.log_throttle import NotYetError
 
 NOT_JOINED = "not joined yet"
-"""A replica reports this text as its cluster's id until it has joined a cluster."""
+"""The placeholder shown as the cluster ID until a replica has joined a cluster."""
 
 
 class EngineError(Exception):
-    """Base of an engine's errors."""
+    """Base class for engine errors."""
 
 
 class EngineStartError(EngineError):
@@ -56,23 +54,23 @@ class EngineStartError(EngineError):
 
 
 class EngineNotYetError(NotYetError, EngineStartError):
-    """The engine cannot start before others do their part: end etcd's outage, write a file, or free a port."""
+    """The engine cannot start yet, for example because etcd is down, a file is missing or a port is in use."""
 
 
 class EngineFailed(EngineError):
-    """The engine stopped itself because going on could break its promises (for example a failed fsync)."""
+    """The engine stopped because continuing could violate its guarantees, for example after a failed fsync."""
 
 
 class ProposalError(EngineError):
-    """A proposal was not acknowledged. The subclasses tell whether it may take effect."""
+    """A proposal was not acknowledged. The subclasses indicate whether it may take effect."""
 
 
 class NotApplied(ProposalError):
-    """The command was surely not applied and never will be. Retrying it is safe."""
+    """The command was definitely not applied and never will be. Retrying it is safe."""
 
 
 class NotLeader(NotApplied):
-    """Refused because this replica does not lead. `leader` is the id of the replica that may, if known."""
+    """This replica is not the leader. `leader` is the ID of the probable leader, if known."""
 
     def __init__(self, leader: str | None) -> None:
         super().__init__(f"this replica is not the leader (leader: {leader or 'unknown'})")
@@ -80,7 +78,7 @@ class NotLeader(NotApplied):
 
 
 class QueueFull(NotApplied):
-    """Refused because too many proposals wait already."""
+    """The proposal was rejected because too many are pending."""
 
 
 class OutcomeUnknown(ProposalError):
@@ -93,10 +91,13 @@ class ReadFailed(EngineError):
 
 @frozen
 class Leadership:
-    """The leader, as one replica sees it. `term` orders the leaders of one replica group; it never reaches hosts.
+    """One replica's view of the leadership.
 
-    `is_local` means that this replica may propose: it was elected and has not learnt otherwise. It is a hint
-    and no proof; `Engine.read_barrier` and a committed `propose` are proof.
+    Attributes:
+        leader: The leader's replica ID, if known.
+        term: Orders the leaders of one replica group. Never sent to hosts.
+        is_local: Whether this replica believes that it is the leader and may propose. This is only a hint until
+            `Engine.read_barrier` or `propose` confirms it.
     """
 
     leader: str | None
@@ -106,7 +107,7 @@ class Leadership:
 
 @frozen
 class ApplyResult:
-    """The answer to an acknowledged proposal: its position in the log and what `StateMachine.apply` returned.
+    """An acknowledged proposal's log position, and the value that `StateMachine.apply` returned.
 
     If `apply` raised, `result` is that exception.
     """
@@ -117,9 +118,9 @@ class ApplyResult:
 
 @frozen
 class Peer:
-    """One replica of the group: its identity, and the address at which *this* replica dials it.
+    """A replica's ID and the address at which *this* replica dials it.
 
-    Identity and dial address are separate: a proxy, a NAT or a test dials other addresses than the peer binds.
+    Behind a proxy or NAT, that address differs from the one on which the peer listens.
     """
 
     replica_id: str
@@ -129,11 +130,11 @@ class Peer:
 
 @frozen
 class EngineLimits:
-    """Bounds that every engine keeps."""
+    """Limits that every engine enforces."""
 
     pending_proposals: int = field(default=4096, validator=ge(1))
     command_bytes: int = field(default=48 * 1024, validator=ge(1024))
-    """Largest command; a larger one is refused with `NotApplied` before it is sent anywhere."""
+    """Maximum command size. Larger commands are rejected locally with `NotApplied`."""
 
 
 class LinkCode(StrEnum):
@@ -143,14 +144,14 @@ class LinkCode(StrEnum):
     DIRECTORY_CHANGED = "directory_changed"
     """One of them has a different data directory than the group remembers."""
     STALE_TICKET = "stale_ticket"
-    """The same, and that directory was created from an outdated or already used replacement ticket."""
+    """Like DIRECTORY_CHANGED, but the directory came from an outdated or already used replacement ticket."""
     CLUSTER_MISMATCH = "cluster_mismatch"
     PEER_SET_MISMATCH = "peer_set_mismatch"
 
 
 @frozen
 class LinkFailure:
-    """Why there is no link to a peer: a text for people, and a code for programs."""
+    """Why a peer is not connected, as a human-readable message and a machine-readable code."""
 
     text: str = ""
     code: LinkCode = LinkCode.OTHER
@@ -160,7 +161,7 @@ class LinkFailure:
 
 @frozen
 class EngineStatus:
-    """Figures for `callboard status`, the console and metrics. Values of `details` are for people."""
+    """Engine status for `callboard status`, the console and metrics. `details` is for display only."""
 
     engine: str
     replica_id: str
@@ -173,19 +174,19 @@ class EngineStatus:
     peer_expiry_s: float = 0.0
     """If a replica can lead without its peers: how long a crashed one stays in `peers_connected`."""
     problems: tuple[tuple[str, LinkFailure], ...] = ()
-    """(replica id, reason) of peers to which this replica has no link, as far as it knows the reason."""
+    """The (replica ID, reason) of each disconnected peer whose reason is known."""
     never_met: tuple[str, ...] = ()
-    """Replicas that a new group waits for before it can begin."""
+    """The replicas that must still connect before a new group can form."""
     syncs: int = 0
-    """How often this replica made its log durable."""
+    """The number of log syncs."""
     sync_s: float = 0.0
-    """How many seconds that took in all."""
+    """The total duration of all syncs."""
     last_syncs_s: float = 0.0
-    """Each of the last few syncs took at least so many seconds."""
+    """The shortest duration among the last few syncs."""
     disk_stalled_s: float = 0.0
     """For how many seconds a stalled sync has kept this replica out of its group; 0 if none does."""
     needs: str = ""
-    """Condition for a quorum, as half a sentence; empty: a majority of the replicas has to run."""
+    """A clause that describes the quorum requirement. Empty if that is a majority of the replicas."""
     cluster_id: str = ""
     """Empty until this replica has joined a cluster."""
     non_voting: bool = False
@@ -197,20 +198,24 @@ class EngineStatus:
 
 
 class StateMachine(Protocol):
-    """The application's state machine, to which the engine gives committed entries. Called only from the engine's event
-    loop, one call at a time.
+    """The state machine to which an engine applies committed entries.
 
-    `apply` must be deterministic. It should not raise: an error is a value that it returns.
+    Calls are serialized on the engine's event loop. `apply` must be deterministic, and should return errors instead of
+    raising them.
     """
 
     def apply(self, index: int, command: bytes) -> object:
         """Apply the committed command at log position `index` (positions rise, and may skip numbers)."""
 
     def snapshot(self) -> bytes:
-        """The whole state, in an encoding that `restore` reads on any replica."""
+        """Return the whole state, in an encoding that `restore` reads on any replica."""
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the state. Raises ValueError for bytes that `snapshot` never wrote."""
+        """Replace the state with a snapshot.
+
+        Raises:
+            ValueError: The snapshot is invalid.
+        """
 
 
 LeadershipObserver = Callable[[Leadership], None]
@@ -218,15 +223,15 @@ LeadershipObserver = Callable[[Leadership], None]
 
 @frozen
 class Replacement:
-    """A replica's proposal for a group in which one replica has lost its data directory."""
+    """A proposal to replace one replica's lost data directory."""
 
     peer_set: int
-    """How often directories of the group were replaced, as this replica knows it, from 1."""
+    """The peer-set number known to this replica. It starts at 1 and increases with each replacement."""
     commit_index: int
     ticket: str
-    """One line: the new directory, which every other replica has to accept."""
+    """A one-line ticket that identifies the new directory. Every other replica must accept it."""
     present: str
-    """The ticket of the last replacement again, for replicas that missed it."""
+    """The previous replacement's ticket, for replicas that missed it."""
 
 
 @runtime_checkable
@@ -234,17 +239,25 @@ class SupportsReplacement(Protocol):
     """An engine that keeps its own data directories, and can replace one that was lost while the others serve."""
 
     def propose_replacement(self, replica_id: str) -> Replacement:
-        """Propose a new directory for `replica_id`. Changes nothing. Raises EngineStartError with a one-line reason."""
+        """Return a proposal to give `replica_id` a new directory, without changing anything.
+
+        Raises:
+            EngineStartError: This replica cannot propose that replacement.
+        """
 
     def accept_replacement(self, ticket: str) -> bool:
-        """Refuse the lost directory from now on, durably, and expect the new one. This replica stops leading.
+        """Durably switch from the lost directory to the new one. If this replica is the leader, it steps down.
 
-        Returns False if it had accepted the ticket before. Raises EngineStartError if the ticket does not fit.
+        Returns:
+            False if the ticket was already accepted.
+
+        Raises:
+            EngineStartError: The ticket does not match this replica's group.
         """
 
 
 class Engine(Protocol):
-    """A replica of a replicated log. See the module's docstring for the promises."""
+    """One replica of a replicated log. See the module docstring for its guarantees."""
 
     @property
     def replica_id(self) -> str:
@@ -252,10 +265,10 @@ class Engine(Protocol):
 
     @property
     def limits(self) -> EngineLimits:
-        """Bounds in force."""
+        """The limits that this engine enforces."""
 
     def leadership(self) -> Leadership:
-        """The newest view of who leads."""
+        """Return this replica's current view of the leadership."""
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
         """Call `observer` in the event loop on every change of `leadership()`; exceptions in it are logged."""
@@ -268,41 +281,47 @@ class Engine(Protocol):
         """
 
     def status(self) -> EngineStatus:
-        """A snapshot of figures for people and metrics."""
+        """Return the current status for operators and metrics."""
 
     async def start(self) -> None:
         """Open files and sockets, restore state, join the group. Returns before a leader exists.
 
         Raises:
-            EngineStartError: with a one-line reason.
+            EngineStartError: The files, settings or environment prevent startup.
         """
 
     async def stop(self) -> None:
-        """Stop cleanly. Waiting proposals end with `OutcomeUnknown` or `NotApplied`. Idempotent."""
+        """Stop gracefully. Pending proposals fail with `OutcomeUnknown` or `NotApplied`. Idempotent."""
 
     async def wait_failed(self) -> EngineFailed:
-        """Return only when the engine has stopped itself, with the reason. Cancel-safe."""
+        """Wait until the engine fails, and return the error. Safe to cancel."""
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
-        """Append `command` to the log and wait until it is committed and applied here.
+        """Append `command` to the log and wait until it is committed and applied locally.
+
+        Returns:
+            The command's log position and result.
 
         Raises:
-            NotApplied, NotLeader, QueueFull: surely without effect, now and later.
-            OutcomeUnknown: timeout, lost leadership, or shutdown after the command was sent on.
+            NotApplied: The command will never take effect. Includes `NotLeader` and `QueueFull`.
+            OutcomeUnknown: A timeout, leadership loss or shutdown occurred after the command was sent.
         """
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
-        """Make local reads linearizable: see the contract. Returns the applied index.
+        """Wait until reading the local state machine is linearizable.
 
-        Works on every replica. Calls that overlap share one confirmation that starts after all of them.
+        This works on any replica. Concurrent calls share one confirmation, which starts after all of them.
+
+        Returns:
+            The applied index.
 
         Raises:
-            ReadFailed: no quorum, no leader, or timeout.
+            ReadFailed: There is no quorum or leader, or the timeout expired.
         """
 
 
 def flag(name: str, text: str) -> dict[str, str]:
-    """Metadata of a field of an engine's settings that `callboard serve` takes as the flag `name`. `text`: its help."""
+    """Return field metadata that exposes a setting as the `callboard serve` flag `name`, with help `text`."""
     return {"flag": name, "text": text}
 
 
@@ -322,7 +341,7 @@ class EngineSettings:
     """Whether replicas dial each other's consensus ports. Other engines ignore `listen_host`, `listen_port`
     and `tls`."""
     files: ClassVar[tuple[str, ...]] = ()
-    """The files in `data_dir` without which the replica has lost its data at its next start."""
+    """The files in `data_dir` that the replica needs to recover its data after a restart."""
 
     peers: tuple[Peer, ...] = ()
     """All replicas including this one; `host:port` is where this replica dials the peer."""
@@ -330,9 +349,9 @@ class EngineSettings:
     listen_host: str = "127.0.0.1"
     listen_port: int = 8201
     tls: TlsFiles | None = None
-    """The certificate of the links."""
+    """The TLS files for links between replicas."""
     allow_plaintext: bool = False
-    """Whether the engine may send plain text to other computers."""
+    """Whether the engine may use plaintext on non-loopback addresses."""
 
     def build(
         self,
@@ -343,10 +362,18 @@ class EngineSettings:
         random: Random,
         trace: Callable[[str, dict[str, Any]], None] | None,
     ) -> Engine:
-        """Build the engine of replica `replica_id`, not started. `certificates`: of the replica's services, if any.
+        """Return a new engine that has not been started.
+
+        Args:
+            replica_id: This replica's ID.
+            state_machine: Receives the committed commands.
+            certificates: The certificates of the replica's gRPC services, if it uses TLS.
+            random: The source of randomness for election timeouts.
+            trace: An optional sink for trace events.
 
         Raises:
-            EngineStartError, TlsFileError: for impossible settings.
+            EngineStartError: The settings are invalid.
+            TlsFileError: A TLS file is unusable.
         """
         raise NotImplementedError
 
@@ -360,7 +387,11 @@ class EngineSettings:
         return [self.data_dir / name for name in self.files if self.data_dir is not None]
 
     def directory(self) -> Path:
-        """Return the data directory. Raises EngineStartError if there is none."""
+        """Return the data directory.
+
+        Raises:
+            EngineStartError: None is configured.
+        """
         if self.data_dir is None:
             raise EngineStartError(f"engine {self.name} needs a data directory: set --data-dir")
         return self.data_dir

@@ -1,7 +1,6 @@
-"""The `memory` engine: one process, one replica, nothing on disk. For tests and development.
+"""The `memory` engine: a single in-process replica for tests and development.
 
-It keeps the contract of `callboard.consensus.interface` but for durability: a stopped engine has forgotten
-everything, and a new one starts an empty log.
+It meets the contract in `callboard.consensus.interface` except for durability. Every engine starts with an empty log.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import asyncio
 from typing import Any, ClassVar
 
 from attrs import frozen
+from typing_extensions import override
 
 from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (
@@ -28,7 +28,7 @@ from callboard.consensus.interface import (
 
 
 class MemoryEngine:
-    """A log of one replica that is always the leader. Commands are applied before `propose` first waits."""
+    """A single-replica `Engine` that is always the leader. `propose` applies commands without yielding."""
 
     def __init__(
         self, state_machine: StateMachine, *, replica_id: str = "memory", limits: EngineLimits | None = None
@@ -42,15 +42,18 @@ class MemoryEngine:
         self._stopped = False
 
     def leadership(self) -> Leadership:
+        """See `Engine.leadership`."""
         return self._feed.current
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
+        """See `Engine.observe_leadership`."""
         self._feed.observe(observer)
 
     def set_eligible(self, eligible: bool) -> None:
         """Do nothing: no other replica could lead."""
 
     def status(self) -> EngineStatus:
+        """See `Engine.status`."""
         return EngineStatus(
             engine="memory",
             replica_id=self.replica_id,
@@ -62,21 +65,28 @@ class MemoryEngine:
         )
 
     async def start(self) -> None:
-        """Start to lead. Raises EngineStartError if the engine was started before: its log is gone."""
+        """Become the leader.
+
+        Raises:
+            EngineStartError: The engine was already started.
+        """
         if self._started:
             raise EngineStartError("a memory engine starts only once: build a new one")
         self._started = True
         self._feed.publish(Leadership(leader=self.replica_id, term=1, is_local=True))
 
     async def stop(self) -> None:
+        """Step down and reject further requests."""
         self._stopped = True
         self._feed.publish(Leadership(leader=None, term=1, is_local=False))
 
     async def wait_failed(self) -> EngineFailed:
+        """Wait forever, because this engine cannot fail."""
         await asyncio.get_running_loop().create_future()
-        raise AssertionError("unreachable: nobody resolves that future")
+        raise AssertionError("unreachable: the future is never resolved")
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:  # noqa: ARG002 - never waits
+        """Apply the command immediately. See `Engine.propose`."""
         if not self._running:
             raise NotApplied("the engine is not running")
         if len(command) > self.limits.command_bytes:
@@ -87,6 +97,7 @@ class MemoryEngine:
         )
 
     async def read_barrier(self, *, timeout_ms: int) -> int:  # noqa: ARG002 - never waits
+        """Return the applied index. With one replica, reads are always linearizable."""
         if not self._running:
             raise ReadFailed("the engine is not running")
         return self._applied_index
@@ -98,15 +109,16 @@ class MemoryEngine:
 
 @frozen
 class MemorySettings(EngineSettings):
-    """Settings of the memory engine, which has none."""
+    """Settings for the memory engine. It adds no flags."""
 
     name: ClassVar[str] = "memory"
     durable: ClassVar[bool] = False
 
     def __attrs_post_init__(self) -> None:
-        """Raises ValueError for more than one replica."""
+        """Raise ValueError for more than one replica."""
         if len(self.peers) > 1:
             raise ValueError(f"the memory engine has one replica; --initial-cluster lists {len(self.peers)}")
 
+    @override
     def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> MemoryEngine:
         return MemoryEngine(state_machine, replica_id=replica_id)

@@ -1,1 +1,1 @@
-"""Pure state machines: no clock, no randomness, no input or output. Time is passed in, effects are returned."""
+"""Pure state machines without clocks, randomness or I/O. Callers pass in the time and execute the returned effects."""

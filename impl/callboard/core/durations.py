@@ -1,4 +1,4 @@
-"""Durations as operators of the Go world write them: "8s", "1m30s", "500ms", "1h"."""
+"""Parses and formats Go-style durations such as "8s", "1m30s" and "500ms"."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ _PART = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h)")
 
 
 def parse_duration_ms(text: str) -> int:
-    """Milliseconds of a duration such as "1m30s" or "1.5s"; "0" needs no unit. Raises ValueError if it is malformed,
-    negative, or not a whole number of milliseconds."""
+    """Return a duration such as "1m30s" or "1.5s" in milliseconds. "0" needs no unit.
+
+    Raises:
+        ValueError: The duration is malformed, negative, or not a whole number of milliseconds.
+    """
     if text == "0":
         return 0
     total, position = Fraction(0), 0
@@ -36,7 +39,7 @@ def parse_duration_ms(text: str) -> int:
 
 
 def format_duration_ms(duration_ms: int) -> str:
-    """The shortest usual form, as Go prints it: 8s, 1m30s, 500ms, 1h0m0s, 0s."""
+    """Format a duration as Go does: 8s, 1m30s, 500ms, 1h0m0s, 0s."""
     if duration_ms < 0:
         return "-" + format_duration_ms(-duration_ms)
     if 0 < duration_ms < 1000:

@@ -1,1 +1,1 @@
-"""The `etcd` engine keeps the log in an etcd cluster that its users run already."""
+"""The `etcd` engine, which stores the log in an existing etcd cluster."""

@@ -1,4 +1,4 @@
-"""Lets a replica join the cluster under its prefix in etcd, or create the cluster."""
+"""Joins or creates the cluster under an etcd prefix."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ from callboard.consensus.interface import EngineStartError
 
 
 def check_directory(known: DirectoryIdentity | None, directory: ReplicaDirectory, replica_id: str, prefix: str) -> None:
-    """Refuse a directory of another replica or prefix, or one whose data in etcd went back. Raises EngineStartError."""
+    """Check that this replica may use the directory.
+
+    Raises:
+        EngineStartError: It belongs to another replica or prefix, or has recorded an etcd rollback.
+    """
     if known is None:
         return
     if known.replica_id != replica_id:
@@ -19,7 +23,9 @@ def check_directory(known: DirectoryIdentity | None, directory: ReplicaDirectory
     if known.prefix != prefix:
         raise EngineStartError(f"directory {directory.path} belongs to etcd prefix {known.prefix}, not {prefix}")
     if known.went_back:
-        raise EngineStartError(f"directory {directory.path} cannot be used since this error: {known.went_back}")
+        raise EngineStartError(
+            f"directory {directory.path} cannot be used because of an earlier error: {known.went_back}"
+        )
 
 
 async def join_cluster(
@@ -31,13 +37,17 @@ async def join_cluster(
     known: DirectoryIdentity | None,
     timeout_ms: int,
 ) -> str:
-    """Create the cluster if the prefix is empty, check that the directory belongs to it, and add this replica.
+    """Register this replica, creating the cluster if the prefix is empty.
 
-    `known`: the identity in the directory, None if it is new. Returns the cluster id.
+    `known` is the identity stored in the directory, or None if the directory is new.
+
+    Returns:
+        The cluster ID.
 
     Raises:
-        EngineStartError: they do not fit together.
-        EtcdError, CorruptRecord: etcd refuses or cannot be reached, or holds foreign or older data.
+        EngineStartError: The data in etcd does not match the directory or this release.
+        EtcdError: etcd is unreachable, rejected a request, or was rolled back.
+        CorruptRecord: A key has an invalid value.
     """
     reply = await client.range(keys.identity, timeout_ms=timeout_ms)
     if not reply.kvs:
@@ -53,7 +63,7 @@ async def join_cluster(
         raise EngineStartError(f"etcd prefix {keys.prefix} has layout {identity.format}, this version reads {FORMAT}")
     if known is not None and known.cluster_id != identity.cluster_id:
         raise EngineStartError(
-            f"cluster id: directory says {known.cluster_id}, etcd prefix {keys.prefix} says {identity.cluster_id}"
+            f"the directory has cluster id {known.cluster_id}, but etcd prefix {keys.prefix} has {identity.cluster_id}"
         )
     if known is None:
         directory.write_identity(DirectoryIdentity(ENGINE, identity.cluster_id, replica_id, keys.prefix))
@@ -66,11 +76,11 @@ async def join_cluster(
 
 
 async def bootstrap_cluster(client: EtcdClient, keys: Keys, cluster_id: str, *, timeout_ms: int) -> None:
-    """Write the cluster's identity and the head of an empty log, unless another replica was quicker.
+    """Write the cluster's identity and the head of an empty log, unless another replica already has.
 
     Raises:
-        EngineStartError: there are keys under the prefix that do not belong to a cluster.
-        EtcdError: etcd refuses or cannot be reached.
+        EngineStartError: The prefix contains keys that do not belong to a cluster.
+        EtcdError: etcd is unreachable or rejected a request.
     """
     everything = read(keys.everything, end_of(keys.everything), limit=1)
     seen = await client.txn([compare_create(keys.identity, 0)], [everything], timeout_ms=timeout_ms)

@@ -1,8 +1,7 @@
-"""A small asyncio client of etcd's v3 gRPC API: several endpoints with failover, TLS, user and password.
+"""A small asyncio client for etcd's v3 gRPC API, with endpoint failover, TLS and password authentication.
 
-Every call is bounded in time. A call that fails on one endpoint for reasons of transport is repeated on the next,
-until the caller's time is over; so every request that goes through here must be safe to repeat (reads, leases with
-chosen ids, and transactions that compare what they change).
+After a transport error, a call is retried on the next endpoint until its timeout expires. Every request must therefore
+be safe to retry: reads, leases with caller-chosen IDs, and conditional transactions.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ REJECTIONS = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
-"""Status codes with which etcd says, before or while applying, that a request has no effect."""
+"""Status codes with which etcd reports that a request had no effect."""
 
 STALE_TOKEN = ("etcdserver: invalid auth token", "etcdserver: revision of auth store is old", "user name is empty")
 
@@ -60,27 +59,27 @@ ReplyT = TypeVar(
 
 
 def compare_create(key: bytes, create_revision: int) -> rpc.Compare:
-    """True if `key` came to exist at that revision; 0 means that it does not exist."""
+    """Build a condition that `key` was created at this revision. 0 means that it does not exist."""
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=create_revision)
 
 
 def compare_modified(key: bytes, mod_revision: int) -> rpc.Compare:
-    """True if the last change of `key` was at that revision."""
+    """Build a condition that `key` was last modified at this revision."""
     return rpc.Compare(key=key, target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, mod_revision=mod_revision)
 
 
 def read(key: bytes, range_end: bytes = b"", *, limit: int = 0) -> rpc.RequestOp:
-    """A step of a transaction that reads a key or a range."""
+    """Build a transaction operation that reads a key or range."""
     return rpc.RequestOp(request_range=rpc.RangeRequest(key=key, range_end=range_end, limit=limit))
 
 
 def put(key: bytes, value: bytes, *, lease_id: int = 0) -> rpc.RequestOp:
-    """A step of a transaction that writes a key."""
+    """Build a transaction operation that writes a key."""
     return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease_id))
 
 
 def delete(key: bytes, range_end: bytes = b"") -> rpc.RequestOp:
-    """A step of a transaction that deletes a key or a range."""
+    """Build a transaction operation that deletes a key or range."""
     return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key, range_end=range_end))
 
 
@@ -126,7 +125,7 @@ CHANNEL_OPTIONS = (
 
 
 class EtcdClient:
-    """One connection to each endpoint; calls go to the one that answered last."""
+    """An etcd client with one channel per endpoint. It uses the same endpoint until that one fails."""
 
     def __init__(
         self,
@@ -153,11 +152,15 @@ class EtcdClient:
 
     @property
     def endpoint(self) -> str:
-        """The address that calls go to now."""
+        """The address of the current endpoint."""
         return self._addresses[self._current]
 
     async def open(self) -> None:
-        """Make the channels. They connect when first used. Raises TlsFileError if a TLS file cannot be used."""
+        """Create the channels, which connect on first use.
+
+        Raises:
+            TlsFileError: A TLS file is unusable.
+        """
         self._certificates = None if self._tls is None else CertificateReloader(self._tls)
         self._make_endpoints()
 
@@ -170,7 +173,7 @@ class EtcdClient:
         self._endpoints = [_Endpoint(address, credentials) for address in self._addresses]
 
     async def close(self) -> None:
-        """Close all channels. Calls under way end with EtcdUnreachable. Idempotent."""
+        """Close all channels. In-flight calls fail with EtcdUnreachable. Idempotent."""
         endpoints, self._endpoints = self._endpoints, []
         if self._login is not None:
             self._login.cancel()
@@ -195,7 +198,7 @@ class EtcdClient:
         return await self._call_unary("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, timeout_ms)
 
     async def compact(self, revision: int, *, timeout_ms: int) -> None:
-        """Forget the history before `revision`. No error if etcd has compacted further already."""
+        """Discard the history before `revision`, unless it is already compacted."""
         try:
             request = rpc.CompactionRequest(revision=revision)
             await self._call_unary("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, timeout_ms)
@@ -204,13 +207,13 @@ class EtcdClient:
                 raise
 
     async def grant_lease(self, lease_id: int, ttl_s: int, *, timeout_ms: int) -> int:
-        """Create the lease under an id chosen by the caller; returns the granted seconds."""
+        """Create a lease with a caller-chosen ID, and return its TTL in seconds."""
         request = rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
         reply = await self._call_unary("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, timeout_ms)
         return reply.TTL
 
     async def revoke_lease(self, lease_id: int, *, timeout_ms: int) -> None:
-        """End the lease and delete its keys. No error if it has ended already."""
+        """Revoke a lease and delete its keys, unless it is already gone."""
         try:
             request = rpc.LeaseRevokeRequest(ID=lease_id)
             await self._call_unary("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, timeout_ms)
@@ -219,7 +222,7 @@ class EtcdClient:
                 raise
 
     async def keep_alive(self, lease_id: int, *, timeout_ms: int) -> int:
-        """Renew the lease once; returns the seconds that it has from now on, 0 if it is gone."""
+        """Renew a lease once and return its TTL in seconds, or 0 if it has expired."""
 
         async def attempt(endpoint: _Endpoint, timeout_s: float) -> rpc.LeaseKeepAliveResponse:
             stub = endpoint.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
@@ -230,7 +233,7 @@ class EtcdClient:
                 reply = await call.read()
                 if isinstance(reply, rpc.LeaseKeepAliveResponse):
                     return reply
-                raise EtcdUnreachable(f"{endpoint.address} ended the keep-alive stream without an answer")
+                raise EtcdUnreachable(f"{endpoint.address} ended the keep-alive stream without a response")
             except asyncio.InvalidStateError as error:  # from writing to a stream that has ended
                 raise EtcdUnreachable(f"{endpoint.address} ended the keep-alive stream: {error}") from None
             finally:
@@ -240,23 +243,26 @@ class EtcdClient:
         return reply.TTL
 
     async def status(self, *, timeout_ms: int) -> rpc.StatusResponse:
+        """Return the current endpoint's status."""
         path = "/etcdserverpb.Maintenance/Status"
         return await self._call_unary(path, rpc.StatusRequest(), rpc.StatusResponse, timeout_ms)
 
     async def watch(
         self, key: bytes, range_end: bytes, start_revision: int, *, deletions: bool
     ) -> AsyncGenerator[rpc.WatchResponse, None]:
-        """Answers of one watch on the current endpoint, until the stream breaks; then an EtcdError is raised.
+        """Yield watch responses from the current endpoint until the stream fails.
 
         Close the iterator (`contextlib.aclosing`) to end the watch.
 
         Raises:
-            HistoryCompacted: etcd has forgotten `start_revision`.
-            EtcdUnreachable, EtcdRejected: the stream could not be opened, or broke.
-            WrongEtcd: the endpoint belongs to another etcd cluster.
+            HistoryCompacted: `start_revision` has been compacted.
+            EtcdUnreachable: The stream could not be opened, or broke.
+            EtcdRejected: etcd cancelled the watch.
+            WrongEtcd: The endpoint belongs to another etcd cluster.
+            asyncio.CancelledError: The calling task was cancelled.
         """
         endpoint = self._get_endpoint()
-        # With "hasleader" a member ends its streams when it is cut off from the other members.
+        # "hasleader" makes a partitioned member close its streams.
         metadata = (*self._build_metadata(), ("hasleader", "true"))
         call = endpoint.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)(metadata=metadata)
         call.add_done_callback(wake_writers)
@@ -315,14 +321,14 @@ class EtcdClient:
         *,
         linearizable: bool,
     ) -> ReplyT:
-        """Attempt on one endpoint after the other until one answers, one refuses, or the time is over."""
+        """Try the endpoints in turn until one responds, one rejects the request, or the timeout expires."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_ms / 1000
         may_have_run, failure, logins, pause_s = False, "no attempt was made", 0, 0.02
         while (remaining_s := deadline - clock()) > 0:
             endpoint, token = self._get_endpoint(), self._token
             min_revision = self._revision_seen if linearizable else 0
-            # Large reads and writes, which have more time as a whole, need more for each attempt too.
+            # Scale the per-attempt timeout for large requests, which have a longer overall timeout.
             timeout_s = min(remaining_s, max(self._attempt_timeout_s, timeout_ms / 4000))
             try:
                 if self._user is not None and token is None:
@@ -340,7 +346,7 @@ class EtcdClient:
                     raise EtcdRejected(f"{name} at {failure}", may_have_run=may_have_run) from None
             except EtcdUnreachable as error:
                 failure = str(error)
-            except (asyncio.CancelledError, grpc.aio.UsageError):  # how gRPC ends the calls of a closed channel
+            except (asyncio.CancelledError, grpc.aio.UsageError):  # raised by gRPC for a closed channel
                 if not is_task_cancelled():
                     self._check_open()
                 raise
@@ -349,7 +355,7 @@ class EtcdClient:
             await asyncio.sleep(min(pause_s, max(0.0, deadline - clock())))
             pause_s = min(pause_s * 2, 0.5)
         raise EtcdUnreachable(
-            f"no answer to {name} from etcd within {timeout_ms} ms; last: {failure}", may_have_run=may_have_run
+            f"no response to {name} from etcd within {timeout_ms} ms; last error: {failure}", may_have_run=may_have_run
         )
 
     def _check_open(self) -> None:
@@ -359,7 +365,7 @@ class EtcdClient:
     def _get_endpoint(self) -> _Endpoint:
         self._check_open()
         if self._certificates is not None and self._certificates.current() is not self._used:
-            self._make_endpoints()  # the former channels end with the calls and watches that use them
+            self._make_endpoints()  # the old channels close once their calls and watches finish
         return self._endpoints[self._current]
 
     def _rotate_endpoint(self, endpoint: _Endpoint) -> None:
@@ -375,8 +381,7 @@ class EtcdClient:
             self._token = None
 
     async def _log_in(self, stale: str | None, endpoint: _Endpoint, wait_s: float) -> None:
-        """Get a new token, together with other calls that need one. etcd checks passwords slowly on purpose, so the
-        login may outlast the call that began it."""
+        """Refresh the auth token in a shared task, which may outlive this call because password checks are slow."""
         if self._token != stale:
             return
         if self._login is None:
@@ -385,13 +390,13 @@ class EtcdClient:
         login = self._login
         await asyncio.wait([login], timeout=wait_s)
         if not login.done():
-            raise EtcdUnreachable(f"{endpoint.address}: the login of user {self._user} was not answered in time")
+            raise EtcdUnreachable(f"{endpoint.address}: login as {self._user} timed out")
         login.result()
 
     def _on_login_done(self, task: asyncio.Task[None]) -> None:
         self._login = None
         if not task.cancelled():
-            task.exception()  # else asyncio logs it if no call waits for the login any more
+            task.exception()  # keeps asyncio from logging it if no caller is still waiting
 
     async def _authenticate(self, endpoint: _Endpoint) -> None:
         request = rpc.AuthenticateRequest(name=self._user or "", password=self._password or "")
@@ -401,8 +406,8 @@ class EtcdClient:
         except grpc.aio.AioRpcError as error:
             if "authentication is not enabled" not in (error.details() or ""):
                 raise
-            logger.warning("etcd does not ask for users; going on without %s's password", self._user)
-            self._token = ""  # etcd refuses the empty token once it asks for users, and the client then logs in
+            logger.warning("etcd authentication is disabled; continuing without logging in as %s", self._user)
+            self._token = ""  # if authentication is enabled later, etcd rejects this and the client logs in
             return
         self._token = reply.token
 
@@ -410,8 +415,7 @@ class EtcdClient:
         self._check_cluster(endpoint, header.cluster_id)
         if header.revision and header.revision < min_revision:
             raise RevisionRollback(
-                f"etcd at {endpoint.address} answers with revision {header.revision} "
-                f"after revision {min_revision} was seen"
+                f"etcd at {endpoint.address} returned revision {header.revision} after revision {min_revision} was seen"
             )
         self._revision_seen = max(self._revision_seen, header.revision)
 
@@ -420,7 +424,7 @@ class EtcdClient:
             self._etcd_cluster = cluster_id
         elif cluster_id != self._etcd_cluster:
             raise WrongEtcd(
-                f"etcd at {endpoint.address} is a member of cluster {cluster_id:x}, other endpoints are of "
+                f"etcd at {endpoint.address} is a member of cluster {cluster_id:x}, but other endpoints are in "
                 f"{self._etcd_cluster:x}: the endpoints must belong to one etcd cluster"
             )
 

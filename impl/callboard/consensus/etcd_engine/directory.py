@@ -1,4 +1,4 @@
-"""Stores the identity, the last lease and the last log position of a replica in its own directory."""
+"""Stores a replica's identity, last lease and last log position in its data directory."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class DirectoryIdentity:
     replica_id: str
     prefix: str
     applied_index: int = 0
-    """The highest log position at which a process of this replica has ended."""
+    """The highest log position that this replica has recorded at shutdown."""
     went_back: str = ""
-    """The error with which this replica noticed that etcd's data went back. The position would not keep the replica
-    from starting: another replica that has noticed nothing can extend the old log beyond it."""
+    """The error with which this replica detected an etcd rollback. The position alone would not block a restart,
+    because a replica that missed the rollback can extend the old log past it."""
 
 
 class ReplicaDirectory:
@@ -49,8 +49,11 @@ class ReplicaDirectory:
         self._lock = DirectoryLock(path)
 
     def lock(self) -> None:
-        """Create the directory if it is missing, and lock it. Raises EngineStartError if it cannot be made, or another
-        process holds it."""
+        """Create the directory if necessary, and lock it.
+
+        Raises:
+            EngineStartError: It cannot be created, or another process holds the lock.
+        """
         prepare_directory(self.path)
         self._lock.acquire()
 
@@ -59,12 +62,15 @@ class ReplicaDirectory:
         self._lock.release()
 
     def read_identity(self) -> DirectoryIdentity | None:
-        """Read the identity; None if the directory is new. Raises EngineStartError if the file is damaged or another
-        engine's, or the directory holds something else."""
+        """Return the stored identity, or None if the directory is new.
+
+        Raises:
+            EngineStartError: The identity is unreadable or from another engine, or the directory has unknown files.
+        """
         try:
             content = self._identity_file.read_bytes()
         except FileNotFoundError:
-            # A crash may leave the lease before the replica has joined a cluster.
+            # A crash before joining a cluster may leave only the lease file.
             names = {path.name for path in self.path.iterdir()} - {self._lease_file.name}
             require_empty(f"directory {self.path}", names, IDENTITY_FILE)
             return None
@@ -73,13 +79,19 @@ class ReplicaDirectory:
         try:
             identity = msgspec.json.decode(content, type=DirectoryIdentity)
         except msgspec.MsgspecError as error:
-            raise EngineStartError(f"{self._identity_file}: damaged, or not of the etcd engine: {error}") from None
+            raise EngineStartError(
+                f"{self._identity_file}: damaged, or not written by the etcd engine: {error}"
+            ) from None
         if identity.engine != ENGINE:
             raise EngineStartError(f"{self._identity_file}: belongs to engine {identity.engine!r}, not {ENGINE!r}")
         return identity
 
     def write_identity(self, identity: DirectoryIdentity) -> None:
-        """Store it durably. Raises EngineStartError if it cannot be written."""
+        """Store the identity durably.
+
+        Raises:
+            EngineStartError: The file cannot be written.
+        """
         content = msgspec.json.format(msgspec.json.encode(identity)) + b"\n"
         try:
             write_atomically(RealDisk(self.path), IDENTITY_FILE, content)
@@ -87,24 +99,24 @@ class ReplicaDirectory:
             raise EngineStartError(f"{self._identity_file}: {error.strerror or error}") from None
 
     def write_end(self, applied_index: int, went_back: str) -> None:
-        """Store what the next process needs to refuse older data of etcd. Logs an error if that fails."""
+        """Store what the next process needs to detect an etcd rollback. Failures are only logged."""
         try:
             known = self.read_identity()
             if known is not None and (went_back or applied_index > known.applied_index):
                 highest = max(applied_index, known.applied_index)
                 self.write_identity(evolve(known, applied_index=highest, went_back=known.went_back or went_back))
         except (EngineStartError, OSError) as error:
-            logger.error("the next start of this replica may not notice if etcd's data went back: %s", error)
+            logger.error("cannot save the log position, so the next start may miss an etcd rollback: %s", error)
 
     def read_lease(self) -> int:
-        """The lease of this directory's previous process; 0 if none is known."""
+        """Return the previous process's lease ID, or 0 if unknown."""
         try:
             return int(self._lease_file.read_text())
         except (OSError, ValueError):
-            return 0  # it then runs out by itself
+            return 0  # the lease will simply expire
 
     def write_lease(self, lease_id: int) -> None:
-        """Remember the lease, to end it at the next start. Losing it costs no more than waiting for its end."""
+        """Save the lease ID so that the next start can revoke it. Best effort: the lease expires anyway."""
         try:
             self._lease_file.write_text(str(lease_id))
         except OSError as error:

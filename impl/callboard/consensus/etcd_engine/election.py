@@ -1,11 +1,12 @@
-"""Elects the leader: each replica binds a key to its lease, and the oldest of these keys is the leader's.
+"""Leader election: each replica attaches a key to its lease, and the oldest key wins.
 
-The key's create revision is the leader's term: it rises from leader to leader, and every write of a leader compares
-it, so that a deposed leader writes nothing. Leadership that is *reported* (`elected_term`) ends earlier still: by this
-replica's own clock, counted from the sending of the last renewal that etcd answered, less a tenth of the lease.
+The key's create revision is the term. Every write by a leader is conditional on it, so a deposed leader cannot write.
+*Reported* leadership (`elected_term`) ends before etcd would expire the lease: 90% of the TTL after the last
+acknowledged renewal was sent, by the local clock.
 
-A replica goes to the back of the queue, by replacing its lease, if it is ineligible and ahead of an eligible one, or if
-its renewals go unanswered: they may still arrive, and would keep a leader in place that does not act as one.
+A replica moves to the back of the queue by replacing its lease. It does so if it is ineligible and ahead of an eligible
+replica. It also does so if its renewals get no response, because they may still be reaching etcd and keeping an
+inactive leader in place.
 """
 
 from __future__ import annotations
@@ -34,17 +35,17 @@ RETRY_PAUSE_S = 0.05
 
 
 class DuplicateReplica(Exception):
-    """Another living process uses this replica's id."""
+    """Another running process is using this replica's ID."""
 
 
 def read_boot_clock() -> float:
-    """Seconds that also count while the computer sleeps, where the system has such a clock."""
+    """Return monotonic seconds, including suspend time where the system supports that."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
 
 
 @frozen
 class _ObservedCandidate:
-    """A candidate and the revision at which its key came to exist."""
+    """A candidate and its key's create revision."""
 
     candidate: Candidate
     create_revision: int
@@ -88,29 +89,29 @@ class Election:
 
     @property
     def in_contact(self) -> bool:
-        """Whether this replica's lease runs, by its own clock."""
+        """Whether this replica's lease is still valid by its own clock."""
         return self._clock() < self._valid_until
 
     @property
     def is_fresh(self) -> bool:
-        """Whether etcd has answered within the last lease, so that `leader` is up to date."""
+        """Whether etcd has responded within the last lease, so that `leader` is up to date."""
         return self._clock() < self._fresh_until
 
     @property
     def change_due_s(self) -> float | None:
-        """Seconds until `in_contact` or else `is_fresh` ends if etcd answers nothing more; None if both have ended."""
+        """Seconds until `in_contact` expires, or `is_fresh` if it already has. None if both have expired."""
         ends = self._valid_until if self.in_contact else self._fresh_until
         return ends - self._clock() if self.in_contact or self.is_fresh else None
 
     def leader(self) -> tuple[str, int] | None:
-        """Replica id and term of the oldest candidate, as last heard."""
+        """Return the replica ID and term of the oldest known candidate, or None."""
         if not self._candidates:
             return None
         oldest = min(self._candidates.values(), key=lambda seen: seen.create_revision)
         return oldest.candidate.replica_id, oldest.create_revision
 
     def elected_term(self) -> int | None:
-        """Our term if we lead and our lease runs by our own clock, else None."""
+        """Return this replica's term if it is the leader and its lease is valid, otherwise None."""
         mine = self._candidates.get(self._key)
         leader = self.leader()
         if mine is None or leader is None or not self.in_contact:
@@ -119,7 +120,7 @@ class Election:
         return mine.create_revision if is_ours else None
 
     def candidates(self) -> tuple[str, ...]:
-        """Ids of all replicas that stand for election, which every living replica in reach of etcd does."""
+        """Return the IDs of all candidates. Every running replica that can reach etcd is one."""
         return tuple(sorted(seen.candidate.replica_id for seen in self._candidates.values()))
 
     def fence(self, term: int) -> Fence:
@@ -127,7 +128,7 @@ class Election:
         return Fence(key=self._key, term=term)
 
     def set_candidates(self, kvs: list[etcd_kv_pb2.KeyValue], revision: int) -> None:
-        """Take over the whole list of candidates as it was at `revision`."""
+        """Replace the candidate list with the one read at `revision`, unless that is stale."""
         if revision < self._view_revision:
             return
         self._candidates = {
@@ -143,21 +144,22 @@ class Election:
         self._wake.set()
 
     async def resign(self, *, timeout_ms: int) -> None:
-        """End our lease, so that the next candidate leads at once. If etcd does not answer, the lease runs out."""
+        """Revoke the lease so that the next candidate takes over immediately. If that fails, the lease expires."""
         self._valid_until = float("-inf")
         if not self.lease_id:
             return
         try:
             await self._client.revoke_lease(self.lease_id, timeout_ms=timeout_ms)
         except (EtcdUnreachable, EtcdRejected, WrongEtcd) as error:
-            logger.info("the lease could not be ended and will run out by itself: %s", error)
+            logger.info("cannot revoke the etcd lease; leaving it to expire: %s", error)
 
     async def campaign(self) -> None:
-        """Stand for election for ever.
+        """Campaign for leadership until cancelled.
 
         Raises:
-            DuplicateReplica: our id is used by another living process.
-            CorruptRecord or WrongEtcd: see there.
+            DuplicateReplica: Another running process is using this replica's ID.
+            CorruptRecord: A key has an invalid value.
+            WrongEtcd: An endpoint belongs to another cluster, or etcd was rolled back.
         """
         while True:
             try:
@@ -168,16 +170,16 @@ class Election:
                 await self._revoke()
             except (EtcdUnreachable, EtcdRejected) as error:
                 if self._outage.record_failure(self._clock(), passing=False):
-                    logger.warning("no lease from etcd: %s", error)
+                    logger.warning("cannot acquire an etcd lease: %s", error)
             await asyncio.sleep(self._ttl_s / 3 / 2)
 
     async def _revoke(self) -> None:
-        # etcd rejects this if the user may no longer delete the key. The lease then expires by itself.
+        # etcd rejects this if the user may no longer delete the key. The lease then simply expires.
         with suppress(EtcdRejected):
             await self._client.revoke_lease(self.lease_id, timeout_ms=self._ttl_s * 1000)
 
     async def _grant(self) -> None:
-        """Get a lease under an id of our own choice, remembered first: after a crash we end it ourselves."""
+        """Acquire a new lease. Its ID is saved first, so that it can be revoked after a crash."""
         if self.lease_id:
             await self._revoke()  # etcd extends all leases after an outage, so the former one may still hold our key
         self.lease_id = secrets.randbits(62) + 1
@@ -198,30 +200,30 @@ class Election:
             try:
                 ttl_s = await self._client.keep_alive(self.lease_id, timeout_ms=math.ceil(1000 * timeout_s))
                 if ttl_s <= 0:
-                    logger.warning("the lease of replica %s has ended", self._replica_id)
+                    logger.warning("the etcd lease of replica %s has expired", self._replica_id)
                     return
-                # We stop before etcd would, for clocks that run at different rates.
+                # Expire earlier than etcd does, to allow for clock drift.
                 self._valid_until = max(self._valid_until, sent + ttl_s * 0.9)
                 entered = await self._enter()
                 await self._poll_candidates()
                 if await self._publish_eligibility() and self._should_yield():
                     return
                 if self._outage.record_success():
-                    logger.info("etcd renews the lease again")
+                    logger.info("etcd lease renewal has recovered")
                 blocked_since = None if entered else (blocked_since or sent)
             except EtcdUnreachable as error:
                 if self._outage.record_failure(self._clock()):
-                    logger.warning("the lease is not renewed, will try again: %s", error)
+                    logger.warning("cannot renew the etcd lease, retrying: %s", error)
                 if not self.in_contact or self._should_yield():
                     return
-                pause_s = RETRY_PAUSE_S  # that took its time already
-                blocked_since = None  # while etcd is away no lease ends
+                pause_s = RETRY_PAUSE_S  # the failed call has already waited
+                blocked_since = None  # leases do not expire while etcd is down
             except EtcdRejected as error:
                 if self._outage.record_failure(self._clock(), passing=False):
-                    logger.warning("etcd refuses to renew the lease: %s", error)
+                    logger.warning("etcd rejected the lease renewal: %s", error)
                 if not self.is_fresh:  # let the lease end: etcd would renew it even for a deleted user
                     return
-            # A key of a former life would be gone by now.
+            # A key left by a dead process would have expired by now.
             if blocked_since is not None and self._clock() - blocked_since > 4 * self._ttl_s:
                 raise DuplicateReplica(f"another process runs as replica {self._replica_id} under {self._keys.prefix}")
             self._on_change()
@@ -239,7 +241,12 @@ class Election:
         return any(each.candidate.eligible for each in behind)
 
     async def _publish_eligibility(self) -> bool:
-        """Update our key in place. Returns False if etcd is full: no successor could write, and we could not return."""
+        """Update this replica's election key in place.
+
+        Returns:
+            False if etcd is full. Yielding is then pointless: no successor could write, and this replica could not
+            re-enter the election.
+        """
         mine, wanted = self._candidates.get(self._key), Candidate(self._replica_id, self.lease_id, self._eligible)
         if mine is not None and mine.candidate.lease_id == self.lease_id and mine.candidate != wanted:
             try:
@@ -253,7 +260,7 @@ class Election:
         return True
 
     async def _enter(self) -> bool:
-        """Make sure that our key exists with our lease. False while an older lease of our id holds it."""
+        """Create this replica's election key if needed. Return False while another lease holds it."""
         mine = self._candidates.get(self._key)
         if mine is not None and mine.candidate.lease_id == self.lease_id:
             return True
@@ -277,7 +284,11 @@ class Election:
         self.apply_reply(reply, applied_before)
 
     def apply_reply(self, reply: etcd_rpc_pb2.TxnResponse, applied_before: int) -> None:
-        """Take over the candidates and the head from an answer of etcd. Raises as `Head.check`."""
+        """Update the candidates and log head from an etcd response.
+
+        Raises:
+            RevisionRollback: The log ends before `applied_before`.
+        """
         self._fresh_until = self._clock() + self._ttl_s
         candidates, head = (response.response_range.kvs for response in reply.responses)
         self.set_candidates(list(candidates), reply.header.revision)
@@ -287,8 +298,12 @@ class Election:
             self._on_head(record.index)
 
     async def watch(self) -> None:
-        """Follow the candidates between two looks, for ever, so that a failover waits for no look. Raises
-        CorruptRecord or WrongEtcd."""
+        """Watch the candidates until cancelled, so that failover need not wait for the next poll.
+
+        Raises:
+            CorruptRecord: A key has an invalid value.
+            WrongEtcd: An endpoint belongs to another cluster.
+        """
         start = self._keys.election
         while True:
             await self._viewed.wait()
@@ -301,11 +316,11 @@ class Election:
                             self._apply_event(event)
                         self._on_change()
             except HistoryCompacted:
-                self._viewed.clear()  # the next look brings a revision that is not forgotten
+                self._viewed.clear()  # the next poll provides an uncompacted revision
             except EtcdUnreachable as error:
-                logger.debug("the watch of the election broke, will resume: %s", error)
+                logger.debug("the election watch failed, resuming: %s", error)
             except EtcdRejected as error:
-                logger.warning("etcd refuses the watch of the election, will ask again: %s", error)
+                logger.warning("etcd rejected the election watch, retrying: %s", error)
                 await asyncio.sleep(self._ttl_s)
             await asyncio.sleep(0.2)
 

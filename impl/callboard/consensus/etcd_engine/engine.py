@@ -1,4 +1,4 @@
-"""The `etcd` engine: the replicated log lives in etcd, every replica applies it in the order of its positions."""
+"""The `etcd` engine: the log is stored in etcd, and every replica applies it in order."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ ETCD_POLL_S = 10.0
 
 
 class EtcdEngine:
-    """A replica whose log is in etcd. See layout.py for the keys, and directory.py for its own files.
+    """An `Engine` whose log is stored in etcd. See layout.py for its keys and directory.py for its files.
 
-    `clock` (seconds) judges the lease; tests pass their own.
+    `clock` returns the time in seconds for lease expiry, and can be replaced in tests.
     """
 
     def __init__(
@@ -59,14 +59,18 @@ class EtcdEngine:
         limits: EngineLimits | None = None,
         clock: Callable[[], float] = read_boot_clock,
     ) -> None:
-        """Raises EngineStartError for a replica id or limits that etcd cannot hold, or an unreadable password file."""
+        """Create an engine without starting it.
+
+        Raises:
+            EngineStartError: The replica ID or limits are unsupported, or the password file is unreadable.
+        """
         if not re.fullmatch(r"[A-Za-z0-9._-]{1,100}", replica_id):
             raise EngineStartError(
-                f"replica id {replica_id!r} is not 1 to 100 letters, digits, dots, dashes, underscores"
+                f"replica id {replica_id!r} must be 1 to 100 letters, digits, dots, dashes or underscores"
             )
         self.limits = limits or EngineLimits()
         if self.limits.command_bytes > 2**20:
-            raise EngineStartError(f"command_bytes {self.limits.command_bytes} exceeds the engine's {2**20}")
+            raise EngineStartError(f"command_bytes {self.limits.command_bytes} exceeds the engine's limit of {2**20}")
         self._state_machine = state_machine
         self.replica_id = replica_id
         self._settings = settings
@@ -109,7 +113,7 @@ class EtcdEngine:
             timeout_ms=CALL_TIMEOUT_MS,
         )
         self._writing_snapshot = asyncio.Lock()
-        """Each snapshot deletes the parts of earlier ones, also of one that is being written."""
+        """Serializes snapshots, because each one deletes all earlier chunks, even those still being written."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._term_task: asyncio.Task[None] | None = None
         self._led_term: int | None = None
@@ -122,18 +126,21 @@ class EtcdEngine:
         self._about_etcd: tuple[tuple[str, str], ...] = ()
 
     def leadership(self) -> Leadership:
-        """The newest view; a local leadership ends here by the clock, not by a timer that may be late."""
+        """Return the current leadership, checking lease expiry directly because the timer may be late."""
         if self._feed.current.is_local and self._election.elected_term() is None:
             self._refresh()
         return self._feed.current
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
+        """See `Engine.observe_leadership`."""
         self._feed.observe(observer)
 
     def set_eligible(self, eligible: bool) -> None:
+        """See `Engine.set_eligible`."""
         self._election.set_eligible(eligible)
 
     def status(self) -> EngineStatus:
+        """Return the replica's status, including the last polled status of etcd."""
         leadership = self.leadership()
         candidates = self._election.candidates() if self._election.is_fresh else ()
         in_contact = self._election.in_contact and self._election.is_fresh
@@ -157,13 +164,17 @@ class EtcdEngine:
             cluster_id=self._cluster_id or "",
             unreachable=not in_contact,
             alarms=self._alarms,
-            needs="a majority of etcd's members has to run (etcdctl endpoint health --cluster), and a replica has to "
-            "reach them",
+            needs="a majority of etcd's members must be running (etcdctl endpoint health --cluster) and "
+            "reachable from a replica",
         )
 
     async def start(self) -> None:
-        """Join the cluster under the prefix, or found it. Raises EngineStartError if etcd refuses or cannot be reached,
-        directory and etcd belong to different clusters, or etcd's data went back."""
+        """Join or create the cluster under the configured prefix.
+
+        Raises:
+            EngineNotYetError: etcd is unreachable, or a TLS file is unusable.
+            EngineStartError: etcd rejected a request, was rolled back, or holds a different cluster than the directory.
+        """
         if self._state != "new":
             raise EngineStartError("an etcd engine starts only once: build a new one")
         self._state = "started"
@@ -186,13 +197,16 @@ class EtcdEngine:
             raise
 
     async def stop(self) -> None:
+        """Stop the engine and revoke its lease. See `Engine.stop`."""
         await self._shut_down(deregistration=True)
 
     async def wait_failed(self) -> EngineFailed:
+        """See `Engine.wait_failed`."""
         assert self._failure is not None, "start the engine first"
         return await await_shielded(self._failure)
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
+        """See `Engine.propose`."""
         if self._state != "started":
             raise NotApplied(f"the engine is {'not started' if self._state == 'new' else self._state}")
         if self._election.elected_term() is None or not self._proposer.is_open:
@@ -200,14 +214,20 @@ class EtcdEngine:
         return await self._proposer.propose(command, timeout_ms=timeout_ms)
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
-        """A linearizable read of the log's head, then waiting until it is applied here; no leader is needed."""
+        """Read the log head linearizably and wait until it is applied locally. This needs no leader."""
         if self._state != "started":
             raise ReadFailed(f"the engine is {'not started' if self._state == 'new' else self._state}")
         return await self._linearizable_reads.wait(timeout_ms=timeout_ms)
 
     async def write_snapshot(self) -> bool:
-        """Write a snapshot of the applied state. Returns False if this replica does not lead. Raises EtcdError if etcd
-        refuses or cannot be reached."""
+        """Write a snapshot of the applied state.
+
+        Returns:
+            False if this replica is not the leader.
+
+        Raises:
+            EtcdError: etcd is unreachable or rejected a request.
+        """
         async with self._writing_snapshot:
             term = self._led_term
             if term is None or not self.leadership().is_local:
@@ -223,13 +243,13 @@ class EtcdEngine:
     # Joining
 
     async def _join(self, known: DirectoryIdentity | None, *, timeout_ms: int) -> None:
-        """Check or found the cluster, restore the state, and begin to take part."""
+        """Join or create the cluster, restore the state, and start the background tasks."""
         self._cluster_id = await join_cluster(
             self._client, self._keys, self._directory, self.replica_id, known=known, timeout_ms=timeout_ms
         )
         previous_lease = self._directory.read_lease()
         if previous_lease:
-            # We hold the directory's lock, so its owner is gone; ending its lease spares us waiting for it.
+            # Holding the directory lock proves that the previous process is gone, so its lease can be revoked.
             await self._client.revoke_lease(previous_lease, timeout_ms=timeout_ms)
         await self._follower.load()
         self._spawn("log follower", self._follower.run())
@@ -238,7 +258,7 @@ class EtcdEngine:
         self._spawn("election watch", self._election.watch())
         self._spawn("reads", self._linearizable_reads.run())
         self._spawn("snapshots", self._write_snapshots())
-        self._spawn("figures of etcd", self._ask_etcd())
+        self._spawn("etcd status", self._ask_etcd())
 
     # Leading
 
@@ -260,7 +280,7 @@ class EtcdEngine:
         term = max(self._feed.current.term, leader[1] if leader else 0)
         known = leader[0] if leader is not None and self._election.is_fresh and leader[1] == term else None
         if known == self.replica_id and elected is None:
-            known = None  # our own leadership has run out, and who follows is not known yet
+            known = None  # our term has expired and the successor is not known yet
         self._feed.publish(Leadership(leader=known, term=term, is_local=self._led_term is not None))
 
     async def _start_term(self, term: int) -> None:
@@ -284,14 +304,14 @@ class EtcdEngine:
                             self._led_term = term
                         break
                 except (EtcdUnreachable, EtcdRejected) as error:
-                    logger.info("starting a term: %s", error)
+                    logger.info("cannot start the term, retrying: %s", error)
                 await asyncio.sleep(RETRY_PAUSE_S)
         finally:
             self._term_task = None
             asyncio.get_running_loop().call_soon(self._refresh)
 
     async def _deliver(self, entry: LogEntry) -> None:
-        """Apply a committed entry of this replica at once, without waiting for the watch."""
+        """Apply this replica's own committed entry without waiting for the watch."""
         if self._follower.offer(entry):
             return
         while True:
@@ -299,12 +319,11 @@ class EtcdEngine:
                 await self._follower.catch_up(entry.last_index)
                 return
             except (EtcdUnreachable, EtcdRejected) as error:
-                logger.info("reading what precedes our own entry: %s", error)
+                logger.info("cannot read earlier log entries, retrying: %s", error)
             await asyncio.sleep(RETRY_PAUSE_S)
 
     def _check_lag(self, index: int) -> None:
-        """At every look at the head: if nothing was applied since the last look though something is missing, read
-        the log, whatever the watch is doing."""
+        """Read the log directly if this replica is behind and the watch made no progress since the last poll."""
         self._follower.note_head(index)
         applied = self._follower.applied_index
         if index > applied and self._lagging_at == applied:
@@ -312,18 +331,18 @@ class EtcdEngine:
         self._lagging_at = applied
 
     async def _write_snapshots(self) -> None:
-        """While we lead: a snapshot after every `snapshot_commands` commands."""
+        """Write a snapshot every `snapshot_commands` commands while this replica is the leader."""
         while True:
             await self._follower.wait_for(self._follower.snapshot_index + self._settings.snapshot_commands)
             try:
                 if not await self.write_snapshot():
                     await self._follower.learn_snapshot()
             except (EtcdUnreachable, EtcdRejected) as error:
-                logger.warning("no snapshot written, will try again: %s", error)
+                logger.warning("cannot write a snapshot, retrying: %s", error)
             await asyncio.sleep(1)
 
     async def _ask_etcd(self) -> None:
-        """Keep asking etcd for its status, so that `status` can answer at once; the answer may be some seconds old."""
+        """Poll etcd's status in the background, so that `status` never blocks."""
         while True:
             try:
                 reply = await self._client.status(timeout_ms=CALL_TIMEOUT_MS)
@@ -339,12 +358,12 @@ class EtcdEngine:
                 self._about_etcd = (("etcd version", f"unknown: {error}"),)
             await asyncio.sleep(ETCD_POLL_S)
 
-    # Ending
+    # Shutdown
 
     def _spawn(
         self, name: str, work: Coroutine[None, None, None], tolerate: tuple[type[Exception], ...] = ()
     ) -> asyncio.Task[None]:
-        """Run `work`; if it raises, the engine stops itself, unless the error is of a tolerated type."""
+        """Run `work` in a task. Any exception not in `tolerate` fails the engine."""
         task = asyncio.get_running_loop().create_task(work, name=f"etcd engine {self.replica_id}: {name}")
         self._tasks.add(task)
 
@@ -362,23 +381,25 @@ class EtcdEngine:
         return task
 
     def _write_end(self, error: BaseException | None = None) -> None:
-        """Keep a restart from serving older data. The position counts after every error: a restore of etcd may show
-        only as another cluster id, as a wrong endpoint does."""
+        """Save the log position, so that a restart cannot serve older data.
+
+        This runs after every error, because a restored etcd may look the same as a wrong endpoint.
+        """
         if self._follower.applied_index or isinstance(error, RevisionRollback):
             self._directory.write_end(
                 self._follower.applied_index, str(error) if isinstance(error, RevisionRollback) else ""
             )
 
     def _fail(self, reason: str) -> None:
-        """Stop at once: nothing more is confirmed. `stop` is still due."""
+        """Fail the engine immediately. The owner must still call `stop`."""
         if self._state != "started" or self._failure is None:
             return
-        logger.critical("the etcd engine of replica %s stops itself: %s", self.replica_id, reason)
+        logger.critical("the etcd engine of replica %s failed: %s", self.replica_id, reason)
         self._end(f"failed: {reason}")
         self._failure.set_result(EngineFailed(reason))
 
     def _end(self, state: str) -> None:
-        """Stop leading and answering. Proposals under way end as unknown."""
+        """Step down and fail all requests. In-flight proposals get `OutcomeUnknown`."""
         self._state = state
         self._led_term = None
         if self._timer is not None:
@@ -390,7 +411,7 @@ class EtcdEngine:
         self._feed.publish(Leadership(leader=None, term=self._feed.current.term, is_local=False))
 
     async def _shut_down(self, *, deregistration: bool) -> None:
-        """Stop whatever runs. Without `deregistration` the lease stays behind, as after a crash."""
+        """Stop all tasks. Without `deregistration`, the lease is left to expire, as after a crash."""
         if self._state == "stopped":
             return
         if self._state == "started":

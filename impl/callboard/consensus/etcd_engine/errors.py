@@ -1,12 +1,13 @@
-"""Errors of calls to etcd, sorted by their meaning for the caller."""
+"""Errors raised by the etcd client."""
 
 from __future__ import annotations
 
 
 class EtcdError(Exception):
-    """Base of the client's errors.
+    """Base class for etcd client errors.
 
-    `may_have_run`: some attempt of the call may have taken effect in etcd, or may still do so.
+    Attributes:
+        may_have_run: Whether any attempt may have taken effect in etcd, or still could.
     """
 
     def __init__(self, message: str, *, may_have_run: bool = False) -> None:
@@ -15,26 +16,26 @@ class EtcdError(Exception):
 
 
 class EtcdUnreachable(EtcdError):
-    """No endpoint gave an answer in time."""
+    """No endpoint responded in time."""
 
 
 class EtcdRejected(EtcdError):
-    """etcd answered that it does not do this (permission, password, size, space, unknown lease)."""
+    """etcd rejected the request because of permissions, credentials, size, quota or an unknown lease."""
 
 
 class HistoryCompacted(EtcdError):
-    """The wanted revision is forgotten; read the present keys instead."""
+    """The requested revision was compacted. Read the current keys instead."""
 
 
 class WrongEtcd(EtcdError):
-    """An endpoint belongs to another etcd cluster than the others, or its data went back in time."""
+    """An endpoint belongs to a different etcd cluster, or its data was rolled back."""
 
 
 class RevisionRollback(WrongEtcd):
-    """etcd has lost writes that this replica has seen. Its data would issue versions and fences a second time."""
+    """etcd lost writes that this replica has seen. Continuing would reissue versions and fencing tokens."""
 
     def __init__(self, evidence: str) -> None:
         super().__init__(
-            f"{evidence}: its data went back, perhaps to a backup. Stop all replicas, and restore a backup of "
+            f"{evidence}: its data was rolled back, perhaps to a backup. Stop all replicas and restore a backup of "
             "callboard with empty data directories and a new --etcd-prefix"
         )

@@ -23,7 +23,7 @@ EntryObserver = Callable[[LogEntry, Sequence[object]], None]
 
 
 class LogFollower:
-    """Applies every committed command once, in order. Entries come from the watch, reads and own proposals."""
+    """Applies every committed command once, in order. Entries come from the watch, reads and local proposals."""
 
     def __init__(self, client: EtcdClient, keys: Keys, state_machine: StateMachine, on_entry: EntryObserver) -> None:
         self._client = client
@@ -31,7 +31,7 @@ class LogFollower:
         self._state_machine = state_machine
         self._on_entry = on_entry
         self.applied_index = 0
-        """Position of the last command that the machine has applied."""
+        """Position of the last command that the state machine has applied."""
         self._commit_index = 0
         self._revision = 0
         self._loading = asyncio.Lock()
@@ -41,15 +41,15 @@ class LogFollower:
 
     @property
     def commit_index(self) -> int:
-        """The newest position that this replica has heard of."""
+        """The highest position known to be committed."""
         return max(self._commit_index, self.applied_index)
 
     def note_head(self, index: int) -> None:
-        """The log reaches at least to `index`."""
+        """Record that the log is committed at least up to `index`."""
         self._commit_index = max(self._commit_index, index)
 
     def offer(self, entry: LogEntry) -> bool:
-        """Apply `entry` if it is the next one. False if entries before it are missing; old ones are ignored."""
+        """Apply `entry` if it is next, and ignore it if it is old. Return False if earlier entries are missing."""
         if entry.last_index <= self.applied_index:
             return True
         if entry.first_index != self.applied_index + 1:
@@ -63,11 +63,11 @@ class LogFollower:
         return True
 
     async def load(self) -> None:
-        """Read from etcd whatever is missing here: the snapshot, if the log does not reach back, then the log.
+        """Catch up by reading any newer snapshot and then the remaining log.
 
         Raises:
             EtcdError: etcd cannot be read.
-            CorruptRecord: a key holds what this engine never wrote, or log entries are missing.
+            CorruptRecord: A key has an invalid value, or log entries are missing.
         """
         async with self._loading:
             for _ in range(3):
@@ -79,8 +79,7 @@ class LogFollower:
         )
 
     async def catch_up(self, index: int) -> None:
-        """Wait until position `index` is applied here; read the log if the watch is slow to bring it. Raises EtcdError
-        or CorruptRecord, as `load` does."""
+        """Wait until `index` is applied, falling back to `load` if the watch is slow. Errors from `load` propagate."""
         self.note_head(index)
         while self.applied_index < index:
             progress = self._progress
@@ -92,13 +91,17 @@ class LogFollower:
                     await self.load()
 
     async def wait_for(self, index: int) -> None:
-        """Wait until position `index` is applied here, without asking for it."""
+        """Wait passively until `index` is applied."""
         while self.applied_index < index:
             await self._progress.wait()
 
     async def run(self) -> None:
-        """Follow the log for ever: watch, resume after disconnects, reload when etcd has compacted its history. Raises
-        CorruptRecord or WrongEtcd if going on would break the engine's promises."""
+        """Follow the log until cancelled, resuming after disconnects and reloading after compaction.
+
+        Raises:
+            CorruptRecord: A key has an invalid value, or log entries are missing.
+            WrongEtcd: An endpoint belongs to another cluster, or etcd was rolled back.
+        """
         while True:
             try:
                 await self._watch()
@@ -106,20 +109,25 @@ class LogFollower:
                 logger.info("%s; reading the log instead", error)
                 await self._reload()
             except EtcdUnreachable as error:
-                logger.debug("the watch of the log broke, will resume after revision %d: %s", self._revision, error)
+                logger.debug("the log watch failed, resuming after revision %d: %s", self._revision, error)
             except EtcdRejected as error:
-                logger.warning("etcd refuses the watch of the log, will ask again: %s", error)
+                logger.warning("etcd rejected the log watch, retrying: %s", error)
                 await asyncio.sleep(2)
             await asyncio.sleep(0.2)
 
     async def learn_snapshot(self) -> None:
-        """Find out up to where another replica has written a snapshot. Raises EtcdError or CorruptRecord."""
+        """Update `snapshot_index` from the manifest, which another replica may have written.
+
+        Raises:
+            EtcdError: etcd cannot be read.
+            CorruptRecord: The manifest is invalid.
+        """
         found = await read_manifest(self._client, self._keys, timeout_ms=LOAD_TIMEOUT_MS)
         if found is not None:
             self.snapshot_index = max(self.snapshot_index, found[0].index)
 
     async def _watch(self) -> None:
-        """One watch, from the first revision that was not seen yet, until it breaks."""
+        """Watch the log from the first unseen revision until the stream fails."""
         start, end = self._keys.log, end_of(self._keys.log)
         async with aclosing(self._client.watch(start, end, self._revision + 1, deletions=False)) as replies:
             async for reply in replies:
@@ -134,7 +142,7 @@ class LogFollower:
         try:
             await self.load()
         except (EtcdUnreachable, EtcdRejected) as error:
-            logger.warning("the log cannot be read, will try again: %s", error)
+            logger.warning("cannot read the log, retrying: %s", error)
 
     async def _load_snapshot(self) -> None:
         """Restore the newest snapshot if the log entries before it may be gone."""
@@ -144,19 +152,23 @@ class LogFollower:
         try:
             self._state_machine.restore(found.content)
         except ValueError as error:
-            raise CorruptRecord(f"the snapshot at position {found.manifest.index} is refused: {error}") from None
+            raise CorruptRecord(
+                f"the snapshot at position {found.manifest.index} cannot be restored: {error}"
+            ) from None
         self.applied_index = self.snapshot_index = found.manifest.index
         self._announce_progress()
 
     async def _load_log(self) -> bool:
-        """Read and apply all later entries, page by page. False if a position is missing.
+        """Read and apply the remaining entries, page by page.
 
-        Keys rise with positions and entries are never changed, so that everything committed up to the revision of
-        the last page has been read when there is no further page.
+        Entries are immutable and sorted by position, so the last page completes the log up to that page's revision.
+
+        Returns:
+            False if the log has a gap.
         """
         while True:
             start = self._keys.entry(self.applied_index + 1)
-            # With the largest batches (1 MiB) an answer with 32 stays within the message limit of the client.
+            # 32 entries of the maximum size (1 MiB) fit within the client's message limit.
             page = await self._client.range(start, end_of(self._keys.log), limit=32, timeout_ms=LOAD_TIMEOUT_MS)
             for kv in page.kvs:
                 if not self.offer(decode(LogEntry, kv.key, kv.value)):

@@ -7,7 +7,7 @@
 ``<prefix>/head``                      position and token of the newest log entry; every append compares and raises it
 ``<prefix>/log/<position>``            one log entry: commands at consecutive positions from <position> on
 ``<prefix>/snapshot``                  the manifest of the newest complete snapshot
-``<prefix>/chunks/<snapshot>/<n>``     its parts
+``<prefix>/chunks/<snapshot>/<n>``     the snapshot's chunks
 =====================================  ============================================================================
 """
 
@@ -25,7 +25,7 @@ RecordT = TypeVar("RecordT")
 
 
 class CorruptRecord(Exception):
-    """A key holds bytes that this engine never wrote."""
+    """A key holds a value that this engine cannot have written."""
 
 
 @frozen
@@ -38,7 +38,7 @@ class EtcdIdentity:
 
 @frozen
 class Candidate:
-    """A replica that wants to lead, or leads."""
+    """A replica that takes part in the election."""
 
     replica_id: str
     lease_id: int
@@ -53,17 +53,22 @@ class Head:
     token: bytes
 
     def check(self, applied_before: int) -> None:
-        """Raise RevisionRollback if the log ends before what this replica had applied when it asked for this head.
-        etcd's revision need not show that: other programs raise it, and so does a restore with --bump-revision."""
+        """Check that the log reaches `applied_before`, the position applied before this head was requested.
+
+        etcd's revision can hide a rollback, because other clients and a restore with --bump-revision increase it.
+
+        Raises:
+            RevisionRollback: The log is shorter.
+        """
         if self.index < applied_before:
             raise RevisionRollback(f"etcd's log ends at position {self.index}, but {applied_before} was applied here")
 
 
 @frozen
 class LogEntry:
-    """Commands that were committed by one transaction, at positions `first_index` and following.
+    """The commands committed by one transaction, at consecutive positions from `first_index`.
 
-    `token` is unique to the attempt to commit them: reading it back tells whose entry took the position.
+    `token` is unique to the batch, so a proposer can read the entry back to learn whether its batch committed.
     """
 
     first_index: int
@@ -78,7 +83,7 @@ class LogEntry:
 
 @frozen
 class Manifest:
-    """A complete snapshot: state after position `index`, in `chunks` parts under `name`."""
+    """Describes a complete snapshot at position `index`, stored in `chunks` chunks under `name`."""
 
     index: int
     name: str
@@ -88,20 +93,26 @@ class Manifest:
 
 
 FORMAT = 3
-"""Version of the layout. A replica refuses a prefix with another one."""
+"""The layout version. Replicas reject a prefix with any other version."""
 
 
 def encode(record: EtcdIdentity | Candidate | Head | LogEntry | Manifest) -> bytes:
-    """The record's bytes, as `decode` reads them."""
+    """Encode a record as an etcd value."""
     return msgspec.msgpack.encode(record)
 
 
 def decode(kind: type[RecordT], key: bytes, value: bytes) -> RecordT:
-    """The record of type `kind` in `value`. Raises CorruptRecord, naming the key."""
+    """Return the record of type `kind` encoded in `value`.
+
+    Raises:
+        CorruptRecord: The value is invalid. The message includes `key`.
+    """
     try:
         return msgspec.msgpack.decode(value, type=kind)
     except msgspec.MsgspecError as error:
-        raise CorruptRecord(f"etcd key {key.decode(errors='replace')} holds no {kind.__name__}: {error}") from None
+        raise CorruptRecord(
+            f"etcd key {key.decode(errors='replace')} is not a valid {kind.__name__}: {error}"
+        ) from None
 
 
 def compute_checksum(snapshot: bytes) -> bytes:
@@ -110,9 +121,9 @@ def compute_checksum(snapshot: bytes) -> bytes:
 
 
 class Keys:
-    """Key names under one prefix: see the module's table. Numbers are padded, so that etcd's byte order is their order.
+    """Builds the keys under one prefix. Numbers are zero-padded so that they sort correctly.
 
-    With `end_of`, `everything`, `election`, `log` and `chunks` are ranges of keys.
+    `everything`, `election`, `log` and `chunks` are key prefixes. Use `end_of` to get their range ends.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -129,25 +140,26 @@ class Keys:
         return f"{self.prefix}/{name}".encode()
 
     def replica(self, replica_id: str) -> bytes:
-        """The replica's record of having joined."""
+        """Return the key that records a replica's membership."""
         return self._key(f"replicas/{replica_id}")
 
     def candidate(self, replica_id: str) -> bytes:
+        """Return a replica's election key."""
         return self._key(f"election/{replica_id}")
 
     def entry(self, index: int) -> bytes:
-        """The log entry whose first position is `index`."""
+        """Return the key of the log entry that starts at `index`."""
         return self._key(f"log/{index:020d}")
 
     def chunk(self, name: str, number: int) -> bytes:
-        """Part `number` of the snapshot `name`."""
+        """Return the key of one snapshot chunk."""
         return self._key(f"chunks/{name}/{number:06d}")
 
     def snapshot_chunks(self, name: str) -> bytes:
-        """Start of all parts of the snapshot `name`."""
+        """Return the key prefix of a snapshot's chunks."""
         return self._key(f"chunks/{name}/")
 
 
 def end_of(start: bytes) -> bytes:
-    """The end of the range of all keys that start with `start` (which ends in '/')."""
+    """Return the range end for a key prefix that ends in '/'."""
     return start[:-1] + bytes([start[-1] + 1])

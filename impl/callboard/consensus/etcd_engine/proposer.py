@@ -1,10 +1,9 @@
-"""Commits a leader's commands in etcd: many in one transaction, and one transaction at a time.
+"""Commits the leader's commands to etcd in batches, one transaction at a time.
 
-A transaction compares the leader's candidacy (the fence) and the head's last change, then writes one log entry and
-the new head. Because of the second comparison it succeeds at most once however often it is sent, and when it failed
-for another reason than its own success, no earlier sending of it can succeed any more: the head never returns to
-an earlier revision, nor a candidacy to an earlier term. So after any doubt the same transaction is simply sent again,
-and the entry that is then found at its position tells the outcome.
+Each transaction checks the leader's election key (the fence) and the head's revision, then writes one log entry and the
+new head. The head check lets it succeed at most once, however often it is sent. Once a check fails, no earlier attempt
+can succeed later either, because revisions and terms never decrease. An in-doubt transaction is therefore simply
+resent, and the entry found at its position reveals the outcome.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ SEND_PAUSE_S = 0.1
 
 @frozen
 class LeaderTerm:
-    """A term of this replica as leader: its fence, and the head as it is now."""
+    """This replica's term as leader, with its fence and the current log head."""
 
     fence: Fence
     head: Head
@@ -69,7 +68,7 @@ class _Verdict:
     committed: bool
     head_revision: int = 0
     rejection: OutcomeUnknown | None = None
-    """Why the outcome cannot be known; None with `committed` False means that the entry surely never commits."""
+    """Set if the outcome cannot be determined. Otherwise an uncommitted entry will definitely never commit."""
 
 
 class EtcdProposer:
@@ -87,7 +86,7 @@ class EtcdProposer:
     ) -> None:
         self._client = client
         self._rejected = ""
-        """Why the transaction in doubt cannot be settled, if etcd has said so."""
+        """The etcd error that is blocking resolution of the in-doubt transaction, if any."""
         self._keys = keys
         self._limits = limits
         self._batch_bytes = batch_bytes
@@ -107,31 +106,32 @@ class EtcdProposer:
         return self._leader_term is not None
 
     def open(self, leader_term: LeaderTerm) -> None:
-        """Accept proposals in this term. Only when `settled`: no earlier transaction is in doubt."""
+        """Start accepting proposals for this term. The caller must wait for `settled` first."""
         assert self.settled.is_set(), "an earlier transaction is still in doubt"
         self._leader_term = leader_term
 
     def close(self) -> None:
-        """Refuse all that is not sent yet. A transaction under way goes on until its outcome is known."""
+        """Reject all unsent proposals. An in-flight transaction continues until its outcome is known."""
         self._leader_term = None
         waiting, self._queue = self._queue, {}
         for proposal in waiting.values():
             fail(proposal.done, NotLeader(self._leader()))
 
     def abandon(self, why: str) -> None:
-        """Fail all proposals at the engine's end. The outcome of those under way stays unknown."""
+        """Fail all proposals at shutdown. In-flight ones get `OutcomeUnknown`."""
         self.close()
         if self._batch is not None:
-            self._batch.reject(OutcomeUnknown(f"{why} while the command was under way"))
+            self._batch.reject(OutcomeUnknown(f"{why} while the command was in flight"))
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
+        """Queue a command for the next batch and wait for its result. See `Engine.propose`."""
         if self._leader_term is None:
             raise NotLeader(self._leader())
         if len(command) > self._limits.command_bytes:
             raise NotApplied(f"the command has {len(command)} bytes, the limit is {self._limits.command_bytes}")
         under_way = len(self._batch.proposals) if self._batch else 0
         if len(self._queue) + under_way >= self._limits.pending_proposals:
-            raise QueueFull(f"{self._limits.pending_proposals} proposals wait already")
+            raise QueueFull(f"{self._limits.pending_proposals} proposals are already pending")
         self._number += 1
         number, proposal = self._number, _Proposal(command, asyncio.get_running_loop().create_future())
         self._queue[number] = proposal
@@ -145,7 +145,7 @@ class EtcdProposer:
             proposal.done.cancel()
         if was_sent:
             raise OutcomeUnknown(f"no outcome within {timeout_ms} ms; the command was sent to etcd")
-        raise NotApplied(f"not sent within {timeout_ms} ms: {self._rejected or 'etcd is slow or out of reach'}")
+        raise NotApplied(f"not sent within {timeout_ms} ms: {self._rejected or 'etcd is slow or unreachable'}")
 
     def on_entry(self, entry: LogEntry, results: Sequence[object]) -> None:
         """Report the results of an applied entry to its proposals, if this replica has proposed it."""
@@ -153,7 +153,7 @@ class EtcdProposer:
             self._batch.accept(results)
 
     async def run(self) -> None:
-        """Commit batch after batch, for ever."""
+        """Commit batches until cancelled."""
         while True:
             await self._work.wait()
             self._batch = self._take()
@@ -166,7 +166,7 @@ class EtcdProposer:
             self.settled.set()
 
     def _take(self) -> _Batch | None:
-        """The next proposals that fit into one entry."""
+        """Dequeue as many proposals as fit in one entry."""
         if self._leader_term is None or not self._queue:
             return None
         chosen: list[_Proposal] = []
@@ -193,18 +193,18 @@ class EtcdProposer:
                 break
             except EtcdRejected as error:
                 if not (doubt or error.may_have_run):
-                    batch.reject(NotApplied(f"etcd refused: {error}"))
+                    batch.reject(NotApplied(f"etcd rejected the write: {error}"))
                     return
                 doubt = True
                 if not self._rejected:
-                    logger.warning("a transaction in doubt cannot be settled yet: %s", error)
-                self._rejected = f"etcd refuses to settle an earlier transaction: {error}"
+                    logger.warning("cannot resolve an in-doubt transaction yet: %s", error)
+                self._rejected = f"etcd rejected the retry of an earlier transaction: {error}"
             except EtcdUnreachable as error:
                 doubt = True
-                logger.info("a transaction is in doubt, will send it again: %s", error)
+                logger.info("a transaction's outcome is unknown, retrying: %s", error)
             await asyncio.sleep(SEND_PAUSE_S)
         if not verdict.committed:
-            # Whatever made it fail, this term's idea of the head is out of date: start a new term, if elected.
+            # Whatever the cause, the cached head is stale. The engine restarts the term if it is still elected.
             batch.reject(verdict.rejection or NotLeader(self._leader()))
             self.close()
             return
@@ -212,7 +212,7 @@ class EtcdProposer:
             head = Head(index=batch.entry.last_index, token=batch.entry.token)
             self._leader_term = LeaderTerm(batch.leader_term.fence, head, verdict.head_revision)
         await self._deliver(batch.entry)
-        batch.reject(OutcomeUnknown("committed, but a snapshot took the place of its result"))
+        batch.reject(OutcomeUnknown("committed, but the result is unavailable after loading a snapshot"))
 
     async def _send(self, batch: _Batch) -> rpc.TxnResponse:
         entry, leader_term = batch.entry, batch.leader_term
@@ -226,7 +226,7 @@ class EtcdProposer:
                 timeout_ms=2000,
             )
         except EtcdRejected as error:
-            if "database space exceeded" in str(error):  # etcd also says so after it has applied the transaction
+            if "database space exceeded" in str(error):  # etcd can report this even after applying the transaction
                 never = compare_modified(self._keys.head, -1)
                 reply = await self._client.txn([never], [], reads, timeout_ms=2000)
                 if self._determine_outcome(batch, reply).committed:
@@ -234,7 +234,7 @@ class EtcdProposer:
             raise
 
     def _determine_outcome(self, batch: _Batch, reply: rpc.TxnResponse) -> _Verdict:
-        """Find the outcome of a batch in etcd's answer to its last attempt."""
+        """Determine a batch's outcome from etcd's response to the last attempt."""
         if reply.succeeded:
             return _Verdict(committed=True, head_revision=reply.header.revision)
         at_position, at_head = (response.response_range.kvs for response in reply.responses)

@@ -1,6 +1,6 @@
-"""Confirms reads: reads the newest log position from etcd, which needs a quorum, and waits until it is applied here.
+"""Linearizable reads: fetch the log head with a quorum read, then wait until it is applied locally.
 
-Calls that overlap share one read, which starts after all of them: `wait` always joins the *next* read.
+Concurrent callers share one read. `wait` always joins the *next* read, so that it starts after the call did.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RETRY_PAUSE_S = 0.05
 
 
 class LinearizableReads:
-    """The confirmed reads of one replica."""
+    """Batches one replica's linearizable reads."""
 
     def __init__(self, client: EtcdClient, keys: Keys, election: Election, follower: LogFollower) -> None:
         self._client = client
@@ -32,7 +32,7 @@ class LinearizableReads:
 
     async def wait(self, *, timeout_ms: int) -> int:
         """See `Engine.read_barrier`."""
-        failure = "no read of the log's head was answered"
+        failure = "no response to reading the log head"
         try:
             async with TimeLimit(timeout_ms / 1000):
                 while True:
@@ -56,8 +56,12 @@ class LinearizableReads:
             fail(waiting, EtcdUnreachable(why))
 
     async def run(self) -> None:
-        """Read the head for waiting reads, for ever. Raises CorruptRecord or WrongEtcd if going on would break the
-        engine's promises."""
+        """Serve waiting reads until cancelled.
+
+        Raises:
+            CorruptRecord: A key has an invalid value.
+            WrongEtcd: An endpoint belongs to another cluster, or etcd was rolled back.
+        """
         while True:
             await self._wanted.wait()
             self._wanted.clear()
@@ -69,7 +73,7 @@ class LinearizableReads:
             except (EtcdUnreachable, EtcdRejected) as error:
                 fail(waiting, error)
             finally:
-                fail(waiting, EtcdUnreachable("the engine stops"))
+                fail(waiting, EtcdUnreachable("the engine is stopping"))
 
     def _join_next(self) -> asyncio.Future[int]:
         if self._next is None:
@@ -85,6 +89,6 @@ class LinearizableReads:
         kvs = reply.responses[1].response_range.kvs
         if not kvs:
             raise WrongEtcd(
-                f"etcd has no head under prefix {self._keys.prefix} any more: its data went back or is gone"
+                f"etcd has no log head under prefix {self._keys.prefix}: its data was rolled back or deleted"
             )
         return decode(Head, kvs[0].key, kvs[0].value).index

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 from attrs import field, frozen
 from attrs.validators import ge, le
+from typing_extensions import override
 
 from callboard.consensus.interface import Engine, EngineNotYetError, EngineSettings, StateMachine, flag
 from callboard.transport.tls import ClientTlsFiles
@@ -20,47 +21,46 @@ class EtcdSettings(EngineSettings):
     name: ClassVar[str] = "etcd"
 
     endpoints: str = field(
-        default="", metadata=flag("--etcd-endpoints", "With --engine etcd: comma-separated host:port of its members.")
+        default="", metadata=flag("--etcd-endpoints", "Comma-separated etcd host:port list, for --engine etcd.")
     )
-    prefix: str = field(default="/callboard", metadata=flag("--etcd-prefix", "Keys of this cluster in etcd."))
-    user: str = field(default="", metadata=flag("--etcd-user", "User name for etcd's authentication."))
+    prefix: str = field(default="/callboard", metadata=flag("--etcd-prefix", "etcd key prefix for this cluster."))
+    user: str = field(default="", metadata=flag("--etcd-user", "User name for etcd authentication."))
     password_file: Path | None = field(
-        default=None, metadata=flag("--etcd-password-file", "File with that user's password.")
+        default=None, metadata=flag("--etcd-password-file", "File containing the etcd user's password.")
     )
     ca_file: Path | None = field(
-        default=None, metadata=flag("--etcd-ca-file", "Authorities of etcd's certificates; turns TLS to etcd on.")
+        default=None, metadata=flag("--etcd-ca-file", "CA certificates for verifying etcd. Enables TLS to etcd.")
     )
     cert_file: Path | None = field(default=None, metadata=flag("--etcd-cert-file", "Client certificate for etcd."))
-    key_file: Path | None = field(default=None, metadata=flag("--etcd-key-file", "Its key."))
+    key_file: Path | None = field(default=None, metadata=flag("--etcd-key-file", "Private key for --etcd-cert-file."))
     lease_ms: int = field(
-        default=2000,
-        metadata=flag("--etcd-lease", "Time after which a leader that cannot reach etcd has stopped leading."),
+        default=2000, metadata=flag("--etcd-lease", "A leader that cannot reach etcd steps down within this time.")
     )
     compact_history: bool = field(
         default=True,
         metadata=flag(
             "--etcd-compact-history",
-            "Compact etcd's history after snapshots. Turn it off where others use the same etcd.",
+            "Compact etcd's history after snapshots. Disable if other applications share the etcd cluster.",
         ),
     )
 
     attempt_timeout_ms: int = field(default=500, validator=ge(50))
-    """How long one endpoint has to answer before the next one is tried."""
+    """How long one endpoint has to respond before the next one is tried."""
     start_timeout_ms: int = field(default=10_000, validator=ge(100))
     batch_bytes: int = field(default=256 * 1024, validator=[ge(64 * 1024), le(1024 * 1024)])
-    """Commands per transaction, by size; etcd's default request limit is 1.5 MiB."""
+    """Maximum size of the commands in one transaction. etcd's default request limit is 1.5 MiB."""
     snapshot_commands: int = field(default=10_000, validator=ge(1))
-    """The leader writes a snapshot after so many commands, then deletes the log before it."""
+    """The number of commands between snapshots. Each snapshot truncates the log."""
     snapshot_chunk_bytes: int = field(default=512 * 1024, validator=[ge(1024), le(1024 * 1024)])
 
     def __attrs_post_init__(self) -> None:
-        """Raises ValueError naming the flag."""
+        """Validate the flags, raising a ValueError that names the invalid one."""
         if (self.cert_file or self.key_file) and not self.ca_file:
             raise ValueError("--etcd-cert-file, --etcd-key-file and TLS to etcd need --etcd-ca-file")
         if not self.endpoints:
             raise ValueError("--engine etcd needs --etcd-endpoints, the host:port of etcd's members")
         if self.lease_ms not in range(1000, 60_001, 1000):  # etcd counts in seconds
-            raise ValueError(f"--etcd-lease {self.lease_ms / 1000:g}s: whole seconds from 1s to 1m are allowed")
+            raise ValueError(f"--etcd-lease {self.lease_ms / 1000:g}s: must be whole seconds from 1s to 1m")
         if bool(self.user) != bool(self.password_file):
             raise ValueError("--etcd-user and --etcd-password-file: give both or neither")
         if not self.prefix.startswith("/") or self.prefix.endswith("/") or len(self.prefix) > 200:
@@ -68,12 +68,12 @@ class EtcdSettings(EngineSettings):
             raise ValueError(f"--etcd-prefix {self.prefix!r} {text}")
         exposed = find_exposed_host(parse_host_port(address)[0] for address in self.addresses)
         if exposed is not None and self.client_tls is None and not self.allow_plaintext:
-            text = "give --etcd-ca-file, or --raft-allow-plaintext"
-            raise ValueError(f"etcd host {exposed} is not this computer alone: {text}")
+            text = "set --etcd-ca-file for TLS, or --raft-allow-plaintext"
+            raise ValueError(f"etcd host {exposed} is not a loopback address: {text}")
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """host:port of etcd's members, tried in this order. Raises ValueError."""
+        """The endpoints as host:port, in failover order. Raises ValueError if one is malformed."""
         return parse_host_ports(self.endpoints)
 
     @property
@@ -82,7 +82,11 @@ class EtcdSettings(EngineSettings):
         return ClientTlsFiles(self.ca_file, self.cert_file, self.key_file) if self.ca_file else None
 
     def read_password(self) -> str | None:
-        """Read the password. Raises EngineNotYetError."""
+        """Return the password, or None if no password file is configured.
+
+        Raises:
+            EngineNotYetError: The file cannot be read.
+        """
         if self.password_file is None:
             return None
         try:
@@ -91,7 +95,8 @@ class EtcdSettings(EngineSettings):
             text = f"--etcd-password-file: cannot read {self.password_file}: {error.strerror}"
             raise EngineNotYetError(text) from None
 
+    @override
     def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> Engine:
-        from callboard.consensus.etcd_engine.engine import EtcdEngine  # which imports this module
+        from callboard.consensus.etcd_engine.engine import EtcdEngine  # avoids an import cycle
 
         return EtcdEngine(state_machine, replica_id=replica_id, settings=self)

@@ -14,12 +14,12 @@ from callboard.protos.generated import etcd_rpc_pb2 as rpc
 logger = logging.getLogger(__name__)
 
 DELETE_POSITIONS = 2000
-"""Log positions per deleting transaction, so that none holds etcd up for long."""
+"""Log positions deleted per transaction, to avoid blocking etcd for long."""
 
 
 @frozen
 class EtcdSnapshot:
-    """A manifest and the bytes that belong to it. `revision` is where the manifest was written."""
+    """A snapshot's manifest and content, and the revision at which the manifest was written."""
 
     manifest: Manifest
     content: bytes
@@ -27,11 +27,11 @@ class EtcdSnapshot:
 
 
 async def read_manifest(client: EtcdClient, keys: Keys, *, timeout_ms: int) -> tuple[Manifest, int] | None:
-    """The manifest of the newest complete snapshot and the revision of its writing, or None.
+    """Return the latest snapshot's manifest and its revision, or None.
 
     Raises:
         EtcdError: etcd cannot be read.
-        CorruptRecord: it is no manifest.
+        CorruptRecord: The manifest is invalid.
     """
     reply = await client.range(keys.manifest, timeout_ms=timeout_ms)
     if not reply.kvs:
@@ -40,11 +40,11 @@ async def read_manifest(client: EtcdClient, keys: Keys, *, timeout_ms: int) -> t
 
 
 async def read_snapshot(client: EtcdClient, keys: Keys, *, newer_than: int, timeout_ms: int) -> EtcdSnapshot | None:
-    """The newest complete snapshot if its position is above `newer_than`, else None.
+    """Return the latest snapshot if its position is above `newer_than`, otherwise None.
 
     Raises:
         EtcdError: etcd cannot be read.
-        CorruptRecord: parts are missing or changed.
+        CorruptRecord: Chunks are missing or corrupt.
     """
     for _ in range(5):
         found = await read_manifest(client, keys, timeout_ms=timeout_ms)
@@ -58,19 +58,19 @@ async def read_snapshot(client: EtcdClient, keys: Keys, *, newer_than: int, time
         content = b"".join(parts)
         if len(content) == manifest.size and compute_checksum(content) == manifest.sha256:
             return EtcdSnapshot(manifest, content, revision)
-        # A newer snapshot replaced it while we read: look again. If not, it is damaged.
+        # Retry, because a newer snapshot may have replaced this one during the read.
     raise CorruptRecord(f"the snapshot {manifest.name} under {keys.prefix} is incomplete or damaged")
 
 
 @frozen
 class Fence:
-    """A leader's proof: the key of its candidacy and the revision at which that key came to exist."""
+    """Proof of leadership: the leader's election key and its create revision."""
 
     key: bytes
     term: int
 
     def compare(self) -> rpc.Compare:
-        """True in a transaction as long as this leader leads."""
+        """Build a transaction condition that holds only during this leader's term."""
         return compare_create(self.key, self.term)
 
 
@@ -85,8 +85,14 @@ class SnapshotWriter:
         self._timeout_ms = timeout_ms
 
     async def write(self, fence: Fence, index: int, content: bytes) -> bool:
-        """Make `content` the snapshot at position `index`. False if the fence failed: somebody else leads. Raises
-        EtcdError if etcd cannot be reached or refuses; the older snapshot is still in force."""
+        """Write `content` as the snapshot at position `index`.
+
+        Returns:
+            False if this replica is no longer the leader.
+
+        Raises:
+            EtcdError: etcd is unreachable or rejected a request. The manifest still names a complete snapshot.
+        """
         previous = await read_manifest(self._client, self._keys, timeout_ms=self._timeout_ms)
         if previous is not None and previous[0].index >= index:
             return True
@@ -101,31 +107,33 @@ class SnapshotWriter:
         )
         unchanged = compare_modified(self._keys.manifest, previous[1] if previous else 0)
         if not await self._write_fenced(fence, put(self._keys.manifest, encode(manifest)), unchanged):
-            # Either not ours to write, or our own first attempt succeeded and its answer was lost.
+            # Either leadership was lost, or an earlier attempt succeeded and its response was lost.
             present = await read_manifest(self._client, self._keys, timeout_ms=self._timeout_ms)
             if present is None or present[0] != manifest:
                 return False
         return await self._clear(fence, manifest, previous)
 
     async def _clear(self, fence: Fence, manifest: Manifest, previous: tuple[Manifest, int] | None) -> bool:
-        """Delete log entries and parts of snapshots that nobody needs any more, then compact.
+        """Delete obsolete log entries and chunks, then compact.
 
-        History is compacted up to the previous snapshot only: a follower that lags less than one snapshot
-        keeps its watch.
+        Compaction stops at the previous snapshot, so that a slightly lagging follower keeps its watch.
+
+        Returns:
+            False if this replica is no longer the leader.
         """
         first = previous[0].index if previous else 0
         for start in range(first, manifest.index, DELETE_POSITIONS):
             stop = min(start + DELETE_POSITIONS, manifest.index)
             if not await self._write_fenced(fence, delete(self._keys.entry(0), self._keys.entry(stop + 1))):
                 return False
-        # Only what sorts before this snapshot: an attempt that was given up may reach etcd after the next snapshot.
+        # Delete only older chunks, because a timed-out attempt may reach etcd after the next snapshot.
         if not await self._write_fenced(fence, delete(self._keys.chunks, self._keys.snapshot_chunks(manifest.name))):
             return False
         if self._compact and previous is not None:
             try:
                 await self._client.compact(previous[1], timeout_ms=self._timeout_ms)
             except EtcdRejected as error:
-                logger.warning("etcd refuses to compact its history; let it compact by itself: %s", error)
+                logger.warning("cannot compact etcd's history; enable auto-compaction in etcd: %s", error)
         return True
 
     async def _write_fenced(self, fence: Fence, operation: rpc.RequestOp, *conditions: rpc.Compare) -> bool:

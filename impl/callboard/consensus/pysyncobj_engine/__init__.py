@@ -1,5 +1,7 @@
-"""The `pysyncobj` engine: transport, journal and serializer are ours, and `guards.py` closes PySyncObj's defects from
-outside. The library, version 0.3.17, keeps elections, replication and the counting of commits.
+"""The embedded Raft engine, built on PySyncObj 0.3.17.
+
+The library handles elections, replication and commit tracking. callboard supplies the transport, journal and
+serializer, and works around the defects listed in DEFECTS.md.
 
 Read from the outside in: `engine` (asyncio), `transport` (links between replicas), `identity` (of data directories),
 `core` (one replica, synchronous), `guards` (checks each message), `raft_library` (the library), and below it `journal`,

@@ -1,7 +1,7 @@
-"""Messages between replicas: explicit records in MessagePack, checked field by field when they arrive.
+"""The messages between replicas, as MessagePack records that are validated on receipt.
 
-The library hands Python dictionaries to its transport and would pickle them. Nothing here can name a class or a
-function: a payload either is one of the records below, with values in range, or `BadMessage` is raised.
+These replace the library's pickled dictionaries. A payload cannot reference a class or function: it either decodes to
+one of the records below, with all values in range, or raises `BadMessage`.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ import msgspec
 from msgspec import Meta
 
 LARGEST = 2**62
-"""No index or term ever reaches this; a larger number on the wire is nonsense."""
+"""An upper bound for indexes and terms. Larger values on the wire are invalid."""
 
 Index: TypeAlias = Annotated[int, Meta(ge=1, le=LARGEST)]
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=LARGEST)]
 Entry: TypeAlias = tuple[Annotated[bytes, Meta(min_length=1)], Index, Count]
-"""(command with its kind in the first byte, index, term): the library's order."""
+"""(command, index, term), in the library's order. The command's first byte is its kind."""
 
 
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError)
-"""The errors that decoding arbitrary bytes may raise (ValueError for bytes that are no UTF-8)."""
+"""The errors that decoding arbitrary bytes may raise (ValueError for invalid UTF-8)."""
 
 
 class BadMessage(ValueError):
-    """No replica of this version sends these bytes. Close the link on which they came."""
+    """A peer sent an invalid message. The link should be closed."""
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -41,13 +41,13 @@ class RequestVote(_Record, frozen=True, tag="vote?"):
 
 
 class Vote(_Record, frozen=True, tag="vote!"):
-    """The vote was given."""
+    """A vote granted in `term`."""
 
     term: Index
 
 
 class RequestPreVote(_Record, frozen=True, tag="prevote?"):
-    """A follower asks whether a peer would vote for it in `term`. No replica changes its term for that."""
+    """A follower asks whether a peer would vote for it in `term`. This changes no replica's term."""
 
     term: Index
     last_index: Index
@@ -55,7 +55,7 @@ class RequestPreVote(_Record, frozen=True, tag="prevote?"):
 
 
 class PreVote(_Record, frozen=True, tag="prevote!"):
-    """The answer for `asked` term; `term` is the answering replica's own."""
+    """The response to a pre-vote for term `asked`. `term` is the responder's current term."""
 
     asked: Index
     term: Count
@@ -76,7 +76,7 @@ class Append(_Record, frozen=True, tag="append"):
 
 
 class SnapshotChunk(_Record, frozen=True, tag="snapshot"):
-    """Bytes of the leader's snapshot at `index`, starting at `offset`. Empty and not last: a heartbeat."""
+    """Part of the leader's snapshot at `index`, starting at `offset`. An empty non-final chunk is a heartbeat."""
 
     sequence: Count
     term: Index
@@ -90,7 +90,7 @@ class SnapshotChunk(_Record, frozen=True, tag="snapshot"):
 
 
 class Acknowledge(_Record, frozen=True, tag="ack"):
-    """A follower's durable answer in `term` to the message that carried `sequence`."""
+    """A follower's response to message `sequence`, sent only after its journal is synced."""
 
     sequence: Count
     term: Index
@@ -100,7 +100,7 @@ class Acknowledge(_Record, frozen=True, tag="ack"):
 
 
 class ReadIndex(_Record, frozen=True, tag="barrier?"):
-    """A follower asks the leader to confirm its leadership after now."""
+    """A follower asks the leader to confirm its leadership for a linearizable read."""
 
     number: Count
 
@@ -113,13 +113,13 @@ class ReadIndexReply(_Record, frozen=True, tag="barrier!"):
 
 
 class Eligibility(_Record, frozen=True, tag="eligible"):
-    """Whether the sender should lead. On a new link it should, until it says otherwise."""
+    """Whether the sender is eligible to lead. Peers are assumed eligible on a new link."""
 
     eligible: bool
 
 
 class TimeoutNow(_Record, frozen=True, tag="timeout"):
-    """The leader of `term` has stepped down. `successor`: whether the receiver should campaign first."""
+    """The leader of `term` has stepped down. If `successor` is set, the receiver should campaign first."""
 
     term: Index
     successor: bool
@@ -144,17 +144,20 @@ _decoder = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The payload of one frame."""
+    """Encode a message as a frame payload."""
     return _encoder.encode(message)
 
 
 def decode(payload: bytes) -> Message:
-    """The record in `payload`. Raises BadMessage for what is no record, a value out of range, or entries that do not
-    follow each other."""
+    """Return the message encoded in `payload`.
+
+    Raises:
+        BadMessage: The payload is malformed, a value is out of range, or the entries are not consecutive.
+    """
     try:
         message: Message = _decoder.decode(payload)
     except DECODE_ERRORS as error:
-        raise BadMessage(f"not a message of a replica: {error}") from error
+        raise BadMessage(f"invalid Raft message: {error}") from error
     if isinstance(message, Append):
         _check_entries(message)
     return message
@@ -173,6 +176,6 @@ def _check_entries(message: Append) -> None:
 
 
 KIND_COMMAND = b"\x00"
-"""First byte of an entry that the state machine applies; the library's own number."""
+"""The first byte of a state machine command, as defined by the library."""
 KIND_NOTHING = b"\x01"
-"""First byte of an entry without effect: a new leader's first, and confirmed reads."""
+"""The first byte of a no-op entry, used by new leaders and for linearizable reads."""

@@ -1,7 +1,7 @@
-"""Connects the guarded library of one replica with its journal, its snapshots and its state machine.
+"""Connects one replica's guarded Raft library to its journal, snapshots and state machine.
 
-The core is synchronous. Its caller delivers messages (`receive`), lets time pass (`tick`), and ends each batch of
-messages with `flush`, which syncs the journal and then sends the answers.
+The core is synchronous. The caller delivers messages with `receive` and advances time with `tick`. After each batch of
+messages, `flush` syncs the journal and then sends the responses.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ class JoinState:
 
     floor_index: int
     finished: Callable[[], None]
-    """Called once, when everything that makes it a full member is durable."""
+    """Called once, after the entries and vote required for full membership are durable."""
 
 
 class Core:
-    """See the module's docstring. After a failure every call raises the same `EngineFailed`."""
+    """One replica's synchronous Raft core. After a failure, driving it raises the same `EngineFailed` again."""
 
     def __init__(
         self,
@@ -98,15 +98,26 @@ class Core:
         joining: JoinState | None = None,
         trace: TraceSink | None = None,
     ) -> None:
-        """Open the directory, restore the state, and be a follower.
+        """Restore the state from disk and start as a follower.
 
         Args:
-            send: hands one payload to the network; False if it was not taken.
-            clock: seconds, never going back.
-            congested: whether so much waits to be sent to a peer that the leader should pause.
+            replica_id: This replica's ID.
+            peer_ids: The IDs of the other replicas.
+            disk: The data directory.
+            state_machine: Receives the committed commands.
+            send: Sends a payload to a peer, and returns False if it was dropped.
+            clock: Returns monotonic seconds.
+            generator: Randomizes election timeouts.
+            directory_id: The directory ID that the journal must carry.
+            settings: Raft timeouts and sizes.
+            limits: Limits on proposals.
+            congested: Returns whether the leader should pause sending to a peer.
+            leadership_changed: Called on each leadership change.
+            joining: Set if this is a replacement that may not vote yet.
+            trace: An optional sink for trace events.
 
         Raises:
-            EngineStartError: the directory must not be used.
+            EngineStartError: The directory is unusable.
         """
         raft_library.require_supported_library()
         self.failed: EngineFailed | None = None
@@ -178,14 +189,14 @@ class Core:
             raise EngineStartError(f"{snapshots.file_name(base)} cannot be restored: {error}") from error
         self._store.remove_others(base)
 
-    # ------------------------------------------------------------------ what the caller drives
+    # ------------------------------------------------------------------ inputs
 
     def receive(self, peer_id: str, payload: bytes) -> None:
-        """Take one payload from a member. Answers wait for `flush`.
+        """Handle one payload from a peer. Responses are held until `flush`.
 
         Raises:
-            codec.BadMessage: not a message; the link should be dropped.
-            EngineFailed: going on could break a promise.
+            codec.BadMessage: The payload is invalid, and the link should be closed.
+            EngineFailed: The engine cannot continue safely.
         """
         with self._enter():
             message = codec.decode(payload)
@@ -198,10 +209,12 @@ class Core:
             self._settle()
 
     def on_connected(self, peer_id: str) -> None:
+        """Handle a new link to a peer."""
         with self._enter():
             self._raft.on_link_up(peer_id)
 
     def on_disconnected(self, peer_id: str) -> None:
+        """Handle the loss of a link to a peer."""
         with self._enter():
             self._raft.on_link_down(peer_id)
             self._settle()
@@ -214,8 +227,11 @@ class Core:
             self._settle()
 
     def tick(self) -> None:
-        """Let time pass. What this replica wrote becomes durable before it counts towards a commit. Raises EngineFailed
-        if going on could break a promise."""
+        """Advance Raft. The journal is synced first, so that only durable entries count toward a commit.
+
+        Raises:
+            EngineFailed: The engine cannot continue safely.
+        """
         with self._enter():
             self._journal.sync()
             self._raft.tick()
@@ -224,13 +240,13 @@ class Core:
             self._flush()
 
     def flush(self) -> None:
-        """Sync the journal, and send the messages that waited for that."""
+        """Sync the journal, and send the held messages."""
         with self._enter():
             self._flush()
 
     @property
     def busy(self) -> bool:
-        """Whether `tick` should be called again at once: changes or messages wait for a sync."""
+        """Whether changes or messages are waiting for a sync, so that `tick` should run again immediately."""
         return self.failed is None and (self._journal.dirty or bool(self._outbox.held))
 
     def set_eligible(self, eligible: bool) -> None:
@@ -242,16 +258,16 @@ class Core:
         self._compact_wanted = True
 
     def close(self) -> None:
-        """Let go of the files. Waiting proposals end as unknown or surely not applied. Idempotent."""
+        """Close the journal, and fail pending proposals with `OutcomeUnknown` or `NotApplied`. Idempotent."""
         if not self._closed:
             self._closed = True
             self._abandon("the engine stopped")
             self._journal.close()
 
-    # ------------------------------------------------------------------ proposals and confirmed reads
+    # ------------------------------------------------------------------ proposals and reads
 
     def propose(self, command: bytes, done: ProposalDone) -> Proposal:
-        """Queue a command for the next tick. `done` is called once, perhaps at once."""
+        """Queue a command for the next tick. `done` is called once, possibly before this returns."""
         proposal = Proposal(command, done if self._trace is None else trace_commits(self._trace, done))
         rejection = self._check_proposal(command)
         if rejection is None:
@@ -261,20 +277,20 @@ class Core:
         return proposal
 
     def withdraw(self, proposal: Proposal) -> bool:
-        """Take a proposal back; True if it never reached the log, so that it surely has no effect."""
+        """Cancel a proposal that has not reached the log yet, and return whether that succeeded."""
         if proposal.index == 0 and proposal in self._queue:
             self._queue.remove(proposal)
             return True
         return False
 
     def read_barrier(self, done: Callable[[int | ReadFailed], None]) -> ReadTicket:
-        """Confirm leadership, here or at the leader, by an entry that is proposed from now on."""
+        """Start a linearizable read, to be confirmed by an entry that the leader appends after this call."""
         ticket = ReadTicket(done)
         if self.failed is not None or self._closed:
             ticket.finish(ReadFailed("the engine is not running"))
-        # Waiting confirmed reads share entries.
+        # Reads share log entries, so their limit can be higher.
         elif self._linearizable_reads.waiting_count >= 16 * self._limits.pending_proposals:
-            ticket.finish(ReadFailed(f"{self._linearizable_reads.waiting_count} confirmed reads wait already"))
+            ticket.finish(ReadFailed(f"{self._linearizable_reads.waiting_count} reads are already pending"))
         else:
             self._linearizable_reads.add(ticket)
         return ticket
@@ -287,21 +303,24 @@ class Core:
         if not self._leadership.is_local:
             return NotLeader(self._leadership.leader)
         if len(self._queue) + len(self._pending) >= self._limits.pending_proposals:
-            return QueueFull(f"{self._limits.pending_proposals} proposals wait already")
+            return QueueFull(f"{self._limits.pending_proposals} proposals are already pending")
         return None
 
-    # ------------------------------------------------------------------ looking inside
+    # ------------------------------------------------------------------ inspection
 
     @property
     def connected_ids(self) -> tuple[str, ...]:
+        """The IDs of the connected peers, sorted."""
         return self._raft.connected_ids()
 
     @property
     def applied_index(self) -> int:
+        """The index of the last applied entry."""
         return self._raft.applied_index()
 
     @property
     def commit_index(self) -> int:
+        """The highest index known to be committed."""
         return self._raft.commit_index()
 
     @property
@@ -311,10 +330,11 @@ class Core:
 
     @property
     def journal(self) -> Journal:
+        """This replica's journal."""
         return self._journal
 
     def inspect(self) -> CoreView:
-        """Return the state that Raft's properties constrain."""
+        """Return the Raft state, for checking invariants."""
         return CoreView(
             role=raft_library.ROLES[self._raft.role()],
             term=self._raft.term(),
@@ -334,7 +354,7 @@ class Core:
             self._trace("ApplyEntry", {"entry_index": index, "entry": entry_name(kind + command)})
         result = apply_safely(self._state_machine, index, command) if kind == codec.KIND_COMMAND else None
         proposal = self._pending.pop(index, None)
-        # An entry that commits in another term than it was proposed in proves nothing about leadership.
+        # An entry proves leadership only if it commits in the term in which it was proposed.
         leads = self._raft.role() == raft_library.LEADER and self._raft.term() == self._led_term
         if proposal is not None:
             _report_outcome(
@@ -344,7 +364,7 @@ class Core:
             self._linearizable_reads.on_committed(index)
 
     def take_entries(self) -> list[bytes]:
-        """Take all queued proposals as new entries at the end of the log. Called only while this replica leads."""
+        """Dequeue all proposals and return them as entries to append. Called only on the leader."""
         self._led_term = self._raft.term()
         index = self._journal.last_index
         entries: list[bytes] = []
@@ -359,14 +379,14 @@ class Core:
         return entries
 
     def compact(self, applied_index: int) -> None:
-        """If the log is long, write a snapshot of the applied state, then shorten the journal.
+        """Write a snapshot and truncate the journal if the log is too large.
 
-        While no file can be opened the log grows on, and the next attempt is a second later.
+        If no file descriptor is available, this is retried a second later.
         """
         journal, settings = self._journal, self._settings
         if applied_index - 1 <= max(journal.first_index, journal.base.index):
             return
-        # A log that is large because of entries that are not applied yet does not get shorter by another snapshot.
+        # A snapshot cannot shrink a log that consists mostly of unapplied entries.
         too_large = journal.entry_bytes > settings.snapshot_bytes and applied_index > journal.base.index + 1000
         if not (self._compact_wanted or too_large or applied_index - journal.first_index > settings.snapshot_entries):
             return
@@ -386,7 +406,7 @@ class Core:
         self._adopt_snapshot(snapshot.base)
 
     def collect_chunk(self, peer_id: str, message: codec.SnapshotChunk) -> bytes | None:
-        """Keep a chunk of the leader's snapshot. Returns the whole snapshot after its last chunk."""
+        """Buffer a snapshot chunk. Return the complete snapshot after the last chunk, otherwise None."""
         if not message.data and not message.last:
             return None
         base = Base(message.index, message.index_term)
@@ -395,12 +415,11 @@ class Core:
         return self._receiver.finish() if message.last else None
 
     def install(self, data: bytes, base: Base) -> None:
-        """Replace state and log by a leader's snapshot, durably. On a crash the old ones are still whole. Raises
-        NoDescriptorError if the snapshot could not be written for now, and nothing was replaced."""
+        """Durably install the leader's snapshot. If this raises NoDescriptorError, the journal is unchanged."""
         try:
             snapshot = snapshots.decode(data)
             if snapshot.base != base:
-                raise snapshots.SnapshotCorrupt(f"it is that of entry {snapshot.base.index}")
+                raise snapshots.SnapshotCorrupt(f"it ends at entry {snapshot.base.index}")
             self._store.save(base, data)
             self._state_machine.restore(snapshot.state)
         except NoDescriptorError as error:
@@ -413,7 +432,7 @@ class Core:
         logger.info("installed the leader's snapshot of entry %d", base.index)
 
     def _adopt_snapshot(self, base: Base) -> None:
-        """Send followers the snapshot that the journal names now, and remove older ones."""
+        """Start serving the journal's new base snapshot to followers, and remove older ones."""
         self._lacks_descriptors = False
         self._sender.use(base)
         try:
@@ -421,22 +440,22 @@ class Core:
         except OSError as error:
             if error.errno not in NO_DESCRIPTOR:
                 raise
-            # They are removed with the next snapshot, or at the next start.
+            # The old files are removed after the next snapshot or restart.
 
     def _report_lack(self, error: NoDescriptorError) -> None:
-        """Log once that snapshots wait for files to be closed."""
+        """Log once that snapshots are blocked by a lack of file descriptors."""
         if not self._lacks_descriptors:
-            logger.warning("no snapshot can be written for now, so the log grows: %s", error)
+            logger.warning("cannot write a snapshot, so the log keeps growing: %s", error)
         self._lacks_descriptors = True
 
     def transmit(self, peer_id: str, message: codec.Message, *, durable_first: bool) -> bool:
-        """Send, or hold until the next flush."""
+        """Send a message, or hold it until the next flush if `durable_first`. Return False if it was dropped."""
         if durable_first:
             self._outbox.add(peer_id, message)
             return True
         return self._send(peer_id, codec.encode(message))
 
-    # ------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------ internals
 
     def _transmit_confirmation(self, peer_id: str, message: codec.Message) -> None:
         self.transmit(peer_id, message, durable_first=False)
@@ -449,7 +468,7 @@ class Core:
             self._send(peer_id, codec.encode(message))
 
     def _settle(self) -> None:
-        """After every event: notice changes of leadership, and move confirmed reads along."""
+        """Handle leadership changes and advance pending reads. Runs after every event."""
         is_local = self._raft.role() == raft_library.LEADER
         term = self._raft.term()
         if self._led_term is not None and not (is_local and term == self._led_term):
@@ -472,7 +491,7 @@ class Core:
         self._linearizable_reads.on_applied(self._raft.applied_index())
 
     def _finish_joining(self) -> None:
-        """A replacement votes once it holds a committed entry of a leader that was elected without its vote."""
+        """Let a replacement vote once it holds a committed entry from a leader elected without its vote."""
         joining = self._joining
         if joining is None or self._raft.leader_id() is None:
             return
@@ -515,7 +534,7 @@ class Core:
             raise self._fail(EngineFailed(f"unexpected {type(error).__name__}: {error}")) from error
 
     def _fail(self, failure: EngineFailed) -> EngineFailed:
-        logger.critical("the engine stops: %s", failure)
+        logger.critical("the engine failed: %s", failure)
         self.failed = failure
         self._abandon(str(failure))
         self._journal.close()
@@ -527,4 +546,4 @@ def _report_outcome(proposal: Proposal, outcome: ApplyResult | ProposalError) ->
     try:
         proposal.done(outcome)
     except Exception:
-        logger.exception("the receiver of a proposal's outcome raised")
+        logger.exception("a proposal callback raised an exception")

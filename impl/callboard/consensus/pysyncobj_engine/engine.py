@@ -43,11 +43,11 @@ DISK_STALL_S = 3.0
 
 
 class PysyncobjEngine:
-    """An `Engine` over PySyncObj: callboard.consensus.interface describes its methods. It runs in one event loop, which
-    each sync of the disk blocks (for about a millisecond on an SSD), but for `DISK_STALL_S` at most.
+    """An `Engine` built on PySyncObj.
 
-    `Core` restores the state from snapshot and journal, and refuses to start from damaged ones. When this replica loses
-    leadership, `Core` ends proposals that are in the log with OutcomeUnknown, and those still queued with NotLeader.
+    Each disk sync blocks the event loop, for about a millisecond on an SSD and at most `DISK_STALL_S`. Startup fails if
+    the snapshot or journal is corrupt. On losing leadership, proposals already in the log fail with `OutcomeUnknown`,
+    and queued ones with `NotLeader`.
     """
 
     def __init__(
@@ -81,17 +81,21 @@ class PysyncobjEngine:
         return self._links.port if self._links is not None else 0
 
     def leadership(self) -> Leadership:
+        """See `Engine.leadership`."""
         return self._feed.current
 
     def observe_leadership(self, observer: LeadershipObserver) -> None:
+        """See `Engine.observe_leadership`."""
         self._feed.observe(observer)
 
     def set_eligible(self, eligible: bool) -> None:
+        """See `Engine.set_eligible`."""
         self._eligible = eligible
         self._run_guarded(lambda core: core.set_eligible(eligible))
         self._wake.set()
 
     def status(self) -> EngineStatus:
+        """See `Engine.status`."""
         core = self._core
         return EngineStatus(
             engine="pysyncobj",
@@ -122,13 +126,14 @@ class PysyncobjEngine:
         return tuple(sorted(set(identity.replicas) - set(identity.directories)))
 
     async def start(self) -> None:
+        """Open the data directory and connect to the peers. See `Engine.start`."""
         if self._started:
-            raise EngineStartError("this engine was started before: build a new one")
+            raise EngineStartError("this engine was already started: build a new one")
         self._started = True
         require_supported_library()
         options = self._options
         options.check()
-        if self._failed is None:  # else `wait_failed` has made it
+        if self._failed is None:  # `wait_failed` may already have created it
             self._failed = asyncio.get_running_loop().create_future()
         peer_ids = tuple(peer.replica_id for peer in options.peers)
         self._directory, self._disk, self._unlock = self._environment.open_directory(
@@ -146,13 +151,14 @@ class PysyncobjEngine:
         self._ticker = asyncio.ensure_future(self._run())
 
     async def stop(self) -> None:
+        """See `Engine.stop`."""
         if self._stopped:
             return
         self._stopped = True
         await self._release()
 
     def abort(self) -> None:
-        """Stop without waiting for anything: close all links and files at once."""
+        """Close all links and files immediately, without waiting for tasks."""
         self._stopped = True
         if self._ticker is not None:
             self._ticker.cancel()
@@ -172,14 +178,16 @@ class PysyncobjEngine:
         self._feed.publish(Leadership(leader=None, term=self._feed.current.term, is_local=False))
 
     async def wait_failed(self) -> EngineFailed:
+        """See `Engine.wait_failed`."""
         if self._failed is None:
             self._failed = asyncio.get_running_loop().create_future()
         return await await_shielded(self._failed)
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
+        """See `Engine.propose`."""
         core = self._core
         if core is None or self._stopped:
-            raise NotApplied("the engine is not running, or its group has not met yet")
+            raise NotApplied("the engine is not running, or its group has not formed yet")
         future: asyncio.Future[ApplyResult | ProposalError] = asyncio.get_running_loop().create_future()
         proposal = core.propose(command, lambda outcome: resolve(future, outcome))
         self._wake.set()
@@ -198,9 +206,10 @@ class PysyncobjEngine:
         return outcome
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
+        """See `Engine.read_barrier`."""
         core = self._core
         if core is None or self._stopped:
-            raise ReadFailed("the engine is not running, or its group has not met yet")
+            raise ReadFailed("the engine is not running, or its group has not formed yet")
         future: asyncio.Future[int | ReadFailed] = asyncio.get_running_loop().create_future()
         ticket = core.read_barrier(lambda outcome: resolve(future, outcome))
         self._wake.set()
@@ -218,9 +227,10 @@ class PysyncobjEngine:
     # ------------------------------------------------------------------ replacing a lost directory
 
     def propose_replacement(self, replica_id: str) -> Replacement:
+        """See `SupportsReplacement.propose_replacement`."""
         directory, core = self._directory, self._core
         if directory is None or core is None or self._stopped:
-            raise EngineStartError("the engine is not running, or its group has not met yet")
+            raise EngineStartError("the engine is not running, or its group has not formed yet")
         own = directory.identity
         ticket = replace.propose_ticket(own, replica_id, core.commit_index)
         present = replace.find_accepted_ticket(own, replica_id, core.commit_index)
@@ -229,10 +239,10 @@ class PysyncobjEngine:
         )
 
     def accept_replacement(self, ticket: str) -> bool:
-        """See `SupportsReplacement`. As after a restart, the core forgets its peers and the links are made anew."""
+        """Accept the ticket, then reset peer state and reconnect as after a restart. See `SupportsReplacement`."""
         directory, core, links = self._directory, self._core, self._links
         if directory is None or core is None or links is None or self._stopped:
-            raise EngineStartError("the engine is not running, or its group has not met yet")
+            raise EngineStartError("the engine is not running, or its group has not formed yet")
         decided = replace.decode_ticket(ticket)
         changed = replace.apply_ticket(directory.identity, decided)
         if changed is None:
@@ -245,28 +255,31 @@ class PysyncobjEngine:
             raise EngineStartError(str(failure)) from error
         links.drop_links()
         self._run_guarded(lambda running: running.forget_peers())
-        logger.warning("replica %s has a new directory from now on; its former one is refused", decided.replica_id)
+        logger.warning("replica %s now has a new data directory; its old one will be rejected", decided.replica_id)
         return True
 
-    # ------------------------------------------------------------------ events of the links
+    # ------------------------------------------------------------------ link events
 
     def on_link_up(self, peer_id: str) -> None:
+        """Form the group if possible, and report the new link to the core."""
         self._form_group()
         self._run_guarded(lambda core: core.on_connected(peer_id))
 
     def on_link_down(self, peer_id: str) -> None:
+        """Report a lost link to the core."""
         self._run_guarded(lambda core: core.on_disconnected(peer_id))
 
     def on_message(self, peer_id: str, payload: bytes) -> None:
+        """Pass a peer's message to the core, unless the disk is stalled."""
         if self._stalled_since_s is not None:
-            return  # the worker is using the journal; Raft repeats lost messages
+            return  # the worker is using the journal; Raft resends lost messages
         self._run_guarded(lambda core: core.receive(peer_id, payload))
         self._wake.set()
 
-    # ------------------------------------------------------------------ inside
+    # ------------------------------------------------------------------ internals
 
     def inspect(self) -> CoreView | None:
-        """See `Core.inspect`; None until all replicas of the group have met."""
+        """Return `Core.inspect()`, or None until the group has formed."""
         return None if self._core is None else self._core.inspect()
 
     def compact_now(self) -> None:
@@ -282,7 +295,7 @@ class PysyncobjEngine:
             self._fail(EngineFailed(str(error)))
 
     def _build_core_if_formed(self) -> None:
-        """Build the core as soon as all replicas of the group have met."""
+        """Build the core once the group has formed."""
         if self._core is not None or self._stopped:
             return
         directory, options = self._directory, self._options
@@ -310,7 +323,7 @@ class PysyncobjEngine:
                 trace=self._environment.trace,
             )
         except EngineStartError as error:
-            remedy = "; `callboard replica --help` names the remedy" if isinstance(error, JournalCorrupt) else ""
+            remedy = "; to recover, see `callboard replica --help`" if isinstance(error, JournalCorrupt) else ""
             raise EngineStartError(f"{error}{remedy} [{options.data_dir}]") from error
         self._core.set_eligible(self._eligible)
 
@@ -319,7 +332,7 @@ class PysyncobjEngine:
             await self._tick_for_ever()
         except Exception as error:
             # Fail, because without ticks the replica would look alive and do nothing.
-            logger.exception("the engine's task ended")
+            logger.exception("the engine's task crashed")
             self._fail(EngineFailed(f"unexpected {type(error).__name__}: {error}"))
 
     async def _tick_for_ever(self) -> None:
@@ -351,11 +364,13 @@ class PysyncobjEngine:
         started_s, sync = asyncio.get_running_loop().time(), self._disk_worker.submit(self._persist)
         try:
             if concurrent.futures.wait([sync], DISK_STALL_S).not_done:
-                logger.error("the disk of %s is stalled: this replica acknowledges nothing", self._options.data_dir)
+                logger.error(
+                    "the disk of %s is stalled: this replica cannot acknowledge writes", self._options.data_dir
+                )
                 self._stalled_since_s = started_s
                 self._run_guarded(Core.forget_peers)
                 await asyncio.wrap_future(sync)
-                logger.warning("the disk responds again after %.1f s", self._measure_stall_s())
+                logger.warning("the disk recovered after %.1f s", self._measure_stall_s())
                 self._stalled_since_s = None
             sync.result()
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Random numbers, disk and network of an engine. A simulation replaces them."""
+"""The engine's randomness, disk and network, which simulations replace."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from callboard.consensus.pysyncobj_engine.tracing import TraceSink
 from callboard.transport.listener import Listener
 
 OpenDirectory: TypeAlias = Callable[[Path, str, tuple[str, ...]], tuple[Directory, Disk, Callable[[], None]]]
-"""Takes data directory, replica id and ids of the peers. Returns also what releases the lock of the directory."""
+"""Opens a data directory, given its path, the replica ID and the peer IDs. The returned callable unlocks it."""
 Connect: TypeAlias = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 
 
 @frozen
 class Environment:
-    """Random numbers, disk, network and trace of one engine. Its clock is that of the running event loop."""
+    """An engine's replaceable dependencies. The clock comes from the running event loop."""
 
     random: random.Random = field(factory=random.SystemRandom)
     """Chooses election timeouts."""
     open_directory: OpenDirectory = open_real_directory
     connect: Connect = asyncio.open_connection
     listener: Callable[..., Any] = Listener
-    """Makes what stands for a `Listener`, with its arguments."""
+    """A factory with the same signature as `Listener`."""
     trace: TraceSink | None = None

@@ -1,18 +1,17 @@
-"""Checks all messages to and from the library.
+"""Works around the defects of PySyncObj 0.3.17 by checking every message to and from it.
 
-PySyncObj 0.3.17 keeps elections, replication and the counting of commits. Each method names the defects of the library
-that it closes:
+Comments refer to the defects by their numbers in DEFECTS.md:
 
-    V1  a follower cuts entries that it has acknowledged; a leader re-sends what was acknowledged
-    V2  the commit index moves past entries that no message has verified
-    V3  an acknowledgement of an earlier term counts in a later one
-    V4  an old snapshot replaces newer entries and newer state
-    V5  two changes of membership at a time split the group
-    V6  an exception in a client's callback applies the command again
-    V7  an exception in a command stops every replica for ever
-    V8  a long conflicting tail is never repaired
-    V9  a leader that sends a snapshot hears no answers meanwhile, and steps down
-    V10 a replica that was cut off disturbs the leader when it returns (no pre-vote)
+* V1: a follower truncates acknowledged entries, and a leader resends them.
+* V2: the commit index advances past unverified entries.
+* V3: an acknowledgement from an earlier term counts in a later one.
+* V4: an old snapshot overwrites newer entries and state.
+* V5: concurrent membership changes split the group.
+* V6: a command is applied twice if its callback raises.
+* V7: a command that raises stops every replica permanently.
+* V8: a long divergent tail is never repaired.
+* V9: a leader gets no responses during a snapshot transfer, and steps down.
+* V10: a replica returning from a partition disrupts the leader (no pre-vote).
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ from callboard.consensus.pysyncobj_engine.raft_library import CANDIDATE, FOLLOWE
 from callboard.consensus.pysyncobj_engine.snapshots import OutgoingChunk, SnapshotSender
 
 if TYPE_CHECKING:
-    from callboard.consensus.pysyncobj_engine.core import Core  # which imports this module
+    from callboard.consensus.pysyncobj_engine.core import Core  # avoids an import cycle
 
 logger = logging.getLogger(__name__)
 
 HEARTBEAT = 2
-"""Next index in an acknowledgement that says nothing about the log."""
+"""The placeholder `next_index` for acknowledgements that carry no log information."""
 
 
 class RolledBackError(EngineFailed):
@@ -47,15 +46,15 @@ class RolledBackError(EngineFailed):
 
 @define
 class _Follower:
-    """A leader's record of one follower, beside the library's own."""
+    """Per-follower state that the leader keeps in addition to the library's."""
 
     rewound_at: int = 0
-    """Ignore resets that answer messages before this sequence number (V8)."""
+    """Ignore resets in response to messages before this sequence number (V8)."""
 
 
 @define
 class _PreVote:
-    """A question to the others whether an election would succeed (V10)."""
+    """A pre-vote round in progress (V10)."""
 
     term: int
     granted: set[str] = field(factory=set)
@@ -92,7 +91,7 @@ class GuardedRaft(LibraryRaft):
         self._pre_vote: _PreVote | None = None
         self._leader_heard = float("-inf")
         self._campaigns = 0
-        """Since this replica last knew a leader."""
+        """The number of campaigns since this replica last knew a leader."""
         self._ticked_at = clock()
         self._stall_forgiven = False
         super().__init__(
@@ -105,13 +104,13 @@ class GuardedRaft(LibraryRaft):
             generator=generator,
             clock=clock,
         )
-        # Pre-votes make it harmless to ask early: after a start there is usually no leader, or one that is heard soon.
+        # Pre-vote makes an early campaign harmless, and at startup there is often no leader.
         self._campaign_soon()
 
-    # ------------------------------------------------------------------ driving it
+    # ------------------------------------------------------------------ inputs
 
     def tick(self) -> None:
-        """Let time pass: elections, commits, applying, sending."""
+        """Run elections, commit and apply entries, and send messages that are due."""
         self._announce_eligibility()
         self._transfer_leadership()
         self._compensate_for_stall()
@@ -124,14 +123,14 @@ class GuardedRaft(LibraryRaft):
         elif self.term() > term:
             self._schedule_revote()
         if was_leader and self.role() != LEADER:
-            # The library keeps the deadline from before it led, and would campaign at once.
+            # The library keeps its election deadline from before the term, and would campaign immediately.
             self._postpone_election()
         self._ticked_at = self._clock()
 
     def _compensate_for_stall(self) -> None:
-        """A replica that was held up itself (a slow sync, a busy computer) first listens for two heartbeats, once.
+        """After a local stall, such as a slow sync, allow two more heartbeats before timing out peers.
 
-        Answers and heartbeats may wait in its sockets; without this, one slow disk costs an election.
+        Their messages may be queued in the sockets. Without this one-time grace, a slow sync would cause an election.
         """
         now = self._clock()
         heartbeat_s = self._settings.heartbeat_ms / 1000
@@ -148,7 +147,7 @@ class GuardedRaft(LibraryRaft):
         self.set_election_deadline(float("-inf"))
 
     def forget_peers(self) -> None:
-        """Stop leading or standing, and forget what peers acknowledged and voted for. A restart forgets as much."""
+        """Become a follower and discard the peers' acknowledgements and votes, as a restart would."""
         self.become_follower()
         self._pre_vote = None
         self._voters.clear()
@@ -156,17 +155,18 @@ class GuardedRaft(LibraryRaft):
         self._campaign_soon()
 
     def end_joining(self) -> None:
-        """Become a full member: vote from the next term on, and not in this one, where a predecessor may have voted."""
+        """Become a full member. Voting starts next term, because the predecessor may have voted in this one."""
         self.joining = False
         self.set_term(self.term(), self.selfNode.id)
 
     def on_link_up(self, peer_id: str) -> None:
+        """Handle a new link, and tell the peer soon if this replica is ineligible."""
         self.on_node_connected(self.nodes[peer_id])
         if not self._announced:
             self._announce_at = self._clock()
 
     def on_link_down(self, peer_id: str) -> None:
-        """Handle a broken link; messages on it may be lost. If it led to the leader, stand for election soon."""
+        """Handle a broken link. If the peer was the leader, campaign soon."""
         self.on_node_disconnected(self.nodes[peer_id])
         self._ineligible_peers.discard(peer_id)
         if self.leader_id() == peer_id and self.role() == FOLLOWER:
@@ -174,6 +174,7 @@ class GuardedRaft(LibraryRaft):
             self._campaign_soon()
 
     def receive(self, peer_id: str, message: codec.Message) -> None:
+        """Check and handle a Raft message from a peer."""
         node = self.nodes[peer_id]
         match message:
             case codec.Append():
@@ -199,10 +200,10 @@ class GuardedRaft(LibraryRaft):
             case _:
                 raise AssertionError(f"{type(message).__name__} is not for the library")
 
-    # ------------------------------------------------------------------ messages of the library
+    # ------------------------------------------------------------------ outgoing messages
 
     def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
-        """Convert a message of the library, and send it. Called through `_Outlet`."""
+        """Convert a library message and send it. Called through `_Outlet`."""
         kind = message["type"]
         if kind == "append_entries":
             return self._send_append(node, message)
@@ -213,7 +214,7 @@ class GuardedRaft(LibraryRaft):
             return self._core.transmit(node.id, ask, durable_first=True)
         if kind == "response_vote":
             return self._core.transmit(node.id, codec.Vote(message["term"]), durable_first=True)
-        raise AssertionError(f"the library wants to send {kind}, which this engine never asks for")
+        raise AssertionError(f"unexpected message type from PySyncObj: {kind}")
 
     def _send_append(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         self._sequence += 1
@@ -240,30 +241,30 @@ class GuardedRaft(LibraryRaft):
         previous = message["prevLogIdx"]
         if message.get("transmission", "start") != "start":
             return True
-        # The library cuts an entry that is larger than a batch into pickled pieces. It goes out whole, with the first.
+        # The library splits an oversized entry into pickled pieces. Send the whole entry instead of the first piece.
         entries = [self._journal.entry_at(previous + 1)] if "transmission" in message else message["entries"]
         outgoing = codec.Append(
             self._sequence, term, message["commit_index"], previous, message["prevLogTerm"], entries, acknowledged
         )
         sent = self._core.transmit(node.id, outgoing, durable_first=False)
         if not sent and entries:
-            # The library believes that these entries are on their way: correct it, and pause this follower.
+            # The library assumes that these entries were sent, so rewind and pause this follower.
             self.pause(node, resume_at=previous + 1)
         return sent
 
     def _send_acknowledge(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
         next_index = message["next_node_idx"]
         if message["success"] and self._verified is not None:
-            # V1: the guard trimmed the message, so the library counts from another place.
+            # V1: the library saw a trimmed message, so its index does not match what was verified.
             next_index = self._verified + 1
         elif message["reset"] and not message["success"]:
             next_index = self._back_off(next_index)
-        # V3: an acknowledgement belongs to a term. It leaves only when the entries are durable.
+        # V3: include the term. The reply is held until the entries are durable.
         reply = codec.Acknowledge(self._answering, self.term(), next_index, message["reset"], message["success"])
         return self._core.transmit(node.id, reply, durable_first=True)
 
     def _back_off(self, conflict: int) -> int:
-        """V8: skip a whole conflicting term at once instead of one entry per message, never below what is committed."""
+        """Back off over a whole conflicting term, but never into committed entries (V8)."""
         term = self._journal.term_at(conflict)
         while term is not None and conflict > 2 and self._journal.term_at(conflict - 1) == term:
             conflict -= 1
@@ -282,7 +283,7 @@ class GuardedRaft(LibraryRaft):
         entries = message.entries
         previous, commit = message.previous_index, message.commit_index
         if self._journal.term_at(previous) == message.previous_term:
-            # V1: keep every entry that is held already; only a real conflict may cut the log.
+            # V1: keep matching entries. Only a real conflict may truncate the log.
             self._verified = previous + len(entries)
             # V2: nothing beyond what this message has verified is known to be committed.
             commit = min(commit, self._verified)
@@ -304,10 +305,13 @@ class GuardedRaft(LibraryRaft):
         self._verified = None
 
     def _reject_rollback(self, node: ReplicaNode, index: int, term: int) -> None:
-        """Stop the engine if its log lacks the entry that it has acknowledged to the current leader.
+        """Check that the log still has the last entry acknowledged to the current leader.
 
-        Entries are synced before they are acknowledged, and only the leader of a later term can remove them. So no
-        crash, delay or reordering leads here.
+        Entries are synced before they are acknowledged, and only a later leader can remove them, so no crash, delay or
+        reordering can fail this check.
+
+        Raises:
+            RolledBackError: The entry is missing.
         """
         journal = self._journal
         if journal.last_index < index or journal.last_term < term:
@@ -328,7 +332,7 @@ class GuardedRaft(LibraryRaft):
         if diverges:
             raise EngineFailed(
                 f"the leader of term {message.term} contradicts entry {previous} or its successor, "
-                f"and everything up to {committed} is committed here: some replica lost what it had acknowledged"
+                f"but entries up to {committed} are committed here: a replica has lost acknowledged entries"
             )
 
     def _on_chunk(self, node: ReplicaNode, message: codec.SnapshotChunk) -> None:
@@ -338,20 +342,20 @@ class GuardedRaft(LibraryRaft):
         self._reject_rollback(node, *message.acknowledged)
         self._on_leader_contact(node, message.term)
         self._answering = message.sequence
-        # V2: the library would move the commit index for every chunk. It sees only a heartbeat without one.
+        # V2: the library would advance the commit index on every chunk, so give it a bare heartbeat.
         self.deliver(node, type="append_entries", term=message.term, commit_index=0, serialized=None)
         base = Base(message.index, message.index_term)
         if base.index <= self.commit_index():
-            # V4: all of it is committed here. What is committed here is what any leader has.
+            # V4: the snapshot is already committed here, and every leader has all committed entries.
             self._reply(node, self.commit_index() + 1, reset=True, success=True)
         elif self._journal.term_at(base.index) == base.term:
-            # V4: the log reaches beyond the snapshot and agrees with it: it has verified everything up to there.
+            # V4: the log contains the snapshot's last entry, which verifies the log up to that point.
             self.set_commit_index(base.index)
             self._reply(node, base.index + 1, reset=True, success=True)
         else:
             data = self._core.collect_chunk(node.id, message)
             if data is None:
-                # V9: an answer to every chunk shows the leader that this follower is there.
+                # V9: acknowledge every chunk, so that the leader knows this follower is alive.
                 self._reply(node, HEARTBEAT, reset=False, success=False)
                 return
             try:
@@ -369,7 +373,7 @@ class GuardedRaft(LibraryRaft):
         self._core.transmit(node.id, reply, durable_first=True)
 
     def _reply_to_stale_leader(self, node: ReplicaNode, sequence: int) -> None:
-        """V10: report the newer term to a leader of an old one. The library ignores it, and pre-votes raise no term."""
+        """Send a stale leader the newer term, which neither the library nor a pre-vote would do (V10)."""
         reply = codec.Acknowledge(sequence, self.term(), HEARTBEAT, reset=False, success=False)
         self._core.transmit(node.id, reply, durable_first=True)
 
@@ -395,7 +399,7 @@ class GuardedRaft(LibraryRaft):
             return
         self._stall_forgiven = False
         follower = self._followers.setdefault(node.id, _Follower())
-        # V8: one reset at a time. Answers to messages from before the last rewind would undo it.
+        # V8: one reset at a time. Responses to messages from before the last rewind would undo it.
         reset = message.reset and message.sequence >= follower.rewound_at
         sent_up_to = self.next_index(node)
         self.deliver(node, type="next_node_idx", next_node_idx=message.next_index, reset=reset, success=message.success)
@@ -409,7 +413,7 @@ class GuardedRaft(LibraryRaft):
     # ------------------------------------------------------------------ leadership transfer
 
     def _announce_eligibility(self) -> None:
-        """Tell peers of a change, and repeat it because messages can be lost."""
+        """Announce eligibility changes, and repeat them because messages can be lost."""
         eligible, now = self.eligible and not self.joining, self._clock()
         if eligible != self._announced or now >= self._announce_at:
             self._announced, self._announce_at = eligible, now + self._settings.election_min_ms / 1000
@@ -464,7 +468,7 @@ class GuardedRaft(LibraryRaft):
 
     def _on_request_vote(self, node: ReplicaNode, message: codec.RequestVote) -> None:
         if self.joining:
-            return  # a replacement does not know what its predecessor voted (see replace)
+            return  # a replacement does not know how its predecessor voted (see replace.py)
         self.deliver(
             node,
             type="request_vote",
@@ -480,7 +484,7 @@ class GuardedRaft(LibraryRaft):
         self.deliver(node, type="response_vote", term=message.term)
 
     def _guard_campaign(self) -> None:
-        """V10: when the election timeout expires, ask whether an election would succeed before raising the term."""
+        """Run a pre-vote when the election timeout expires, before the library increments the term (V10)."""
         now = self._clock()
         if self.role() == LEADER or self.election_deadline() >= now:
             return
@@ -511,12 +515,12 @@ class GuardedRaft(LibraryRaft):
             and (message.last_term, message.last_index) >= (self._journal.last_term, self._journal.last_index)
         )
         reply = codec.PreVote(message.term, self.term(), granted)
-        # Durable first: the answer shows a term.
+        # The reply contains the term, which must be durable first.
         self._core.transmit(node.id, reply, durable_first=True)
 
     def _on_pre_vote(self, node: ReplicaNode, message: codec.PreVote) -> None:
         if message.term > self.term() and self.role() != LEADER:
-            self._adopt_term(message.term)  # nobody would vote in an old one
+            self._adopt_term(message.term)  # a stale term cannot win votes
         question = self._pre_vote
         if question is None or not message.granted or message.asked != question.term or self.role() == LEADER:
             return
@@ -526,7 +530,7 @@ class GuardedRaft(LibraryRaft):
             self.campaign_now()
 
     def _adopt_term(self, term: int) -> None:
-        """Take a newer term over as a follower. Without a vote that is always safe."""
+        """Become a follower in a newer term without voting, which is always safe."""
         self.set_term(term, None)
         self.become_follower()
         self._pre_vote = None
@@ -544,7 +548,7 @@ class GuardedRaft(LibraryRaft):
         self.set_election_deadline(min(self.election_deadline(), self._clock() + wait_s))
 
     def _campaign_soon(self) -> None:
-        """Ask for pre-votes within a few heartbeats, unless it would be sooner anyway."""
+        """Schedule a pre-vote within a few heartbeats, unless one is due sooner."""
         wait_s = self._generator.uniform(0.5, 3) * self._settings.heartbeat_ms / 1000
         self.set_election_deadline(min(self.election_deadline(), self._clock() + wait_s))
 

@@ -1,13 +1,12 @@
-"""Identifies the data directories of a group: a replica refuses peers whose directory was lost or exchanged.
+"""Identifies data directories, so that replicas reject a peer whose directory was lost or swapped.
 
-A replica that forgets its log or its vote can undo what was acknowledged. So every directory has an id of its own,
-every replica stores the directory id of each peer when they first meet, and refuses a peer that comes back with
-another (for example an empty) directory.
+A replica that forgets its log or vote can undo acknowledged writes. Each directory therefore has a unique ID, which
+peers record on first contact. A peer that returns with a different directory, such as an empty one, is rejected.
 
-A group is *formed* once, when every replica has met every other: only then is the cluster id known (a digest of all
-directory ids), the journal created and Raft allowed to run. The first start of a group therefore needs all replicas
-at the same time; afterwards a majority is enough. Replacing a lost directory raises the peer-set number (`replace`).
-Its ticket fixes only the first part of the new id: each replica stores the rest when it first meets the new directory.
+A group is *formed* once every replica has contacted every other. Only then is the cluster ID (a digest of all directory
+IDs) known, the journal created and Raft started. The first start therefore needs all replicas; later a majority is
+enough. Replacing a directory increments the peer-set number (see `replace`). The ticket fixes only a prefix of the new
+ID, and each replica records the rest on first contact.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ PROTOCOL_VERSION = 3
 """Both rise with the log format, so that older directories and peers are rejected before any entry is applied."""
 PROTOCOL_NAME = "callboard-raft"
 TICKET_END = "."
-"""Ends the part of a directory id that a ticket has fixed."""
-LOST = "its disk was lost or exchanged (callboard replica --help says how to replace it)"
+"""Terminates the directory ID prefix that a ticket assigns."""
+LOST = "its disk was lost or swapped (to replace it, see callboard replica --help)"
 
 
 class PeerRejected(Exception):
-    """This replica refuses a peer. The message gives the reason in one line."""
+    """A peer failed the handshake. The message gives the reason in one line."""
 
     def __init__(self, text: str, code: LinkCode = LinkCode.OTHER, changed_replica: str = "") -> None:
         super().__init__(text)
@@ -60,27 +59,27 @@ class RaftIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replica_id: str
     directory_id: str
     replicas: list[str]
-    """All ids of the group, sorted, this one included."""
+    """The sorted IDs of all replicas, including this one."""
     peer_set: int
-    """Raised by every replacement of a directory."""
+    """Incremented by each directory replacement."""
     cluster_id: str
     """Empty until the group is formed."""
     directories: dict[str, str]
-    """Replica id -> directory id, as far as met; this one's own included."""
+    """The known directory IDs by replica ID, including this replica's."""
     joining: bool = False
-    """A replacement that has no vote yet."""
+    """Whether this is a replacement that may not vote yet."""
     floor_index: int = 0
     """A joining replica must hold at least this many entries before it may vote."""
     rolled_back: str = ""
-    """The error with which the replica found that it had lost entries. A later leader could not tell."""
+    """The error with which the replica detected lost entries. Persisted because a later leader could not detect it."""
 
     @property
     def formed(self) -> bool:
-        """Whether all replicas of the group have met."""
+        """Whether the group has formed."""
         return bool(self.cluster_id)
 
     def membership_digest(self) -> str:
-        """A digest that two replicas share only if they agree on the group and on all of its directories."""
+        """Return a digest of the group and its directories, or an empty string if it has not formed."""
         pairs = [
             f"{replica}={directory}" for replica, directory in sorted(agreed_directory_ids(self.directories).items())
         ]
@@ -105,23 +104,27 @@ def _compute_digest(*parts: str) -> str:
 
 
 def agreed_directory_ids(directories: dict[str, str]) -> dict[str, str]:
-    """The parts of directory ids that all replicas of a peer set know, whether or not they have met the directories."""
+    """Return the directory ID prefixes on which a peer set agrees, even before contacting a replacement."""
     return {replica: directory.partition(TICKET_END)[0] for replica, directory in directories.items()}
 
 
 def new_directory_id() -> str:
-    """An id that no other directory has."""
+    """Return a unique random directory ID."""
     return secrets.token_hex(16)
 
 
 def encode(identity: RaftIdentity) -> bytes:
-    """The identity file: one line of JSON, one line with its CRC-32."""
+    """Encode the identity file as one line of JSON and one line with its CRC-32."""
     text = msgspec.json.encode(identity)
     return text + b"\n%08x\n" % zlib.crc32(text)
 
 
 def decode(data: bytes) -> RaftIdentity:
-    """Read an identity file. Raises EngineStartError if it is damaged, or of another version."""
+    """Return the identity encoded in an identity file.
+
+    Raises:
+        EngineStartError: The file is corrupt or has an unsupported version.
+    """
     text, _, checksum = data.partition(b"\n")
     if checksum != b"%08x\n" % zlib.crc32(text):
         raise EngineStartError(f"the file {IDENTITY_FILE} of the data directory is damaged")
@@ -138,18 +141,21 @@ def decode(data: bytes) -> RaftIdentity:
 
 
 class Directory:
-    """An open data directory. It checks the hellos of peers against its identity."""
+    """An open data directory, which validates peers' hellos against its identity."""
 
     def __init__(self, disk: Disk, identity: RaftIdentity) -> None:
         self._disk = disk
         self.identity = identity
-        """As it is on disk."""
+        """The identity as stored on disk."""
         self._admitted_by: set[str] = set()
 
     @classmethod
     def open(cls, disk: Disk, replica_id: str, peer_ids: tuple[str, ...]) -> Directory:
-        """Open or create; a new directory is created only where there is nothing at all. Raises EngineStartError if it
-        is foreign, damaged or incomplete."""
+        """Return the opened directory, initializing it if it is empty.
+
+        Raises:
+            EngineStartError: It belongs to another replica or group, or is corrupt, incomplete or rolled back.
+        """
         replicas = sorted((replica_id, *peer_ids))
         names = disk.list_files()
         if IDENTITY_FILE not in names:
@@ -168,7 +174,7 @@ class Directory:
         return directory
 
     def build_hello(self) -> LinkHello:
-        """How this replica introduces itself."""
+        """Build this replica's handshake message."""
         own = self.identity
         return LinkHello(
             PROTOCOL_NAME,
@@ -182,37 +188,41 @@ class Directory:
         )
 
     def reject_if_forgotten(self, hello: LinkHello) -> None:
-        """Raise PeerRejected if a peer that dials belongs to a formed group, and this directory has never met it.
+        """Reject an incoming peer that belongs to a formed group but is unknown to this directory.
 
-        A peer learns this replica's directory id from the answer to its hello, which `register_peer` has stored before.
-        So the peer has met another directory. Without this refusal, a majority of empty directories would form a second
-        group.
+        A replica records a peer before replying with its own directory ID, so such a peer must have formed its group
+        with a different directory. Without this check, a majority of empty directories could form a second group.
+
+        Raises:
+            PeerRejected: The peer is unknown, or is not in this group.
         """
         own = self.identity
         self._check_group(hello)
         if hello.cluster_id and hello.replica_id not in own.directories:
             raise PeerRejected(
-                f"replica {own.replica_id} comes with a new directory into a group that has met: {LOST}",
+                f"replica {own.replica_id} has a new directory, but its group has already formed: {LOST}",
                 LinkCode.DIRECTORY_CHANGED,
                 own.replica_id,
             )
 
     def register_peer(self, hello: LinkHello) -> bool:
-        """Check a peer's hello, and store its directory id if it is new. Returns whether Raft may use the link.
+        """Validate a peer's hello, and record its directory ID on first contact.
+
+        Returns:
+            Whether Raft may use the link.
 
         Raises:
-            PeerRejected: it must not take part.
-            OSError: it could not be remembered.
+            PeerRejected: The peer's group or directory does not match.
+            OSError: The identity file cannot be written.
         """
         own = self.identity
         self._check_group(hello)
         known = own.directories.get(hello.replica_id)
         if known is not None and known.endswith(TICKET_END) and hello.directory_id.startswith(known):
-            known = None  # the first directory of this ticket that comes here
+            known = None  # the first directory seen for this ticket
         if known is not None and known != hello.directory_id:
             raise PeerRejected(
-                f"replica {hello.replica_id} comes with directory {hello.directory_id!r}, but {known} is remembered: "
-                f"{LOST}",
+                f"replica {hello.replica_id} has directory {hello.directory_id!r}, expected {known}: {LOST}",
                 LinkCode.STALE_TICKET if TICKET_END in hello.directory_id else LinkCode.DIRECTORY_CHANGED,
                 hello.replica_id,
             )
@@ -230,12 +240,16 @@ class Directory:
             self._save(
                 msgspec.structs.replace(own, directories={**own.directories, hello.replica_id: hello.directory_id})
             )
-        self._form_if_complete()  # at each hello, because an earlier attempt may have failed at the disk
+        self._form_if_complete()  # on every hello, because an earlier attempt may have hit a disk error
         return own.formed and bool(hello.cluster_id)
 
     def note_peer_active(self, peer_id: str) -> bool:
-        """Note that a peer uses its link, and so has stored this directory's id. Returns whether Raft may read
-        messages: a replacement waits for a majority of the group, which no other directory of its ticket gets then."""
+        """Record that a peer is using its link, which proves that it has stored this directory's ID.
+
+        Returns:
+            Whether Raft may process messages. A replacement first waits for a majority of the group, so that only one
+            directory per ticket can ever take part.
+        """
         self._admitted_by.add(peer_id)
         return not self.identity.joining or 2 * len(self._admitted_by) > len(self.identity.replicas)
 
@@ -254,11 +268,13 @@ class Directory:
     def _check_group(self, hello: LinkHello) -> None:
         own = self.identity
         if (hello.protocol, hello.version) != (PROTOCOL_NAME, PROTOCOL_VERSION):
-            raise PeerRejected(f"protocol {hello.protocol!r} version {hello.version} is not ours")
+            raise PeerRejected(f"protocol {hello.protocol!r} version {hello.version} is not supported")
         if hello.replica_id == own.replica_id or hello.replica_id not in own.replicas:
             raise PeerRejected(f"replica id {hello.replica_id!r} is not a peer of {own.replica_id}")
         if hello.replicas != own.replicas:
-            raise PeerRejected(f"replica {hello.replica_id} knows the group {hello.replicas}, not {own.replicas}")
+            raise PeerRejected(
+                f"replica {hello.replica_id} is configured with group {hello.replicas}, not {own.replicas}"
+            )
         if hello.peer_set != own.peer_set:
             raise PeerRejected(
                 f"replica {hello.replica_id} has peer set {hello.peer_set}, not {own.peer_set}",
@@ -268,10 +284,10 @@ class Directory:
     def _reject_old_journal(self, names: list[str]) -> None:
         if JOURNAL_FILE not in names:
             return
-        # A crash while forming leaves an empty journal behind; anything else had a formed identity once.
+        # A crash during formation leaves an empty journal. Any other journal means that the group had formed.
         journal = Journal.read(self._disk, self.identity.directory_id)
         if journal.last_index > 1 or journal.getCurrentTerm() > 0 or journal.base.index > 0:
-            raise EngineStartError(f"the journal holds entries, but {IDENTITY_FILE} says that the group never met")
+            raise EngineStartError(f"the journal holds entries, but {IDENTITY_FILE} says that the group never formed")
 
     def _form_if_complete(self) -> None:
         own = self.identity
@@ -311,9 +327,16 @@ def _check_owner(identity: RaftIdentity, replica_id: str, replicas: list[str]) -
 
 @contextmanager
 def open_directory(directory: Path) -> Iterator[tuple[Disk, RaftIdentity]]:
-    """Lock the directory of a stopped replica, and read its identity. Raises EngineStartError."""
+    """Lock a stopped replica's directory.
+
+    Yields:
+        The disk and the stored identity.
+
+    Raises:
+        EngineStartError: The directory is locked, unreadable, or not from this engine.
+    """
     if not (directory / IDENTITY_FILE).is_file():
-        text = f"{directory} is not the data directory of a replica of the embedded engine"
+        text = f"{directory} is not a data directory of the embedded engine"
         raise EngineStartError(f"{text}: it has no file {IDENTITY_FILE}")
     lock = DirectoryLock(directory)
     disk = RealDisk(directory)
@@ -329,8 +352,14 @@ def open_directory(directory: Path) -> Iterator[tuple[Disk, RaftIdentity]]:
 def open_real_directory(
     path: Path, replica_id: str, peer_ids: tuple[str, ...]
 ) -> tuple[Directory, Disk, Callable[[], None]]:
-    """Create, lock and open a directory of the file system. Raises EngineStartError, with a one-line reason that names
-    the directory."""
+    """Create, lock and open a data directory on the file system.
+
+    Returns:
+        The directory, its disk, and a function that releases the lock.
+
+    Raises:
+        EngineStartError: The directory is unusable. The message includes its path.
+    """
     prepare_directory(path)
     lock = DirectoryLock(path)
     disk = RealDisk(path)

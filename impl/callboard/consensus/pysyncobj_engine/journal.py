@@ -1,17 +1,18 @@
-"""Stores the log, term and vote of one replica in an append-only file, synced before a message reports them.
+"""Stores a replica's log, term and vote in an append-only file, which is synced before any message reports them.
 
-`Journal` has the interface of the library's journal, whose own file is never synced, has no checksums and is compacted
-in place.
+`Journal` replaces the library's journal, which is never synced, has no checksums and is compacted in place.
 
-File format, version 1: frames, each one group of changes that was synced together.
+In format version 1, the file is a sequence of frames, one per sync:
 
-    marker b"\\xc5JF1" | payload length u32 | sequence u64 | CRC-32 of these 16 bytes u32
-    payload (MessagePack of `_Frame`) | CRC-32 of the payload u32 | marker b"\\xa5JE1"
+* Header: the marker `_START`, payload length (u32), sequence (u64), and the CRC-32 of these 16 bytes (u32).
+* Payload: a `_Frame` in MessagePack.
+* Trailer: the CRC-32 of the payload (u32) and the marker `_END`.
 
-A crash can tear only the last frame: the file ends before the frame does, or whole sectors of it are zeros. Such a
-tail was never acknowledged and is cut. Everything else that does not check is damage to synced bytes, and refused.
-The first frame is written with the whole file (atomically) and names the snapshot on which the log stands; a
-snapshot therefore counts from the moment when a journal that names it is in place, and not before.
+A crash can tear only the last frame, leaving it incomplete or with zeroed sectors. Such a tail was never acknowledged
+and is truncated. Any other mismatch is corruption of synced data, and is rejected.
+
+The first frame is written atomically with the file, and names the log's base snapshot. A snapshot takes effect only
+once a journal that names it is in place.
 """
 
 from __future__ import annotations
@@ -48,12 +49,12 @@ LogEntry = tuple[bytes, int, int]
 
 
 class JournalCorrupt(EngineStartError):
-    """Bytes that had been synced have changed. The replica must not go on with them."""
+    """Synced journal data is corrupt, so the replica must not start."""
 
 
 @frozen
 class Base:
-    """The snapshot below the log: everything up to `index` is in it."""
+    """The index and term of the last entry covered by the log's base snapshot."""
 
     index: int
     term: int
@@ -67,7 +68,7 @@ class _FileHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Cut the log behind `keep_through`, append `entries`, then take the rest over."""
+    """One synced change: truncate after `keep_through`, append `entries`, and set the remaining fields."""
 
     opening: _FileHeader | None
     keep_through: int
@@ -85,7 +86,7 @@ class _Content:
     voted_for: str | None
     commit_index: int
     end: int
-    """End of the last good frame. A crash has torn the bytes after it."""
+    """The offset after the last intact frame. Any later bytes are a torn write."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -99,7 +100,7 @@ def _encode_frame(sequence: int, frame: _Frame) -> bytes:
 
 
 def _read_header(data: bytes, at: int) -> tuple[int, int] | None:
-    """(payload length, sequence) of an intact frame header at `at`."""
+    """Return the (payload length, sequence) of the header at `at`, or None if it is invalid."""
     if at + _HEADER_BYTES > len(data):
         return None
     marker, length, sequence = _HEADER.unpack_from(data, at)
@@ -110,7 +111,7 @@ def _read_header(data: bytes, at: int) -> tuple[int, int] | None:
 
 
 def _has_zero_sector(data: bytes, start: int, end: int) -> bool:
-    """Whether a sector within data[start:end] is all zeros, as after an unfinished write."""
+    """Return whether a sector within data[start:end] is all zeros, as after an unfinished write."""
     at, sector_bytes = start, 512
     while at < end:
         stop = min(end, at - at % sector_bytes + sector_bytes)
@@ -121,7 +122,7 @@ def _has_zero_sector(data: bytes, start: int, end: int) -> bool:
 
 
 def _header_is_torn(data: bytes, at: int) -> bool:
-    """Whether the bad header at `at` may be an unfinished last write, rather than damage."""
+    """Return whether the bad header at `at` may be an unfinished last write, rather than damage."""
     if len(data) - at < _HEADER_BYTES:
         return data.startswith(_START[: len(data) - at], at) or not any(data[at:])
     later = data.find(_START, at + 1)
@@ -133,7 +134,7 @@ def _header_is_torn(data: bytes, at: int) -> bool:
 
 
 def _read_frames(data: bytes) -> _Content:
-    """Replay a journal file. Raises JournalCorrupt for anything wrong but a torn tail."""
+    """Replay a journal file, raising JournalCorrupt for any damage other than a torn tail."""
     content: _Content | None = None
     at = 0
     sequence = 0
@@ -145,7 +146,7 @@ def _read_frames(data: bytes) -> _Content:
             raise JournalCorrupt(f"the journal is damaged at byte {at}: no frame starts there")
         length, found = header
         if found != sequence:
-            raise JournalCorrupt(f"the journal is damaged at byte {at}: frame {found} where {sequence} belongs")
+            raise JournalCorrupt(f"the journal is damaged at byte {at}: found frame {found}, expected {sequence}")
         end = at + _HEADER_BYTES + length + _TRAILER_BYTES
         payload = data[at + _HEADER_BYTES : end - _TRAILER_BYTES]
         if end > len(data) and content is not None:
@@ -204,34 +205,41 @@ def _read(disk: Disk, directory_id: str) -> tuple[_Content, int]:
 
 
 def read_log(disk: Disk, directory_id: str) -> tuple[Base, list[LogEntry], bool]:
-    """Return the snapshot below the log, the log's entries, and whether the file ends within a frame. Writes nothing.
-    Raises as `Journal.open` does."""
+    """Read the journal without modifying it.
+
+    Returns:
+        The base snapshot, the log entries, and whether the last frame is torn.
+
+    Raises:
+        JournalCorrupt: The journal is missing, corrupt, or from another directory.
+        OSError: The disk failed.
+    """
     content, size = _read(disk, directory_id)
     return Base(content.opening.base_index, content.opening.base_term), content.entries, content.end < size
 
 
 @define
 class JournalStats:
-    """The journal's figures for metrics and status pages."""
+    """Journal statistics for metrics and status pages."""
 
     syncs: int = 0
     sync_s: float = 0.0
-    """Seconds that all syncs took together, by the journal's clock."""
+    """The total duration of all syncs."""
     last_s: tuple[float, ...] = (0.0,) * 5
-    """Seconds of each of the last syncs."""
+    """The durations of the most recent syncs."""
 
 
 class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
-    """The library's journal interface over frames. Changes live in memory until `sync`.
+    """A durable implementation of the library's journal interface. Changes are buffered until `sync`.
 
-    Methods with the library's names take positions in the list; our own methods take log indexes.
+    Methods inherited from the library take list positions. All others take log indexes.
     """
 
     def __init__(self, disk: Disk, directory_id: str, content: _Content) -> None:
         self._disk = disk
         self._directory_id = directory_id
         self.base = Base(content.opening.base_index, content.opening.base_term)
-        """The snapshot below the log; index 0 means none."""
+        """The log's base snapshot. Index 0 means that there is none."""
         self._entries = content.entries
         self._term = content.term
         self._voted_for = content.voted_for
@@ -241,7 +249,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         self._dirty_from: int | None = None
         self._meta_dirty = False
         self.entry_bytes = sum(len(entry[0]) for entry in content.entries)
-        """Of all commands kept."""
+        """The total size of the commands in the log."""
         self.stats = JournalStats()
         self.trace: TraceSink | None = None
         self.clock: Callable[[], float] = lambda: 0.0
@@ -249,7 +257,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
 
     @classmethod
     def create(cls, disk: Disk, directory_id: str) -> Journal:
-        """A new empty journal, durably in place. It replaces any that was there."""
+        """Durably create an empty journal, replacing any existing one."""
         content = _Content(_FileHeader(FORMAT_VERSION, directory_id, 0, 0), [(KIND_NOTHING, 1, 0)], 0, None, 1, 0)
         journal = cls(disk, directory_id, content)
         journal._rewrite(journal.base, journal._entries)
@@ -257,19 +265,19 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
 
     @classmethod
     def open(cls, disk: Disk, directory_id: str) -> Journal:
-        """The journal that is there; a torn tail is cut.
+        """Return the existing journal, opened for writing, with any torn tail truncated.
 
-        Everything that was read is rewritten, and so durable afterwards. A sync would not suffice: after a failed one,
-        Linux keeps the unwritten pages readable but marks them clean.
+        The file is rewritten to make its contents durable. A sync would not be enough: after a failed one, Linux keeps
+        the unwritten pages readable but marks them clean.
 
         Raises:
-            JournalCorrupt: missing, damaged, or written in another directory.
-            OSError: the disk failed.
+            JournalCorrupt: The journal is missing, corrupt, or from another directory.
+            OSError: The disk failed.
         """
         content, size = _read(disk, directory_id)
         if content.end < size:
             cut = size - content.end
-            logger.warning("the last write to the journal was not finished: %d bytes behind its end are dropped", cut)
+            logger.warning("the last journal write was incomplete: dropping %d trailing bytes", cut)
         journal = cls(disk, directory_id, content)
         journal._rewrite(journal.base, journal._entries)
         return journal
@@ -288,29 +296,35 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
 
     @property
     def last_index(self) -> int:
+        """Index of the newest entry."""
         return self._entries[-1][1]
 
     @property
     def last_term(self) -> int:
+        """Term of the newest entry."""
         return self._entries[-1][2]
 
     @property
     def dirty(self) -> bool:
-        """Whether `sync` has to write changes."""
+        """Whether there are unsynced changes."""
         return self._meta_dirty or self._dirty_from is not None
 
     @property
     def durable_vote(self) -> tuple[int, str | None] | None:
-        """The term, and who got the vote in it; None while that is not durable yet."""
+        """The current term and vote, or None while they are unsynced."""
         return None if self._meta_dirty else (self._term, self._voted_for)
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry at `index`; None if it is not (or no longer) kept."""
+        """Return the term of the entry at `index`, or None if it is not in the log."""
         position = index - self._entries[0][1]
         return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
     def entry_at(self, index: int) -> LogEntry:
-        """The entry at `index`. Raises IndexError if it is not kept."""
+        """Return the entry at `index`.
+
+        Raises:
+            IndexError: The entry is not in the log.
+        """
         position = index - self._entries[0][1]
         if position < 0:
             raise IndexError(index)
@@ -338,24 +352,26 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
             self.trace("Sync", {})
 
     def rebase(self, base: Base, *, keep_from: int) -> None:
-        """Stand on the snapshot `base` from now on, durably, and forget the entries before `keep_from`.
+        """Durably switch to the snapshot `base`, which must already be durable, and drop entries before `keep_from`.
 
-        The snapshot must be durable already. Raises OSError; after a NoDescriptorError the journal is as it was.
+        Raises:
+            OSError: The disk failed. After a NoDescriptorError, the journal is unchanged.
         """
         self._rewrite(base, self._entries[keep_from - self.first_index :])
 
     def install(self, base: Base, entries: list[LogEntry]) -> None:
-        """Replace the whole log by `entries`, which end with the last one in the snapshot `base`, durably."""
+        """Durably replace the log with `entries`, which must end at the snapshot `base`."""
         former, self._commit_index = self._commit_index, base.index
         try:
             self._rewrite(base, list(entries))
         except NoDescriptorError:
-            self._commit_index = former  # the log stays, and is refused at a start if it ends before its commit index
+            self._commit_index = former  # startup would reject the old log if it ended before its commit index
             raise
 
     # The library's interface.
 
     def add(self, command: bytes, idx: int, term: int) -> None:
+        """Append an entry. It is not durable until `sync`."""
         self._entries.append((command, idx, term))
         self.entry_bytes += len(command)
         self._touch(idx)
@@ -363,7 +379,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
             self.trace("AddEntry", {"entry_index": idx, "term": term, "entry": entry_name(command)})
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803 - the library's names
-        """Cut the log at a position."""
+        """Truncate the log at a list position."""
         removed = self._entries[entryFrom:]
         if removed:
             self.entry_bytes -= sum(len(entry[0]) for entry in removed)
@@ -385,31 +401,32 @@ class Journal(LibraryJournal):  # type: ignore[misc]  # the library has no types
         self._commit_index = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """The commit index that was durable at start, or set since."""
+        """Return the commit index that was last loaded or set."""
         return self._commit_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Remember term and vote. Messages that name them wait for `sync`."""
+        """Set the term and vote. Messages that contain them must wait for `sync`."""
         self._term, self._voted_for = term, votedForNodeId
         self._meta_dirty = True
         if self.trace is not None:
             self.trace("SetTerm", {"term": term, "vote": votedForNodeId})
 
     def getCurrentTerm(self) -> int:  # noqa: N802
+        """Return the current term."""
         return self._term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
-        """The replica that got the vote in this term."""
+        """Return the replica voted for in the current term, or None."""
         return self._voted_for
 
     def close(self) -> None:
-        """Close the file. No message has reported changes that were not synced."""
+        """Close the file. Dropping unsynced changes is safe, because no message has reported them."""
         if self._handle is not None:
             self._handle.close()
             self._handle = None
 
     def _destroy(self) -> None:
-        """The library's name for `close`."""
+        """Close the file. Called by the library."""
         self.close()
 
     def _touch(self, index: int) -> None:

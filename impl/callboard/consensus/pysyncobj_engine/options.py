@@ -1,4 +1,4 @@
-"""The engine's options, and the part of them that the synchronous core needs."""
+"""Options for the embedded engine and its Raft core."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from callboard.transport.tls import CertificateReloader
 
 @frozen
 class CoreSettings:
-    """Times and sizes of the replicated log. The defaults suit one site, and bear a busy computer."""
+    """Raft timeouts and sizes. The defaults assume one data center and tolerate CPU contention."""
 
     election_min_ms: int = field(default=1500, validator=ge(1))
-    """The shortest time without a leader after which a follower asks for votes."""
+    """Minimum election timeout."""
     election_max_ms: int = field(default=3000, validator=ge(2))
-    """The longest such time. A leader whose link breaks (it was killed) is replaced within a few heartbeats."""
+    """Maximum election timeout. If the leader's connection closes, an election starts within a few heartbeats."""
     heartbeat_ms: int = field(default=150, validator=ge(1))
-    """A leader speaks to every follower at least this often."""
+    """Maximum interval between a leader's messages to each follower."""
     fallback_ms: int = field(default=2500, validator=ge(1))
-    """A leader that no majority has answered for this long stops leading (two heartbeats later if it was held up)."""
+    """How long a leader continues without responses from a majority, plus two heartbeats after a local stall."""
     batch_bytes: int = field(default=256 * 1024, validator=ge(1))
-    """Entries sent in one message: up to this many bytes, and one entry more."""
+    """Target size of the entries in one message. It may be exceeded by one entry."""
     snapshot_entries: int = field(default=10_000, validator=ge(2))
     """A snapshot replaces the log when the log holds more entries than this."""
     snapshot_bytes: int = field(default=64 * 1024 * 1024, validator=ge(1))
@@ -37,7 +37,7 @@ class CoreSettings:
     """The largest snapshot accepted from a leader."""
 
     def __attrs_post_init__(self) -> None:
-        """Refuse times that cannot work together. Raises EngineStartError, naming them."""
+        """Raise EngineStartError if the settings are inconsistent."""
         if self.election_min_ms <= 3 * self.heartbeat_ms:
             raise EngineStartError(
                 f"election_min_ms={self.election_min_ms} must exceed 3 x heartbeat_ms={self.heartbeat_ms}"
@@ -67,25 +67,29 @@ class PysyncobjOptions:
     tls: CertificateReloader | None = None
     """Turns on mutual TLS. The certificate must name the replica, or come from Dapr's Sentry."""
     allow_plaintext: bool = False
-    """Without TLS, addresses other than loopback are refused unless this is set."""
+    """Without TLS, addresses other than loopback are rejected unless this is set."""
     settings: CoreSettings = field(factory=CoreSettings)
     limits: EngineLimits = field(factory=EngineLimits)
     reconnect_ms: int = field(default=200, validator=ge(1))
     """Pause between attempts to dial a peer."""
     silence_ms: int = field(default=2000, validator=ge(10))
-    """A link on which nothing arrives for this long is closed; links that have nothing to say are kept busy."""
+    """Closes a link that receives nothing for this long. Idle links send keepalives."""
     handshake_ms: int = field(default=5000, validator=ge(10))
-    """Time-out for the first message of a caller."""
+    """Timeout for the link handshake."""
     link_buffer_bytes: int = field(default=8 * 1024 * 1024, validator=ge(1))
-    """The bytes that may wait for one peer before the leader pauses sending to it."""
+    """Maximum number of bytes buffered for one peer."""
 
     def check(self) -> None:
-        """Raises EngineStartError if the group cannot be: its size, or a name that occurs twice."""
+        """Validate the replica group.
+
+        Raises:
+            EngineStartError: The group size is unsupported, or a replica ID is invalid or duplicated.
+        """
         ids = [self.replica_id, *(peer.replica_id for peer in self.peers)]
         if len(set(ids)) != len(ids):
             raise EngineStartError(f"a replica id occurs twice among {', '.join(sorted(ids))}")
         if len(ids) not in {1, 3, 5}:
-            raise EngineStartError(f"a group has 1, 3 or 5 replicas, not {len(ids)}: {', '.join(sorted(ids))}")
+            raise EngineStartError(f"a group must have 1, 3 or 5 replicas, not {len(ids)}: {', '.join(sorted(ids))}")
         for replica_id in ids:
             if not 1 <= len(replica_id) <= 200 or not replica_id.isprintable() or " " in replica_id:
                 raise EngineStartError(

@@ -9,12 +9,12 @@ from callboard.consensus.pysyncobj_engine import codec
 
 @define
 class Outbox:
-    """Messages that wait for the next flush of the journal, in their order."""
+    """An ordered queue of messages waiting for the next journal sync."""
 
     held: list[tuple[str, codec.Message]] = field(factory=list)
 
     def add(self, peer_id: str, message: codec.Message) -> None:
-        """Hold a message. A later plain acknowledgement replaces an earlier one to the same peer."""
+        """Queue a message, coalescing consecutive successful acknowledgements to the same peer."""
         if self.held and isinstance(message, codec.Acknowledge):
             last_peer, last = self.held[-1]
             if last_peer == peer_id and isinstance(last, codec.Acknowledge) and _replaces(message, last):
@@ -23,6 +23,7 @@ class Outbox:
         self.held.append((peer_id, message))
 
     def take(self) -> list[tuple[str, codec.Message]]:
+        """Remove and return all held messages."""
         held, self.held = self.held, []
         return held
 

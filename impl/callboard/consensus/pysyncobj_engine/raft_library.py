@@ -1,9 +1,8 @@
-"""Adapts PySyncObj 0.3.17. No other module knows the library's private names.
+"""Adapts PySyncObj 0.3.17. This is the only module that uses the library's private names.
 
-`LibraryRaft` is the library's class with its journal, serializer and transport replaced by ours, its clock and random
-numbers given from outside, and names for the parts of its state that `guards` reads and corrects. What the library
-keeps is elections, replication and the counting of commits. Each override says which defect it closes (the list is
-in `guards`).
+`LibraryRaft` replaces the library's journal, serializer, transport, clock and randomness, and exposes the state that
+`guards` reads and corrects. The library still handles elections, replication and commit tracking. V1 to V10 refer to
+DEFECTS.md.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.consensus.pysyncobj_engine.snapshots import SnapshotSender
 
 if TYPE_CHECKING:
-    from callboard.consensus.pysyncobj_engine.core import Core  # which imports this module
+    from callboard.consensus.pysyncobj_engine.core import Core  # avoids an import cycle
 
 SUPPORTED_VERSION = "0.3.17"
 
@@ -34,19 +33,22 @@ ROLES = ("follower", "candidate", "leader")
 
 
 def require_supported_library() -> None:
-    """Refuse any version but the pinned one: private names change without notice. Raises EngineStartError, naming both
-    versions."""
+    """Require the pinned library version, because private names can change without notice.
+
+    Raises:
+        EngineStartError: Another version is installed.
+    """
     if VERSION != SUPPORTED_VERSION:
-        raise EngineStartError(f"pysyncobj {VERSION} is installed; this engine is made for {SUPPORTED_VERSION} only")
+        raise EngineStartError(f"pysyncobj {VERSION} is installed; this engine requires exactly {SUPPORTED_VERSION}")
 
 
 def bind_clock(clock: Callable[[], float]) -> None:
-    """Let the library read this clock (seconds). It keeps one for the whole process, so every entry binds its own."""
+    """Set the library's clock, in seconds. It is process-wide, so rebind it before each call into the library."""
     library.monotonicTime = clock
 
 
 class ReplicaNode(LibraryNode):  # type: ignore[misc]  # the library has no types
-    """A replica id as the library wants it, with a hash that is the same in every run."""
+    """A library node with a hash that is stable across runs."""
 
     id: str
 
@@ -124,60 +126,69 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
     # ------------------------------------------------------------------ overridden in guards.py
 
     def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
+        """Send a library message, and return whether it was accepted."""
         raise NotImplementedError
 
     def on_elected(self) -> None:
+        """Handle this replica becoming the leader."""
         raise NotImplementedError
 
     # ------------------------------------------------------------------ reading the state
 
     def role(self) -> int:
+        """Return FOLLOWER, CANDIDATE or LEADER."""
         return self._SyncObj__raftState
 
     def term(self) -> int:
+        """Return the current term."""
         return self._SyncObj__raftCurrentTerm
 
     def leader_id(self) -> str | None:
-        """The leader of this term, as far as known."""
+        """Return the current leader's ID, or None if unknown."""
         node = self._SyncObj__raftLeader
         return None if node is None or self.role() == CANDIDATE else node.id
 
     def commit_index(self) -> int:
+        """Return the highest index known to be committed."""
         return self._SyncObj__raftCommitIndex
 
     def applied_index(self) -> int:
+        """Return the index of the last applied entry."""
         return self._SyncObj__raftLastApplied
 
     def connected_ids(self) -> tuple[str, ...]:
+        """Return the IDs of the connected peers, sorted."""
         return tuple(sorted(node.id for node in self._SyncObj__connectedNodes))
 
     def next_index(self, node: ReplicaNode) -> int:
-        """The next entry that this leader sends to a follower."""
+        """Return the index of the next entry to send to a follower."""
         return self._SyncObj__raftNextIndex[node]
 
     def match_index(self, node: ReplicaNode) -> int:
         """Return the last index that a follower has acknowledged to this leader."""
         return self._SyncObj__raftMatchIndex[node]
 
-    # ------------------------------------------------------------------ correcting it
+    # ------------------------------------------------------------------ changing the state
 
     def deliver(self, node: ReplicaNode, **message: Any) -> None:
         """Let the library handle a message that the guards have checked."""
         self._SyncObj__onMessageReceived(node, message)
 
     def on_node_connected(self, node: ReplicaNode) -> None:
+        """Mark a peer as connected."""
         self._SyncObj__onNodeConnected(node)
 
     def on_node_disconnected(self, node: ReplicaNode) -> None:
+        """Mark a peer as disconnected, and cancel any snapshot transfer to it."""
         self._SyncObj__onNodeDisconnected(node)
         self._SyncObj__serializer.cancelTransmisstion(node)
 
     def set_next_index(self, node: ReplicaNode, index: int) -> None:
-        """Send a follower the entries from `index` on."""
+        """Set the index of the next entry to send to a follower."""
         self._SyncObj__raftNextIndex[node] = index
 
     def set_commit_index(self, index: int) -> None:
-        """The last entry that was verified to be committed."""
+        """Set the commit index to an entry that the caller has verified."""
         self._SyncObj__raftCommitIndex = index
         self._journal.setRaftCommitIndex(index)
 
@@ -186,41 +197,42 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLastApplied = index
 
     def set_term(self, term: int, voted_for: str | None) -> None:
-        """Enter a term. Messages that name it wait until it is durable."""
+        """Set the term and vote. Messages that contain them wait until they are durable."""
         self._SyncObj__setCurrentTerm(term, voted_for)
 
     def become_follower(self) -> None:
-        """Stop leading or standing, and know of no leader."""
+        """Become a follower with no known leader."""
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def forget_leader(self) -> None:
+        """Clear the known leader."""
         self._SyncObj__raftLeader = None
 
     def election_deadline(self) -> float:
-        """When this replica stands for election, on the clock."""
+        """Return the clock time at which this replica will campaign."""
         return self._SyncObj__raftElectionDeadline
 
     def set_election_deadline(self, at: float) -> None:
-        """Stand for election at `at`, on the clock."""
+        """Set the clock time at which this replica will campaign."""
         self._SyncObj__raftElectionDeadline = at
 
     def election_timeout(self) -> float:
-        """A random time, in seconds."""
+        """Return a random election timeout in seconds."""
         return self._generator.uniform(self._settings.election_min_ms, self._settings.election_max_ms) / 1000
 
     def advance_last_contact(self, at: float) -> None:
-        """Count every follower as heard at this time, if it was not heard later."""
+        """Advance every follower's last response time to at least `at`."""
         for node, heard in self._SyncObj__lastResponseTime.items():
             self._SyncObj__lastResponseTime[node] = max(heard, at)
 
     def restart_transmission(self, node: ReplicaNode) -> None:
-        """A follower asked for another position: send at once, and a snapshot from its beginning."""
+        """Send immediately after a follower's position was reset, restarting any snapshot transfer."""
         self._SyncObj__serializer.cancelTransmisstion(node)
         self._SyncObj__newAppendEntriesTime = float("-inf")
 
     def pause(self, node: ReplicaNode, *, resume_at: int | None = None) -> None:
-        """Make the sending loop leave this follower alone until the next round, then go on from `resume_at`."""
+        """Skip this follower for the rest of the send round, then continue from `resume_at`."""
         self._SyncObj__connectedNodes.discard(node)
         self._paused.add(node)
         if resume_at is not None:
@@ -229,24 +241,24 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
     # ------------------------------------------------------------------ the library's methods, overridden
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        """Election timeouts come from the given generator, so that a run can be repeated."""
+        """Use the injected generator, so that runs are reproducible."""
         return self.election_timeout()
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
-        """V6, V7: applying never raises, there are no callbacks of the library, and nothing is unpickled.
+        """Apply an entry without unpickling, library callbacks or exceptions (V6, V7).
 
-        V5: entries that would change membership or code version have no effect (and never arrive: see `codec`).
+        Membership and code version changes are ignored (V5), and `codec` rejects them anyway.
         """
         self._core.apply_entry(self._SyncObj__raftLastApplied + 1, command[:1], command[1:])
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        """Tell followers of a new commit index at once; the library waits for the next heartbeat in batch mode."""
+        """Apply entries, and request that followers get the new commit index before the next heartbeat."""
         before = self.applied_index()
         super()._SyncObj__applyLogEntries()
         return self.applied_index() > before
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """Send to every follower, then end all pauses."""
+        """Send to every follower, then resume the paused ones."""
         try:
             super()._SyncObj__sendAppendEntries()
         finally:
@@ -256,7 +268,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
             self._resume_at.clear()
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Append what the core has collected as one group, instead of the library's queue and its forwarding."""
+        """Append the core's queued commands as one batch, bypassing the library's queue and forwarding."""
         if self.role() != LEADER:
             return
         commands = self._core.take_entries()
@@ -266,11 +278,11 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
             self._SyncObj__sendAppendEntries()
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """The core decides, writes the snapshot durably, and only then shortens the journal."""
+        """Delegate compaction to the core, which makes the snapshot durable before truncating the journal."""
         self._core.compact(self.applied_index())
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
-        """Begin to lead, and sync the journal: a replica without peers commits its first entry in the same tick."""
+        """Become the leader and sync, because a lone replica commits its first entry in the same tick."""
         self.on_elected()
         super()._SyncObj__onBecomeLeader()
         self._journal.sync()

@@ -1,6 +1,7 @@
-"""Confirms reads: a leader commits an entry for them, a follower asks the leader and then applies up to that entry.
+"""Linearizable reads, each confirmed by a log entry that was proposed after the read started.
 
-The entry must be proposed after the read began. Reads that begin while an entry is being committed wait for the next.
+The leader commits such an entry. A follower asks the leader for its index, and waits until that is applied locally.
+Reads that start while an entry is in flight wait for the next one.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ class ReadTicket:
         try:
             self.done(outcome)
         except Exception:
-            logger.exception("the receiver of a confirmed read's outcome raised")
+            logger.exception("a read callback raised an exception")
 
     def cancel(self) -> None:
-        """Ignore the outcome: the caller does not wait any more."""
+        """Discard the outcome, because the caller is no longer waiting."""
         self.over = True
 
 
@@ -56,10 +57,10 @@ class _PendingRead:
 
 @define
 class LinearizableReads:
-    """All confirmed reads of one replica."""
+    """One replica's pending linearizable reads."""
 
     retry_s: float
-    """A question to the leader that stays unanswered for this long is asked again."""
+    """How long to wait for the leader's reply before resending a request."""
     _waiting: list[ReadTicket] = field(factory=list)
     _remote: list[_Remote] = field(factory=list)
     _at_entry: dict[int, tuple[list[ReadTicket], list[_Remote]]] = field(factory=dict)
@@ -75,11 +76,11 @@ class LinearizableReads:
         return len(self._waiting) + asked + len(self._confirmed) + sum(len(t) for t, _ in self._at_entry.values())
 
     def add(self, ticket: ReadTicket) -> None:
-        """A caller on this replica."""
+        """Queue a local read."""
         self._waiting.append(ticket)
 
     def add_remote(self, peer_id: str, number: int, reply: Callable[[str, codec.Message], None]) -> None:
-        """Add a follower's request, or drop it if too many of this follower wait: it repeats them."""
+        """Queue a follower's request. Requests over the limit are dropped, and the follower retries."""
         # A well-behaved follower has one waiting request, and repeats it rarely.
         if sum(1 for remote in self._remote if remote.peer_id == peer_id) < 16:
             self._remote.append(_Remote(peer_id, number, reply))
@@ -87,8 +88,7 @@ class LinearizableReads:
     # As leader.
 
     def attach(self, last_new_entry: int | None, next_entry: int) -> bool:
-        """Let waiting confirmed reads be confirmed by an entry that is being appended; True if an empty one is
-        needed."""
+        """Attach waiting reads to a new entry, and return whether the caller must append a no-op for them."""
         self._waiting = [ticket for ticket in self._waiting if not ticket.over]
         if not self._waiting and not self._remote:
             return False
@@ -103,7 +103,7 @@ class LinearizableReads:
         return False
 
     def on_committed(self, index: int) -> None:
-        """The entry at `index` was committed and applied by this leader, in the term in which it was appended."""
+        """Complete the reads attached to an entry that this leader appended and applied in the same term."""
         if index == self._empty_entry:
             self._empty_entry = None
         tickets, remotes = self._at_entry.pop(index, ([], []))
@@ -115,7 +115,7 @@ class LinearizableReads:
     # As follower.
 
     def ask_leader(self, now: float) -> codec.ReadIndex | None:
-        """The question to send, if there is one and none is on its way."""
+        """Return the next request for the leader, or None if one is in flight or no reads are waiting."""
         if self._asked is not None and now - self._asked.at > self.retry_s:
             self._requeue_asked()
         if self._asked is not None:
@@ -129,7 +129,7 @@ class LinearizableReads:
         return codec.ReadIndex(self._numbers)
 
     def on_confirmed(self, number: int, index: int) -> None:
-        """The leader's answer: everything acknowledged before the question is at or below `index`."""
+        """Record the leader's reply: all writes acknowledged before the request are at or below `index`."""
         if self._asked is not None and self._asked.number == number:
             self._confirmed.extend((index, ticket) for ticket in self._asked.tickets)
             self._asked = None
@@ -137,7 +137,7 @@ class LinearizableReads:
     # Both.
 
     def on_applied(self, applied_index: int) -> None:
-        """This replica has applied everything up to here."""
+        """Complete the confirmed reads at or below `applied_index`."""
         if not self._confirmed:
             return
         waiting = [(index, ticket) for index, ticket in self._confirmed if index > applied_index]
@@ -147,7 +147,7 @@ class LinearizableReads:
         self._confirmed = waiting
 
     def on_leader_changed(self) -> None:
-        """Ask again for all waiting reads, because the former leader may never answer. Followers do the same."""
+        """Requeue unconfirmed local reads. Remote requests are dropped, because followers resend them."""
         self._requeue_asked()
         for tickets, _ in self._at_entry.values():
             self._waiting.extend(tickets)
@@ -156,6 +156,7 @@ class LinearizableReads:
         self._remote.clear()
 
     def fail(self, error: ReadFailed) -> None:
+        """Fail all pending local reads with `error`."""
         self.on_leader_changed()
         for ticket in [*self._waiting, *(ticket for _, ticket in self._confirmed)]:
             ticket.finish(error)

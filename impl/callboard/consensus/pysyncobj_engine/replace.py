@@ -1,39 +1,37 @@
-"""Replaces the directory of one replica whose disk was lost, on every replica of the group.
+"""Replaces one replica's lost data directory across the whole group.
 
-An EngineStartError means that a step was refused and has changed nothing.
+An EngineStartError means that a step was rejected and changed nothing.
 
-While the others serve, `PysyncobjEngine.propose_replacement` and `accept_replacement` do the first two steps on running
-replicas (`callboard replica replace`). With files alone:
+On a running group, `callboard replica replace` performs the first two steps through
+`PysyncobjEngine.propose_replacement` and `accept_replacement`. The offline procedure is:
 
     ticket = make_ticket(survivor, "r2")     # on one stopped survivor; changes nothing
     accept(survivor, ticket)                 # on every survivor, each stopped meanwhile
     create_directory(new_path, ticket)       # where r2 will run from now on
 
-Why this is safe (tla/operations checks it, and shows the shortcuts that are not). Let R be the lost
-directory, with which up to a minority of the group was lost, and R' its successor.
+tla/operations checks the following safety argument, and shows which shortcuts are unsafe. Let R be the lost directory
+and R' its replacement, and assume that at most a minority of the group was lost.
 
-1. *Nothing counts twice.* Links exist only between replicas with the same peer-set number and the same list of
-   directories. A survivor that accepted the ticket speaks only to survivors that did, and to R'; one that did not
-   speaks to none of them. So R and R' never take part in the same group, even if R was not lost after all, and a
-   majority with the ticket excludes a majority without it. A survivor that accepts stops leading, and forgets the
-   acknowledgements and votes that it had got: those of R do not count for R'.
-2. *No acknowledged entry is lost.* Whatever was committed before is held by a majority of the old directories. R'
-   does not vote, and does not stand, until it is a full member; so every leader until then is elected by a majority
-   of the group that consists of survivors alone, which meets the former majority in a survivor: the leader holds all
-   of it. Acknowledgements of R' for new entries do count, for it holds what it acknowledges.
-3. *When R' may vote.* It becomes a full member when it knows an entry of the *current* leader's term to be committed
-   (and at least everything that the survivor who made the ticket knew to be committed). Up to that entry its log is
-   then the leader's, which by 2 has everything that was committed before: R' is no worse than R was.
-4. *No second vote in a term.* R may have voted in terms that R' does not know. Every leader that R helped to elect is
-   known to a majority of survivors, so its term is not above the term T in which R' becomes a full member. R' records
-   a vote for itself in T and votes only in later terms.
-5. *One R' for each ticket.* A second directory from a copy of the ticket would lack what R' has acknowledged. So each
-   directory draws the end of its id by itself, and a survivor stores the first id that it meets and refuses others. R'
-   reads no message of Raft until survivors that are a majority of the group have stored its id. Two such majorities
-   share a survivor, so no second directory ever acknowledges or votes, also if some survivor has never met R'.
+1. *Nothing counts twice.* Replicas connect only if their peer-set numbers and directory lists match, so survivors that
+   accepted the ticket talk only to each other and to R'. R and R' are therefore never in the same group, even if R
+   reappears, and there cannot be a majority on both sides. On accepting, a survivor steps down and discards the
+   acknowledgements and votes it has received, so R's do not count for R'.
+2. *No acknowledged entry is lost.* A majority of the old directories holds each committed entry. R' neither votes nor
+   campaigns until it is a full member, so until then every leader is elected by a majority made up of survivors. The
+   two majorities intersect, so the leader has every committed entry. R' may acknowledge new entries, because it does
+   hold them.
+3. *When R' may vote.* R' becomes a full member once its commit index reaches both the ticket's `floor_index` and an
+   entry from the *current* leader's term. Its log then matches the leader's up to that entry, so by (2) it has
+   everything committed earlier.
+4. *No double vote.* R may have voted in terms unknown to R'. Every leader that R helped elect is known to a majority of
+   survivors, so its term is at most the term T in which R' becomes a full member. R' records a vote for itself in T and
+   votes only in later terms.
+5. *One R' per ticket.* A second directory created from the same ticket would lack what R' acknowledged. Each directory
+   therefore generates its own ID suffix, and each survivor accepts only the first ID it sees. R' ignores Raft messages
+   until survivors forming a majority of the group have stored its ID. Any two such majorities intersect, so a second
+   directory can never acknowledge or vote, even if some survivor has never seen R'.
 
-More than a minority of lost directories cannot be repaired this way: no leader can be elected without the votes of
-the successors. Restore a backup into a new group then.
+If a majority of directories is lost, the survivors cannot elect a leader. Restore a backup into a new group instead.
 """
 
 from __future__ import annotations
@@ -60,28 +58,32 @@ TICKET_VERSION = 1
 
 
 class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The terms of a replacement; all replicas of the group need the same ticket."""
+    """Describes one replacement. Every replica in the group must receive the same ticket."""
 
     version: int
     cluster_id: str
     peer_set: int
     """The new peer-set number."""
     replica_id: str
-    """Whose directory is replaced."""
+    """The replica whose directory is replaced."""
     directories: dict[str, str]
-    """Replica id -> directory id of the whole group, from now on. The new directory draws the end of its id."""
+    """The group's new directory IDs, by replica ID. The replacement appends a random suffix to its own."""
     floor_index: int
-    """The last index that the survivor which made the ticket knew to be committed."""
+    """The commit index of the survivor that created the ticket."""
 
 
 def encode_ticket(ticket: Ticket) -> str:
-    """One line to carry from computer to computer."""
+    """Encode a ticket as one checksummed line that can be copied between machines."""
     text = msgspec.json.encode(ticket)
     return f"{text.decode()} {zlib.crc32(text):08x}"
 
 
 def decode_ticket(line: str) -> Ticket:
-    """Read a line of `encode_ticket`. Raises EngineStartError if it was cut or changed."""
+    """Return the ticket encoded in `line`.
+
+    Raises:
+        EngineStartError: The line is corrupt or has an unsupported version.
+    """
     text, _, checksum = line.strip().rpartition(" ")
     if checksum != f"{zlib.crc32(text.encode()):08x}":
         raise EngineStartError("the ticket is damaged: copy the whole line")
@@ -95,20 +97,27 @@ def decode_ticket(line: str) -> Ticket:
 
 
 def make_ticket(survivor: Path, replica_id: str) -> Ticket:
-    """On a stopped survivor: decide on a new directory id for `replica_id`. Changes nothing. Raises EngineStartError if
-    it cannot be replaced from here."""
+    """Return a ticket for replacing `replica_id`, from a stopped survivor's directory. Nothing is modified.
+
+    Raises:
+        EngineStartError: The directory is unusable, or `propose_ticket` rejects the replacement.
+    """
     with open_directory(survivor) as (disk, own):
         return propose_ticket(own, replica_id, Journal.read(disk, own.directory_id).getRaftCommitIndex())
 
 
 def propose_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
-    """A ticket that gives `replica_id` a new directory id. Raises EngineStartError."""
+    """Return a ticket that gives `replica_id` a new directory ID.
+
+    Raises:
+        EngineStartError: `replica_id` is not a peer, the group has not formed, or this replica is still joining.
+    """
     if replica_id == own.replica_id:
         raise EngineStartError(f"this is replica {replica_id} itself: ask another replica")
     if replica_id not in own.replicas:
         raise EngineStartError(f"{replica_id} is not one of {', '.join(own.replicas)}")
     if not own.formed:
-        raise EngineStartError(f"the group of {own.replica_id} never met: empty its directories and start again")
+        raise EngineStartError(f"the group of {own.replica_id} never formed: empty its directories and start again")
     if own.joining:
         raise EngineStartError(f"{own.replica_id} is a replacement that has no vote yet: wait until it has caught up")
     return Ticket(
@@ -122,13 +131,19 @@ def propose_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Tic
 
 
 def find_accepted_ticket(own: RaftIdentity, replica_id: str, commit_index: int) -> Ticket:
-    """The ticket that led to the present directories, if it was for `replica_id`: for replicas that missed it."""
+    """Reconstruct the last accepted ticket for replicas that missed it, assuming that it replaced `replica_id`."""
     return Ticket(TICKET_VERSION, own.cluster_id, own.peer_set, replica_id, own.directories, commit_index)
 
 
 def accept(survivor: Path, ticket: Ticket) -> bool:
-    """On a stopped survivor: speak only to the new directory from now on. False if that was so already. Raises
-    EngineStartError if the ticket does not fit this directory."""
+    """Apply a ticket to a stopped survivor's directory.
+
+    Returns:
+        False if the ticket was already accepted.
+
+    Raises:
+        EngineStartError: The ticket does not match the directory.
+    """
     with open_directory(survivor) as (disk, own):
         changed = apply_ticket(own, ticket)
         if changed is None:
@@ -139,8 +154,11 @@ def accept(survivor: Path, ticket: Ticket) -> bool:
 
 
 def apply_ticket(own: RaftIdentity, ticket: Ticket) -> RaftIdentity | None:
-    """The identity of a survivor that accepts the ticket; None if it did so before. Raises EngineStartError if the
-    ticket does not fit it."""
+    """Return a survivor's identity after accepting the ticket, or None if it already has.
+
+    Raises:
+        EngineStartError: The ticket does not match the identity.
+    """
     if own.replica_id == ticket.replica_id:
         raise EngineStartError(f"this directory belongs to {own.replica_id}, which the ticket replaces: move it away")
     if own.cluster_id != ticket.cluster_id:
@@ -154,18 +172,22 @@ def apply_ticket(own: RaftIdentity, ticket: Ticket) -> RaftIdentity | None:
         raise EngineStartError(f"the ticket leads to peer set {ticket.peer_set}; {own.replica_id} has {own.peer_set}")
     directories = {**own.directories, ticket.replica_id: ticket.directories.get(ticket.replica_id, "")}
     if agreed_directory_ids(directories) != agreed_directory_ids(ticket.directories):
-        raise EngineStartError("the ticket names other directories than this replica has met")
+        raise EngineStartError("the ticket's directories do not match those known to this replica")
     if own.joining:
         raise EngineStartError(f"{own.replica_id} is a replacement that has no vote yet: wait until it has caught up")
     return msgspec.structs.replace(own, peer_set=ticket.peer_set, directories=directories)
 
 
 def create_directory(path: Path, ticket: Ticket) -> None:
-    """Create the new directory of the replaced replica, which joins without a vote. Raises EngineStartError if `path`
-    holds more than what this replica writes when it is started without a ticket, or if the ticket is used up."""
+    """Create the replacement directory, whose replica joins as a non-voter.
+
+    Raises:
+        EngineStartError: The ticket was already used, or `path` is not writable or not empty. An identity file left by
+            starting this replica without a ticket is allowed.
+    """
     if not ticket.directories[ticket.replica_id].endswith(identity.TICKET_END):  # see `find_accepted_ticket`
         raise EngineStartError(
-            f"{ticket.replica_id} has had a directory of this ticket: start it with that one, or make a new ticket"
+            f"this ticket already created a directory: start {ticket.replica_id} with it, or create a new ticket"
         )
     prepare_directory(path)
     lock = DirectoryLock(path)
@@ -201,6 +223,6 @@ def create_directory(path: Path, ticket: Ticket) -> None:
 
 
 def _has_never_joined(disk: Disk, replica_id: str) -> bool:
-    """Whether the directory is that of `replica_id`, and has never been part of a group, and so has never voted."""
+    """Return whether the directory belongs to `replica_id` and never joined a group, so that it never voted."""
     own = identity.decode(disk.read(IDENTITY_FILE))
     return own.replica_id == replica_id and not own.formed

@@ -1,4 +1,4 @@
-"""Reads the state out of the data directory of a stopped replica, whose group has lost its quorum for good."""
+"""Recovers the state from a stopped replica's data directory after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from callboard.consensus.pysyncobj_engine.snapshots import SnapshotStore
 
 
 def salvage(directory: Path, state_machine: StateMachine) -> tuple[int, bool]:
-    """Feed snapshot and log to a new state machine, and change no file. Returns when the replica last wrote its log, in
-    milliseconds since 1970, and whether the journal ends within a write: by a crash, or because the file was cut.
+    """Replay the snapshot and log into a new state machine, without modifying them.
 
-    All entries count, also those behind the commit index: a follower learns that index later than the leader
-    acknowledges the entry. So the state may have a last change whose proposer never learnt the outcome.
+    Entries past the commit index are included, because a follower's commit index lags behind what the leader has
+    acknowledged. The state may therefore include changes that were never acknowledged.
+
+    Returns:
+        The journal's modification time in Unix milliseconds, and whether its last frame is torn or truncated.
 
     Raises:
-        EngineStartError: the directory is in use, damaged, or none of this engine.
-        ValueError: the state machine cannot read the snapshot.
+        EngineStartError: The directory is in use, corrupt, or not from this engine.
+        ValueError: The state machine cannot read the snapshot.
     """
     with open_directory(directory) as (disk, own):
         if not own.formed:

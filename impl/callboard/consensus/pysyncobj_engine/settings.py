@@ -7,6 +7,7 @@ from random import Random
 from typing import Any, ClassVar
 
 from attrs import frozen
+from typing_extensions import override
 
 from callboard.consensus.interface import Engine, EngineSettings, StateMachine
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
@@ -23,6 +24,7 @@ class PysyncobjSettings(EngineSettings):
     links: ClassVar[bool] = True
     files: ClassVar[tuple[str, ...]] = (IDENTITY_FILE, JOURNAL_FILE)
 
+    @override
     def build(
         self,
         replica_id: str,

@@ -1,9 +1,9 @@
-"""Writes snapshots to the disk, and sends them to followers in chunks.
+"""Writes snapshots to disk and sends them to followers in chunks.
 
-File format, version 1: marker b"CBSNAP1\\n" | header length u32 | header (MessagePack of `_Header`) | state |
-SHA-256 of everything before. Followers get the same bytes.
+In format version 1, a file consists of `_MARKER`, the header length (u32), a `_Header` in MessagePack, the state, and a
+SHA-256 of all preceding bytes. Followers receive the same bytes.
 
-A file alone counts for nothing: the journal names the snapshot that it stands on (see `journal`).
+A snapshot takes effect only once the journal names it as its base (see `journal`).
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _PREFIX = "snapshot-"
 
 
 class SnapshotCorrupt(ValueError):
-    """Bytes that are no whole, undamaged snapshot of this format."""
+    """The data is not a complete, valid snapshot in this format."""
 
 
 @frozen
 class Snapshot:
-    """The state after the entry `last`. The two newest entries come along, since the log continues behind them."""
+    """The state after entry `last`, with the last two entries from which the log continues."""
 
     previous: LogEntry
     last: LogEntry
@@ -59,14 +59,18 @@ _decoder = msgspec.msgpack.Decoder(_Header)
 
 
 def encode(snapshot: Snapshot) -> bytes:
-    """The bytes of a snapshot file."""
+    """Encode a snapshot file."""
     header = _encoder.encode(_Header(FORMAT_VERSION, snapshot.previous, snapshot.last, len(snapshot.state)))
     body = b"".join((_MARKER, _LENGTH.pack(len(header)), header, snapshot.state))
     return body + hashlib.sha256(body).digest()
 
 
 def decode(data: bytes) -> Snapshot:
-    """The snapshot in `data`. Raises SnapshotCorrupt for anything but exactly the bytes of one snapshot."""
+    """Return the snapshot encoded in `data`.
+
+    Raises:
+        SnapshotCorrupt: `data` is not exactly one valid snapshot.
+    """
     start = len(_MARKER) + _LENGTH.size
     if len(data) < start + _DIGEST_BYTES or not data.startswith(_MARKER):
         raise SnapshotCorrupt("not a snapshot")
@@ -86,6 +90,7 @@ def decode(data: bytes) -> Snapshot:
 
 
 def file_name(base: Base) -> str:
+    """Return the file name of the snapshot at `base`."""
     return f"{_PREFIX}{base.index}-{base.term}"
 
 
@@ -96,11 +101,15 @@ class SnapshotStore:
         self._disk = disk
 
     def save(self, base: Base, data: bytes) -> None:
-        """Put an encoded snapshot durably in place."""
+        """Write an encoded snapshot atomically and durably."""
         write_atomically(self._disk, file_name(base), data)
 
     def read(self, base: Base) -> bytes:
-        """Return the encoded snapshot at `base`. Raises OSError if it is damaged, so that no follower gets it."""
+        """Return the encoded snapshot at `base`, verified so that corruption never reaches a follower.
+
+        Raises:
+            OSError: The file is unreadable or corrupt.
+        """
         data = self._disk.read(name := file_name(base))
         try:
             decode(data)
@@ -109,22 +118,24 @@ class SnapshotStore:
         return data
 
     def load(self, base: Base) -> Snapshot:
-        """The snapshot that the journal names. Raises EngineStartError if it is missing or damaged."""
+        """Return the decoded snapshot at `base`.
+
+        Raises:
+            EngineStartError: The file is missing or corrupt.
+        """
         name = file_name(base)
         try:
             snapshot = decode(self._disk.read(name))
         except FileNotFoundError:
-            raise EngineStartError(f"the journal stands on {name}, which is missing") from None
+            raise EngineStartError(f"the journal depends on {name}, which is missing") from None
         except SnapshotCorrupt as error:
-            raise EngineStartError(
-                f"{name} is damaged: {error}; `callboard replica --help` names the remedy"
-            ) from error
+            raise EngineStartError(f"{name} is damaged: {error}; to recover, see `callboard replica --help`") from error
         if snapshot.base != base:
-            raise EngineStartError(f"{name} holds another snapshot: that of entry {snapshot.base.index}")
+            raise EngineStartError(f"{name} contains the wrong snapshot, which ends at entry {snapshot.base.index}")
         return snapshot
 
     def remove_others(self, base: Base) -> None:
-        """Remove the snapshots that no journal names any more."""
+        """Remove all snapshots except `base`."""
         kept = file_name(base)
         for name in self._disk.list_files():
             if name.startswith(_PREFIX) and name != kept:
@@ -133,7 +144,7 @@ class SnapshotStore:
 
 @frozen
 class OutgoingChunk:
-    """A chunk of a snapshot for one follower. Empty and not last: the follower has to wait."""
+    """A snapshot chunk for one follower. An empty non-final chunk means that the transfer is paused."""
 
     base: Base
     offset: int
@@ -149,9 +160,9 @@ class _Transmission:
 
 
 class SnapshotSender:
-    """Hands the newest snapshot out in chunks, to each follower at its own pace.
+    """Serves the latest snapshot in chunks, tracking each follower's progress.
 
-    Stands where the library keeps its serializer; the method names (and one spelling) are the library's.
+    It replaces the library's serializer, and keeps its method names, including one misspelling.
     """
 
     def __init__(self, store: SnapshotStore, chunk_bytes: int, congested: Callable[[object], bool]) -> None:
@@ -162,13 +173,16 @@ class SnapshotSender:
         self._transmissions: dict[object, _Transmission] = {}
 
     def use(self, base: Base) -> None:
-        """Send this snapshot to each follower whose transfer starts from now on."""
+        """Use this snapshot for all new transfers."""
         self._base = base
 
     def getTransmissionData(self, node: object) -> tuple[OutgoingChunk, bool, bool]:  # noqa: N802
-        """The next chunk as (chunk, is first, is last); an empty one that is not last means "not now".
+        """Return (chunk, is_first, is_last) for a follower's next chunk.
 
-        Raises OSError if the file cannot be read, unless there was only no descriptor for it.
+        The chunk is empty if the link is congested or no file descriptor is available.
+
+        Raises:
+            OSError: The snapshot is unreadable or corrupt.
         """
         transmission = self._transmissions.get(node)
         if transmission is None:
@@ -191,7 +205,7 @@ class SnapshotSender:
         return OutgoingChunk(transmission.base, offset, data, is_last), offset == 0, is_last
 
     def cancelTransmisstion(self, node: object) -> None:  # noqa: N802
-        """Start from the beginning next time, because the link to the follower broke."""
+        """Cancel a follower's transfer, so that the next one starts from the beginning."""
         self._transmissions.pop(node, None)
 
 
@@ -205,13 +219,13 @@ class SnapshotReceiver:
     _size: int = 0
 
     def reset(self) -> None:
-        """Forget what came so far."""
+        """Discard the buffered chunks."""
         self._source = None
         self._parts = []
         self._size = 0
 
     def add(self, peer_id: str, base: Base, offset: int, data: bytes) -> bool:
-        """Take one chunk; False if it does not continue what came before (the sender starts again then)."""
+        """Buffer a chunk. If it is out of order or over the limit, discard the transfer and return False."""
         if offset == 0:
             self.reset()
             self._source = (peer_id, base)
@@ -223,7 +237,7 @@ class SnapshotReceiver:
         return True
 
     def finish(self) -> bytes:
-        """Take all collected parts out."""
+        """Return the assembled snapshot and clear the buffer."""
         data = b"".join(self._parts)
         self.reset()
         return data

@@ -1,5 +1,7 @@
-"""Reports trace events of a replica: changes of its log, applied entries, and acknowledgements.
-harness/conformance/README.md has the table of events."""
+"""Trace events for a replica's log changes, applied entries and acknowledgements.
+
+harness/conformance/README.md lists the events.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +13,17 @@ from callboard.consensus.interface import ApplyResult
 from callboard.consensus.pysyncobj_engine import codec
 
 TraceSink: TypeAlias = Callable[[str, dict[str, object]], None]
-"""Takes the name of an event and its fields. It must not raise."""
+"""Receives an event's name and fields. It must not raise."""
 Outcome = TypeVar("Outcome")
 
 
 def entry_name(content: bytes) -> str:
-    """Tells entries of different contents apart."""
+    """Return a short hash that identifies an entry in traces."""
     return f"{zlib.crc32(content):08x}"
 
 
 def trace_sends(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callable[[str, bytes], bool]:
-    """`send`, with an event for each acknowledgement that leaves."""
+    """Wrap `send` to trace each successful acknowledgement."""
 
     def sends(peer_id: str, payload: bytes) -> bool:
         sent, message = send(peer_id, payload), codec.decode(payload)
@@ -33,7 +35,7 @@ def trace_sends(trace: TraceSink, send: Callable[[str, bytes], bool]) -> Callabl
 
 
 def trace_commits(trace: TraceSink, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
-    """`done`, with an event if the proposal was committed."""
+    """Wrap `done` to trace a committed proposal."""
 
     def ends(outcome: Outcome) -> None:
         if isinstance(outcome, ApplyResult):

@@ -1,12 +1,12 @@
-"""Links between replicas: one connection per pair, framed, bounded, and with mutual TLS.
+"""Links between replicas: one framed, bounded connection per pair, with optional mutual TLS.
 
-The replica with the greater id dials. Both sides first send a `LinkHello`. Nothing reaches Raft until both accept
-it. With TLS each certificate must name its replica. Frames are
+The replica with the greater ID dials. Both sides first send a `LinkHello`, and nothing reaches Raft until both have
+accepted. With TLS, each certificate must identify its replica. The frame format is:
 
     length u32 | CRC-32 of the payload u32 | payload
 
-and an empty payload only shows that the sender is alive. A frame over the limit, a wrong checksum or silence closes
-the link; the dialler tries again.
+An empty payload is a keepalive. An oversized frame, a bad checksum or a read timeout closes the link, and the dialer
+reconnects.
 """
 
 from __future__ import annotations
@@ -37,32 +37,32 @@ logger = logging.getLogger(__name__)
 
 HELLO_LIMIT_BYTES = 16 * 1024
 CALLERS_LIMIT = 32
-"""Callers that have not introduced themselves yet; one more ends the oldest."""
+"""Maximum number of incoming connections in handshake. Beyond this, the oldest is closed."""
 REJECTED_BY_PEER = (
-    "it closed the connection after the TLS handshake: it refuses this replica's certificate, or another program than "
-    "callboard listens there"
+    "it closed the connection after the TLS handshake: it rejected this replica's certificate, or is not a "
+    "callboard replica"
 )
 REASON_LENGTH_MAX = 500
-"""The longest reason that is logged or sent. It may quote a stranger's hello."""
+"""Maximum length of a logged or sent reason, which may quote an untrusted hello."""
 ENTRY_OVERHEAD = 24
-"""Upper bound of what a one-byte command grows to on the wire, as a factor."""
+"""An upper bound on the factor by which encoding expands a command. One-byte commands are the worst case."""
 
 _FRAME = struct.Struct("<II")
 _LINK_ERRORS = (OSError, ValueError, asyncio.IncompleteReadError, TimeoutError, PeerRejected)
-"""The errors that a peer or a caller can cause (BadMessage and impossible host names are ValueErrors)."""
+"""The errors that a remote party can cause. ValueError covers BadMessage and invalid host names."""
 
 
 class Events(Protocol):
     """Events that the links report to their owner. Called in the event loop."""
 
     def on_link_up(self, peer_id: str) -> None:
-        """Messages can be sent from now on."""
+        """Handle a link becoming ready for messages."""
 
     def on_link_down(self, peer_id: str) -> None:
-        """Messages cannot be sent any more, and those under way may be lost."""
+        """Handle a closed link. Messages in flight may have been lost."""
 
     def on_message(self, peer_id: str, payload: bytes) -> None:
-        """One payload. Raises BadMessage to have the link closed."""
+        """Handle one payload. Raise BadMessage to close the link."""
 
 
 @define(eq=False)
@@ -84,8 +84,11 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def reject_open_plaintext(options: PysyncobjOptions) -> None:
-    """Refuse links to other computers without TLS, unless the operator allows them. Raises EngineStartError, naming the
-    address."""
+    """Require TLS on non-loopback addresses, unless plaintext is explicitly allowed.
+
+    Raises:
+        EngineStartError: An address would be exposed without TLS.
+    """
     if options.tls is not None or options.allow_plaintext or not options.peers:
         return
     exposed = find_exposed_host((options.listen_host, *(peer.host for peer in options.peers)))
@@ -94,7 +97,7 @@ def reject_open_plaintext(options: PysyncobjOptions) -> None:
 
 
 class RaftLinks:
-    """All links of one replica."""
+    """Manages one replica's links to its peers."""
 
     def __init__(
         self, options: PysyncobjOptions, directory: Directory, events: Events, environment: Environment
@@ -124,17 +127,21 @@ class RaftLinks:
 
     @property
     def problems(self) -> dict[str, LinkFailure]:
-        """Peer id -> why there is no link to it, as far as known."""
+        """The known reasons for missing links, by peer ID."""
         return dict(self._said)
 
     @property
     def port(self) -> int:
-        """The port that is listened on; 0 without peers."""
+        """The listening port, or 0 if there are no peers."""
         return self._listener.port
 
     async def start(self) -> None:
-        """Listen and dial. Raises EngineStartError if the address cannot be bound, or would be open to others without
-        TLS."""
+        """Start listening and dialing.
+
+        Raises:
+            EngineNotYetError: The listen address is not available yet.
+            EngineStartError: The address cannot be bound, or would be exposed without TLS.
+        """
         options = self._options
         if not options.peers:
             return
@@ -151,7 +158,7 @@ class RaftLinks:
         self._spawn(self._watch())
 
     def send(self, peer_id: str, payload: bytes) -> bool:
-        """Hand one payload to the operating system, or refuse it: no link, or too much waits already."""
+        """Queue a payload for a peer. Return False if there is no link or its buffer is full."""
         link = self._links.get(peer_id)
         if link is None or link.writer.transport.is_closing():
             return False
@@ -161,19 +168,19 @@ class RaftLinks:
         return True
 
     def is_congested(self, peer_id: str) -> bool:
-        """Whether the leader should pause its log and snapshot for this peer."""
+        """Return whether the leader should pause its log and snapshot for this peer."""
         link = self._links.get(peer_id)
         return link is not None and (
             link.writer.transport.get_write_buffer_size() > self._options.link_buffer_bytes // 4
         )
 
     def drop_links(self) -> None:
-        """End all links; they are made anew under the identity that this replica has then."""
+        """Close all links, so that they reconnect with this replica's current identity."""
         for link in list(self._links.values()):
             self._drop(link)
 
     def abort(self) -> None:
-        """Drop everything at once. Idempotent."""
+        """Close the listener and all links immediately. Idempotent."""
         self._closed = True
         for task in self._tasks:
             task.cancel()
@@ -182,11 +189,11 @@ class RaftLinks:
         self._listener.close()
 
     async def close(self) -> None:
-        """Drop everything and wait until it is gone."""
+        """Close the listener and all links, and wait for their tasks to finish."""
         self.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    # ------------------------------------------------------------------ making links
+    # ------------------------------------------------------------------ connecting
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.ensure_future(coroutine)
@@ -201,7 +208,7 @@ class RaftLinks:
         if self._closed:
             writer.transport.abort()
             return
-        # The task may be cancelled before it begins. asyncio's own task for this would log a traceback then.
+        # Use our own task, because asyncio's would log a traceback if it were cancelled before starting.
         task = self._spawn(self._serve_caller(reader, writer))
         task.add_done_callback(lambda _: writer.transport.abort())
 
@@ -215,7 +222,7 @@ class RaftLinks:
             self._report_caller(writer.get_extra_info("peername"), _describe_error(error))
 
     async def _accept_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str | None:
-        """The handshake of the side that was called; the peer's id if Raft may run over the link."""
+        """Run the server side of the handshake, and return the peer's ID if Raft may use the link."""
         hello = await self._read_hello(reader)
         try:
             if not hello.replica_id > self._options.replica_id:
@@ -226,7 +233,7 @@ class RaftLinks:
             usable = self._directory.register_peer(hello)
             checked_in = reply.peer_set
         except PeerRejected as rejection:
-            if hello.replica_id in self._peer_ids:  # not logged here: a stranger can send one such hello after another
+            if hello.replica_id in self._peer_ids:  # not logged here, because any client could flood the log
                 self._said[hello.replica_id] = _classify(rejection)
             writer.write(
                 _encode_frame(
@@ -238,7 +245,7 @@ class RaftLinks:
         writer.write(_encode_frame(_encoder.encode(reply)))
         await writer.drain()
         if self._directory.identity.peer_set != checked_in:
-            raise PeerRejected("a directory of the group was replaced meanwhile")
+            raise PeerRejected("a replica's directory was replaced during the handshake")
         return hello.replica_id if usable else None
 
     async def _dial_for_ever(self, peer: Peer) -> None:
@@ -271,7 +278,7 @@ class RaftLinks:
                     raise PeerRejected(REJECTED_BY_PEER) from None
                 if hello.replica_id != peer.replica_id:
                     raise PeerRejected(
-                        f"at {peer.host}:{peer.port} is replica {hello.replica_id!r}, not {peer.replica_id}"
+                        f"{peer.host}:{peer.port} is replica {hello.replica_id!r}, not {peer.replica_id}"
                     )
                 usable = self._directory.register_peer(hello) and bool(own.cluster_id)
             if usable:
@@ -289,7 +296,7 @@ class RaftLinks:
         except CertificateError as error:
             raise PeerRejected(f"the certificate {error}") from None
 
-    # ------------------------------------------------------------------ using them
+    # ------------------------------------------------------------------ sending and receiving
 
     async def _serve(self, peer_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         old = self._links.get(peer_id)
@@ -299,7 +306,7 @@ class RaftLinks:
         link = _Link(peer_id, writer, now, now)
         self._links[peer_id] = link
         if self._said.pop(peer_id, None) is not None:
-            logger.info("there is a link to replica %s now", peer_id)
+            logger.info("connected to replica %s", peer_id)
         self._events.on_link_up(peer_id)
         try:
             while self._links.get(peer_id) is link:
@@ -323,13 +330,13 @@ class RaftLinks:
         try:
             return _decode_hello(await self._read_frame(reader, HELLO_LIMIT_BYTES))
         except BadMessage:
-            raise PeerRejected("another program than callboard speaks there: its first message is no hello") from None
+            raise PeerRejected("the peer is not a callboard replica: its first message is not a hello") from None
 
     async def _read_frame(self, reader: asyncio.StreamReader, limit: int, link: _Link | None = None) -> bytes:
-        """Each piece is a sign of life of `link`: on a slow network a whole frame may take longer than `silence_ms`."""
+        """Read one frame. Partial reads count as activity, because a whole frame may take longer than `silence_ms`."""
         length, checksum = _FRAME.unpack(await reader.readexactly(_FRAME.size))
         if length > limit:
-            raise BadMessage(f"a frame of {length} bytes, the limit is {limit}")
+            raise BadMessage(f"a frame of {length} bytes exceeds the limit of {limit}")
         pieces: list[bytes] = []
         while length:
             piece = await reader.read(length)
@@ -341,7 +348,7 @@ class RaftLinks:
                 link.heard_at = asyncio.get_running_loop().time()
         payload = b"".join(pieces)
         if zlib.crc32(payload) != checksum:
-            raise BadMessage("a frame with a wrong checksum")
+            raise BadMessage("received a frame with a wrong checksum")
         return payload
 
     def _write(self, link: _Link, payload: bytes) -> None:
@@ -356,21 +363,19 @@ class RaftLinks:
             due = loop.time() + silence / 4
             await asyncio.sleep(silence / 4)
             if self._certificates is not None:
-                self._certificates.current()  # files that cannot be used are reported before somebody connects
+                self._certificates.current()  # report unusable files before the next connection needs them
             now = loop.time()
-            # If this process was held up itself, messages of its peers still wait in its sockets.
+            # After a local stall, the peers' messages may still be queued in the sockets.
             late = now - due > silence / 4
             for link in list(self._links.values()):
                 if now - link.heard_at > silence and not late:
-                    self._record_error(
-                        link.peer_id, LinkFailure(f"nothing was heard for {self._options.silence_ms} ms")
-                    )
+                    self._record_error(link.peer_id, LinkFailure(f"no data received for {self._options.silence_ms} ms"))
                     self._drop(link)
                 elif now - link.said_at >= silence / 4:
                     self._write(link, b"")
 
     def _report_caller(self, address: object, reason: str) -> None:
-        """Log why this replica refused a caller, but not each time (see `RejectionThrottle`)."""
+        """Log a rejected connection, rate-limited by `RejectionThrottle`."""
         caller = get_peer_ip(address)
         if not self._closed and self._rejections.is_due(caller, reason, asyncio.get_running_loop().time()):
             logger.warning("refused a connection to the consensus port from %s: %s", caller, reason)
@@ -396,7 +401,7 @@ def _decode_hello(payload: bytes) -> LinkHello:
             raise BadMessage("not a hello") from error
     code = next((each for each in LinkCode if each == rejection.code), LinkCode.OTHER)
     raise PeerRejected(
-        f"refused by the other side: {rejection.reason[:REASON_LENGTH_MAX]!r}", code, rejection.changed_replica
+        f"rejected by the peer: {rejection.reason[:REASON_LENGTH_MAX]!r}", code, rejection.changed_replica
     )
 
 
@@ -407,21 +412,21 @@ def _classify(error: BaseException) -> LinkFailure:
 
 
 def _describe_tls_error(error: BaseException) -> str:
-    """Why a handshake with a caller failed."""
+    """Describe why an incoming TLS handshake failed."""
     if isinstance(error, ConnectionError | asyncio.IncompleteReadError):
-        return "it ended the TLS handshake: the network broke it off, or the peer refuses this replica's certificate"
+        return "the TLS handshake was aborted: the network failed, or the peer rejected this replica's certificate"
     return _describe_error(error)
 
 
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is refused: {error.strerror}"
+        return f"its certificate is rejected: {error.strerror}"
     if isinstance(error, ssl.SSLError):
         return f"TLS failed: {error.reason or error}"
     if isinstance(error, ConnectionRefusedError):
-        return "nothing listens there"
+        return "connection refused"
     if isinstance(error, asyncio.IncompleteReadError):
         return "the connection was closed"
     if isinstance(error, TimeoutError):
-        return "no answer came in time"
+        return "the connection timed out"
     return str(error)[:REASON_LENGTH_MAX] or type(error).__name__

@@ -1,28 +1,25 @@
-"""The leader's part of the protocol with sidecars (policy `barrier`), for one namespace.
+"""The leader's side of the Dapr sidecar protocol (policy `barrier`) for one namespace.
 
-`BarrierNamespace.handle(event, now_ms)` returns effects; there is no clock, no task, no I/O in here. It keeps
-`BarrierOrder` (per stream: lock, update, unlock, and never a second lock before the unlock), `TableMonotonic`,
-`SlowHostIsolation` and, with the effects carried out, `Convergence`.
+`BarrierNamespace.handle` turns events into effects. It maintains `BarrierOrder` (each stream sees lock, update, unlock,
+and no second lock before the unlock), `TableMonotonic`, `SlowHostIsolation` and, provided that the caller executes the
+effects, `Convergence`.
 
-How it works:
+* The leader reconciles the replicated membership with the open streams. If several streams use one name, the newest
+  wins. Names in `_changed` are compared only when a batch is proposed, so a reverted change costs nothing.
+* Changes that arrive during a round or proposal wait for the next batch. Rounds never restart, so a host that keeps
+  changing its types delays only itself. A large backlog is committed in several batches before a single round.
+* An isolated change is proposed immediately. Bursts of joins and updates are debounced, so that a thousand sidecars
+  starting together need few rounds. Departures do not trigger the debounce, because calls to a departed sidecar fail
+  until it is removed from the tables.
+* A round sends lock, update and unlock to every admitted stream. Each phase starts once all streams have acknowledged
+  the previous one. On timeout, the leader closes the unresponsive streams and continues with the rest.
+* A stream that needs no membership change (it has no actor types, or reconnected unchanged) gets a one-shot push: all
+  three orders for the current version, back to back. The push waits for any running round, because no stream may see a
+  new table before all others are locked.
 
-* The leader makes the replicated members equal to the open streams; of several streams under one name the newest
-  counts. `_changed` has the names whose replicated record may differ from their stream. The leader compares them only
-  when it proposes a batch, so a change that was undone meanwhile costs nothing.
-* Changes that arrive while a round or a proposal runs wait for the next batch. A round is never restarted: a host
-  that keeps changing its types delays its own change only. Very many changes take several batches before one round.
-* A change that comes alone is proposed at once. When sidecars come or change in quick succession, the namespace
-  collects their changes until none has come for a moment, so that a thousand sidecars that start together need few
-  rounds. Sidecars that go start no such wait: calls to their actors fail until they are out of the tables.
-* A round sends lock to every admitted stream, then update, then unlock, each when all have acknowledged the phase
-  before. At the time-out the leader ends the streams that have not acknowledged; the others go on.
-* A stream that needs no change of members (no actor types, or a member that came back as it was) gets lock, update and
-  unlock of the current version at once: a one-shot push. During a round it waits, since it must not have the new table
-  before all others are locked.
-
-Bound of `SlowHostIsolation`: a round loses its silent streams at most `round_timeout_ms` + 2 * min(`phase_ms_min`,
-`round_timeout_ms`) after it began or last cut some; with all phases prompt but one, after `round_timeout_ms`. Every cut
-ends a phase, so a round lasts at most three times as long.
+Bound for `SlowHostIsolation`: unresponsive streams are closed at most `round_timeout_ms` + 2 * min(`phase_ms_min`,
+`round_timeout_ms`) after the round started or last timed out, or after `round_timeout_ms` if only one phase is slow.
+Each timeout completes a phase, so a round lasts at most three times this bound.
 """
 
 from __future__ import annotations
@@ -66,7 +63,7 @@ from callboard.core.state.versions import Version
 
 
 def step_of(effect: Effect) -> Step | None:
-    """The step of the specification that an effect is, or None."""
+    """Return the specification step that corresponds to an effect, or None."""
     if not isinstance(effect, ProposeBatch):
         return None
     return "ProposeBatch", {
@@ -109,24 +106,32 @@ class BarrierNamespace:
     _repeats: dict[int, int] = field(init=False, factory=dict)
     _propose_not_before_ms: int | None = field(init=False, default=None)
     _changed_at_ms: int | None = field(init=False, default=None)
-    """When a sidecar last came or changed."""
+    """When a sidecar last joined or changed."""
     _collect_until_ms: int | None = field(init=False, default=None)
     _collect_end_ms: int | None = field(init=False, default=None)
-    """When the next batch is proposed although changes go on coming."""
+    """Deadline for proposing the next batch, even if changes keep arriving."""
     _round_ms: int = field(init=False, default=0)
     """How long the last round took."""
     _grace_until_ms: int | None = field(init=False, default=None)
     _grace_end_ms: int = field(init=False, default=0)
-    """When members are given up although others go on coming back."""
+    """Deadline for removing missing members, even if others keep reconnecting."""
     _effects: list[Effect] = field(init=False, factory=list)
     _noted: list[tuple[int, Step]] = field(init=False, factory=list)
 
     def handle(self, event: Event, now_ms: int) -> list[Effect]:
-        """Handle one event, and return the effects that the caller carries out in this order.
+        """Handle one event. Events for closed streams are ignored.
 
-        `now_ms` is any clock that does not go backwards. Events of streams that are not open (any more) are ignored.
-        Raises ValueError for events that no correct server produces: a stream id used twice, an answer to a batch that
-        is not in flight, a version that goes down, anything before `Started`."""
+        Args:
+            event: The event to handle.
+            now_ms: The current monotonic time.
+
+        Returns:
+            The effects to execute, in order.
+
+        Raises:
+            ValueError: The caller reused a stream ID, reported the outcome of a batch that is not in flight, lowered
+                the version, or sent an event before `Started`.
+        """
         if self._version < 0 and not isinstance(event, Started):
             raise ValueError(f"{type(event).__name__} before Started")
         match event:
@@ -158,7 +163,7 @@ class BarrierNamespace:
         return effects
 
     def _trace_step(self, action: str, **fields: object) -> None:
-        """Note a step of the specification that no effect shows."""
+        """Record a specification step that has no corresponding effect."""
         if self.trace is not None:
             self._noted.append((len(self._effects), (action, fields)))
 
@@ -169,7 +174,7 @@ class BarrierNamespace:
                 self.trace(*step)
 
     def next_deadline_ms(self) -> int | None:
-        """When the next `BarrierTick` is due, or None if only other events can change anything."""
+        """Return when the next `BarrierTick` is due, or None if no timer is pending."""
         deadlines = [
             self._round.deadline_ms(self.settings) if self._round is not None else None,
             next(iter(self._pushes.values()), None),
@@ -181,31 +186,34 @@ class BarrierNamespace:
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def members_at(self, version: int) -> Mapping[str, SidecarMember]:
-        """The members whose table is that of `version`, by host name. Raises KeyError if it is neither the current
-        version nor that of a running round."""
+        """Return the members at `version`, by host name.
+
+        Raises:
+            KeyError: `version` is neither the current version nor that of the running round.
+        """
         if version == self._version:
             return self._members
         if self._round is not None and version == self._round.version:
             return self._round.members
-        raise KeyError(f"no table of version {version} at hand; the current version is {self._version}")
+        raise KeyError(f"no table of version {version} is available; the current version is {self._version}")
 
     @property
     def stream_count(self) -> int:
+        """The number of open streams."""
         return len(self._streams)
 
     @property
     def actor_stream_count(self) -> int:
-        """Open streams whose first report had actor types."""
+        """The number of open streams whose first report listed actor types."""
         return self._actor_streams
 
     @property
     def waiting_count(self) -> int:
-        """Streams that the running round waits for."""
+        """The number of streams that the running round is waiting for."""
         return len(self._round.waiting) if self._round is not None else 0
 
     def status(self) -> BarrierStatus:
-        """Return the namespace's state for operators. Its cost grows with the streams waited for; the counts above are
-        cheap."""
+        """Return the status shown to operators. Unlike the counts, this iterates over all awaited streams."""
         running = self._round
         waiting = sorted(running.waiting) if running is not None else []
         return BarrierStatus(
@@ -255,7 +263,7 @@ class BarrierNamespace:
         self._trace_step("Attach", stream=stream_id, host=report.name)
         if report.name in self._unseen:
             self._unseen.remove(report.name)
-            # Sidecars that live come back together, and calls to the actors of a dead one fail until it is removed.
+            # Live sidecars reconnect at about the same time, and calls to a dead one fail until it is removed.
             self._grace_until_ms = min(now_ms + self.settings.member_grace_ms // 10, self._grace_end_ms)
         self._changed[report.name] = None
         self._collect(now_ms)
@@ -270,7 +278,7 @@ class BarrierNamespace:
 
     @property
     def _calm_ms(self) -> int:
-        """The longer rounds take, the longer it pays to wait for more changes."""
+        """The debounce interval. It grows with the round duration, because slow rounds gain more from batching."""
         calm_ms = max(self.settings.calm_ms, self._round_ms // 2)
         return min(calm_ms, self.settings.collect_ms_max)
 
@@ -367,7 +375,7 @@ class BarrierNamespace:
     # ---- batches
 
     def _diff_member(self, name: str) -> SidecarRecord | Removal | None:
-        """Return the change that makes the replicated record of `name` equal to its stream's, or None."""
+        """Return the change that reconciles the replicated record of `name` with its stream, or None."""
         stream = self._stream_of.get(name)
         member = self._members.get(name)
         if stream is None and name in self._unseen:
@@ -377,7 +385,7 @@ class BarrierNamespace:
         return None if member is not None and member.host == stream.host else stream.host
 
     def _propose(self) -> None:
-        """Propose the changes that fit one batch. The next batches, before the round begins, take the others."""
+        """Propose as many changes as fit in one batch. The rest are committed before the round starts."""
         upserts: list[SidecarRecord] = []
         removals: list[Removal] = []
         room = EntryBudget(self.settings.batch_bytes_max)
@@ -443,10 +451,10 @@ class BarrierNamespace:
             if self._diff_member(name) is not None:
                 self._changed[name] = None
 
-    # ---- what follows
+    # ---- rounds and pushes
 
     def _advance(self, now_ms: int) -> None:
-        """Begin the next phase, round, push or batch, if nothing has to be awaited before it."""
+        """Start the next phase, round, push or batch if nothing blocks it."""
         if self._round is not None:
             self._advance_round(self._round, now_ms)
         if self._propose_not_before_ms is not None and now_ms >= self._propose_not_before_ms:
@@ -474,7 +482,7 @@ class BarrierNamespace:
         hosts = [self._streams[stream_id].host.name for stream_id in participants]
         self._trace_step("StartRound", version=self._version, members=iter(self._members), hosts=hosts)
         self._round = Round(self._version, self._members, participants, len(participants), now_ms, now_ms)
-        # A sidecar whose count is out of step forgets its tables 15 s after its last lock, so a repetition comes later.
+        # A sidecar that miscounts its locks drops its tables 15 s after the last one, so postpone the repeat push.
         for stream_id in participants:
             if self._repeats.pop(stream_id, None) is not None:
                 self._repeats[stream_id] = now_ms + self.settings.repeat_push_ms
@@ -503,7 +511,7 @@ class BarrierNamespace:
     def _finish_round(self, running: Round, now_ms: int) -> None:
         self._round = None
         self._round_ms = sum(running.durations_ms)
-        if self._collect_end_ms is not None:  # a busy server hardly accepts streams during a round
+        if self._collect_end_ms is not None:  # a busy server accepts few streams during a round
             self._collect_until_ms = now_ms + self._calm_ms
             self._collect_end_ms = now_ms + self.settings.collect_ms_max
         if self.settings.coalesce_ms:
@@ -520,7 +528,7 @@ class BarrierNamespace:
         self._unchecked.pop(stream.stream_id, None)
 
     def _push_to_unchanged(self, now_ms: int) -> None:
-        """Push the tables to queued streams that need no change of members and are not part of the batch in flight."""
+        """Push the tables to queued streams that need no membership change and are not in the in-flight batch."""
         unchecked, self._unchecked = self._unchecked, {}
         in_flight = self._proposal.names if self._proposal is not None else {}
         for stream in unchecked.values():
@@ -536,7 +544,7 @@ class BarrierNamespace:
             self._send_order(stream, phase, self._version)
 
     def _repeat(self, stream: StreamProgress, now_ms: int) -> None:
-        """Push the tables to an old sidecar once more, or a little later if orders to it are under way."""
+        """Repeat the push to a legacy sidecar, or reschedule it if orders are in flight."""
         del self._repeats[stream.stream_id]
         if stream.supports_operations:
             return

@@ -1,8 +1,8 @@
-"""Checks of messages from sidecars: the rules of the Dapr protocol, and our limits.
+"""Validates sidecar messages against the Dapr protocol and callboard's limits.
 
-Texts and codes of `find_identity_problem` and of the first checks in `message_problem` are Dapr's, since tests and
-operators of sidecars look for them. They apply to every message of a stream, so acknowledgements need application id
-and namespace too.
+The messages and status codes of `find_identity_problem` and of the first checks in `check_message` match Dapr's,
+because tests and operators search for them. These checks apply to every message, so acknowledgements must also carry an
+app ID and a namespace.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ INTERNAL_PREFIX = "dapr.internal"
 
 @frozen
 class SidecarMessage:
-    """A `Host` message as it came from the wire, with the fields that matter."""
+    """The relevant fields of an unvalidated Dapr `Host` message."""
 
     name: str = ""
     app_id: str = ""
@@ -32,15 +32,22 @@ class SidecarMessage:
 
 @frozen
 class Rejection:
-    """Why a stream is ended: the name of a gRPC status, and its text."""
+    """The gRPC status name and message with which to close a stream."""
 
     status: str
     text: str
 
 
 def check_message(message: SidecarMessage, certified: tuple[str, str] | None) -> Rejection | None:
-    """All checks, in Dapr's order. `certified`: the namespace and application id for which the client's certificate
-    speaks; None without TLS."""
+    """Validate a message, running the checks in the same order as Dapr.
+
+    Args:
+        message: The message to validate.
+        certified: The namespace and app ID in the client's certificate, or None without TLS.
+
+    Returns:
+        The first problem found, or None.
+    """
     return (
         _find_presence_problem(message)
         or (find_identity_problem(message, *certified) if certified is not None else None)
@@ -51,7 +58,7 @@ def check_message(message: SidecarMessage, certified: tuple[str, str] | None) ->
 
 
 def find_identity_problem(message: SidecarMessage, namespace: str, app_id: str) -> Rejection | None:
-    """Refuse a sidecar whose certificate names another application id or namespace."""
+    """Return a rejection if the message's app ID or namespace differs from the certificate's."""
     if message.app_id != app_id:
         return Rejection(
             "PERMISSION_DENIED",
@@ -70,7 +77,7 @@ def _find_presence_problem(message: SidecarMessage) -> Rejection | None:
     if message.operation == HostOperation.UNKNOWN and message.version is not None:
         return Rejection("INVALID_ARGUMENT", "both operation and version must be set or both must be unset")
     if message.app_id and not message.namespace and message.operation == HostOperation.UNKNOWN:
-        text = "this sidecar reports no namespace, as those before Dapr 1.14 do; supported are 1.16 to 1.18"
+        text = "this sidecar reports no namespace, so it probably predates Dapr 1.14; upgrade to 1.16 to 1.18"
         return Rejection("FAILED_PRECONDITION", text)
     if not message.app_id or not message.namespace:
         return Rejection("INVALID_ARGUMENT", "host ID and namespace must be provided")
@@ -78,7 +85,7 @@ def _find_presence_problem(message: SidecarMessage) -> Rejection | None:
 
 
 def _find_internal_type_problem(message: SidecarMessage) -> Rejection | None:
-    """Actor types under dapr.internal belong to one application each: workflows, for example."""
+    """Reject `dapr.internal` actor types, such as workflows, that belong to another application."""
     own = f"{INTERNAL_PREFIX}.{message.namespace}.{message.app_id}"
     for actor_type in message.actor_types:
         internal = actor_type == INTERNAL_PREFIX or actor_type.startswith(INTERNAL_PREFIX + ".")
@@ -102,9 +109,9 @@ def _find_operation_problem(message: SidecarMessage) -> Rejection | None:
 
 def _find_limit_problem(message: SidecarMessage) -> Rejection | None:
     if message.operation in ACKNOWLEDGED_PHASE:
-        return None  # nothing of it but its version is kept
+        return None  # only the version of an acknowledgement is used
     if message.actor_types and not message.name:
-        return Rejection("INVALID_ARGUMENT", "host name must be provided, since others find its actors there")
+        return Rejection("INVALID_ARGUMENT", "host name must be provided so that other sidecars can reach its actors")
     for what, text in (("host name", message.name), ("host ID", message.app_id), ("namespace", message.namespace)):
         if len(text) > NAME_LENGTH_MAX:
             return Rejection("INVALID_ARGUMENT", f"{what} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
@@ -125,12 +132,12 @@ def _find_limit_problem(message: SidecarMessage) -> Rejection | None:
 
 
 def _truncate(text: str) -> str:
-    """Shorten a name from a stranger: texts of statuses travel in headers, and are logged."""
+    """Truncate an untrusted name, because status messages are sent in headers and logged."""
     return text if len(text) <= NAME_LENGTH_MAX else text[:NAME_LENGTH_MAX] + "..."
 
 
 def find_first_message_problem(message: SidecarMessage) -> Rejection | None:
-    """Check what only the first message of a stream must satisfy, after `check_message`."""
+    """Return a rejection if a stream starts with an acknowledgement. Call after `check_message`."""
     if message.operation in ACKNOWLEDGED_PHASE:
         name = HostOperation(message.operation).name
         return Rejection("INVALID_ARGUMENT", f"the first message must be a report, not the acknowledgement {name}")
@@ -138,7 +145,7 @@ def find_first_message_problem(message: SidecarMessage) -> Rejection | None:
 
 
 def report_of(message: SidecarMessage) -> SidecarReport:
-    """Return the barrier protocol's form of a message that passed `check_message`."""
+    """Convert a message that passed `check_message` to a `SidecarReport`."""
     return SidecarReport(
         name=message.name,
         app_id=message.app_id,

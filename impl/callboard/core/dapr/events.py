@@ -24,7 +24,7 @@ class HostOperation(IntEnum):
 
 
 class Phase(StrEnum):
-    """The steps of a round, in order; the values are the orders' operations on the wire."""
+    """The phases of a round, in order. The values are the operation names on the wire."""
 
     LOCK = "lock"
     UPDATE = "update"
@@ -32,7 +32,7 @@ class Phase(StrEnum):
 
     @property
     def rank(self) -> int:
-        """0, 1 or 2: position within the round."""
+        """The zero-based position within a round."""
         return PHASES.index(self)
 
 
@@ -46,10 +46,13 @@ ACKNOWLEDGED_PHASE = {
 
 @frozen
 class SidecarReport:
-    """One message of a sidecar, after `check_message` in checks.py found nothing wrong with it.
+    """A sidecar message that has passed `check_message`.
 
-    `actor_types` are sorted and without duplicates. Acknowledgements carry `operation` and `version` only; their
-    other fields are not looked at. Later reports may leave `name` empty: a stream speaks for one host.
+    For acknowledgements, only `operation` and `version` are read.
+
+    Attributes:
+        name: The host name. May be empty after the first report, because a stream belongs to one host.
+        actor_types: Sorted and unique.
     """
 
     name: str
@@ -62,25 +65,25 @@ class SidecarReport:
 
 @frozen
 class BarrierSettings:
-    """Times and limits of one namespace.
+    """Timeouts and limits for one namespace.
 
-    `round_timeout_ms`: a round that took so long loses the streams that it still waits for. Also how long a
-    one-shot push may stay unacknowledged.
-    `phase_ms_min`: yet no phase is cut short of this (or of the round timeout, if that is less), so that a host that
-    was slow to lock does not get the others cut while they drain.
-    `coalesce_ms`: how long changes are collected after each round at least.
-    `calm_ms`: a change that comes within so long of another is not proposed before none has come for so long.
-    `collect_ms_max`: yet changes that go on coming are collected for so long at most; 0: they are never collected.
-    `member_grace_ms`: how long a new leader waits for members that have not reconnected. It waits only a tenth of this
-    time after the last member that has.
-    `retry_ms`: pause after a batch that failed.
-    `repeat_push_ms`: so long after it was admitted, or after a later round if one comes before that, an old sidecar
-    (one that never set an operation) gets the tables once more; 0 for never. This is a precaution: a sidecar of 1.16
-    forgets its tables when one of its locks has had no unlock for 15 s, and only a later lock, update and unlock
-    bring them back.
-    `batch_items_max`, `batch_bytes_max`: how many hosts and removals one batch has, and what they take in a log entry;
-    more changes make several batches before one round.
-    `streams_max`: open streams of the namespace.
+    Attributes:
+        round_timeout_ms: How long a round or one-shot push waits before closing unresponsive streams.
+        phase_ms_min: Minimum time allowed for each phase, capped at the round timeout. It keeps a host that is slow to
+            lock from using up the time that the others need to drain.
+        coalesce_ms: Minimum time to collect changes after each round.
+        calm_ms: Debounce interval. A burst of changes is proposed once none has arrived for this long.
+        collect_ms_max: Maximum debounce delay. 0 disables debouncing.
+        member_grace_ms: Maximum time that a new leader waits for members to reconnect. The wait ends a tenth of this
+            time after the latest reconnection.
+        retry_ms: Delay after a failed batch.
+        repeat_push_ms: Delay before the tables are pushed again to a legacy sidecar (one that never sets an operation),
+            counted from its admission and restarted by each round. 0 disables the repeat. This is a precaution: Dapr
+            1.16 drops its tables if a lock gets no unlock within 15 s, and only another lock, update and unlock
+            restores them.
+        batch_items_max: Maximum number of upserts and removals in a batch.
+        batch_bytes_max: Maximum encoded size of those items.
+        streams_max: Maximum number of open streams.
     """
 
     round_timeout_ms: int = field(default=8000, validator=ge(1))
@@ -98,9 +101,9 @@ class BarrierSettings:
 
 @frozen
 class Started:
-    """This replica started its epoch: the first event. The replicated state has `members` at `version`.
+    """This replica started its epoch with `members` at `version`. Must be the first event.
 
-    The mapping must not be changed afterwards (the replicated state never does); the protocol keeps it.
+    The protocol keeps a reference to `members`, so the caller must not mutate it.
     """
 
     version: Version
@@ -109,7 +112,7 @@ class Started:
 
 @frozen
 class StreamOpened:
-    """A sidecar opened a stream; `report` is its first message. Stream ids are never used twice."""
+    """A sidecar opened a stream with `report` as its first message. Stream IDs are never reused."""
 
     stream_id: int
     report: SidecarReport
@@ -125,7 +128,7 @@ class MessageReceived:
 
 @frozen
 class StreamClosed:
-    """The sidecar or this replica ended a stream. Optional after a `CloseSidecar` effect."""
+    """The sidecar or this replica closed a stream. Optional after a `CloseSidecar` effect."""
 
     stream_id: int
 
@@ -150,21 +153,22 @@ class BatchCommitted:
 
 @frozen
 class BatchFailed:
-    """The batch surely had no effect.
+    """The batch definitely had no effect.
 
-    `retry`: try again after a pause. Without it the batch was refused, and would be again: the protocol finds
-    the culprit by trying smaller batches, and closes its stream with `status` and `text`.
+    Attributes:
+        retry: Whether to retry after a delay. If False, the batch was permanently rejected: the protocol bisects it to
+            find the offending host, and closes that host's stream with `status` and `text`.
     """
 
     batch_id: int
     retry: bool
     status: str = "RESOURCE_EXHAUSTED"
-    text: str = "the namespace cannot take this host"
+    text: str = "cannot add this host to the namespace"
 
 
 @frozen
 class TablesChanged:
-    """The namespace changed, but not by a batch of this protocol: an operator's command, a raised generation."""
+    """The namespace changed outside this protocol, through an operator command or a new generation."""
 
     version: Version
     members: Mapping[str, SidecarMember]
@@ -172,7 +176,7 @@ class TablesChanged:
 
 @frozen
 class BarrierTick:
-    """Time has passed. Due when `next_deadline_ms` says so; harmless at any other time."""
+    """A timer event, due at `next_deadline_ms`. Extra ticks are harmless."""
 
 
 Event = (
@@ -190,7 +194,7 @@ Event = (
 
 @frozen
 class ProposeBatch:
-    """Commit this change of members; to be answered with `BatchCommitted` or `BatchFailed`. One at a time."""
+    """Commit a membership change, then report `BatchCommitted` or `BatchFailed`. At most one is in flight."""
 
     batch_id: int
     upserts: tuple[SidecarRecord, ...]
@@ -199,10 +203,10 @@ class ProposeBatch:
 
 @frozen
 class SendOrder:
-    """Write an order to a stream, after all earlier ones to it.
+    """Write an order to a stream, after all earlier orders.
 
-    `version` is the wire form. With `Phase.UPDATE` the order carries the table of exactly that version, which is
-    `BarrierNamespace.members_at(version)` at the moment when the effect is returned.
+    `version` is in wire form. An update must carry the table of exactly that version, so call
+    `BarrierNamespace.members_at(version)` before handling another event.
     """
 
     stream_id: int
@@ -212,7 +216,7 @@ class SendOrder:
 
 @frozen
 class CloseSidecar:
-    """End a stream with a gRPC status (its name, as in `INVALID_ARGUMENT`). The protocol has forgotten it already."""
+    """Close a stream with a gRPC status such as `INVALID_ARGUMENT`. The protocol has already dropped its state."""
 
     stream_id: int
     status: str
@@ -221,9 +225,12 @@ class CloseSidecar:
 
 @frozen
 class RoundFinished:
-    """A round is over. `phase_ms` are the durations of lock, update, unlock; `cut` the streams that it lost to silence.
+    """A round completed.
 
-    `streams`: how many it had at its beginning.
+    Attributes:
+        phase_ms: The durations of the lock, update and unlock phases.
+        streams: The number of streams at the start of the round.
+        cut: The IDs of the streams that timed out.
     """
 
     version: int
@@ -257,11 +264,14 @@ class OutstandingOrder:
 
 @define(eq=False)
 class StreamProgress:
-    """One open stream of a sidecar.
+    """The state of one open sidecar stream.
 
-    `host`: the newest report of the stream. `admitted`: a round or one-shot push has reached it, so it takes
-    part in every round. `supports_operations`: it has set an operation once, so that UNKNOWN acknowledges nothing.
-    `newest_phase` and `newest_version` are of the last order sent.
+    Attributes:
+        host: The sidecar's latest report.
+        supports_operations: Whether the sidecar has ever set an operation. If so, UNKNOWN is not an acknowledgement.
+        admitted: Whether the stream has been in a round or one-shot push, and so takes part in every later round.
+        newest_version: The version of the last order sent.
+        newest_phase: The phase of the last order sent.
     """
 
     stream_id: int
@@ -274,41 +284,43 @@ class StreamProgress:
     outstanding: list[OutstandingOrder] = Factory(list)
 
     def on_sent(self, phase: Phase, version: int) -> None:
-        """Note an order to this stream. The stream need not acknowledge orders of older versions any more."""
+        """Record a new order. Orders for older versions no longer need an acknowledgement."""
         if version != self.newest_version:
             self.outstanding = []
         self.newest_version, self.newest_phase = version, phase
         self.outstanding.append(OutstandingOrder(phase, version))
 
     def on_written(self, phase: Phase, version: int) -> None:
-        """Note that an order has left the process."""
+        """Record that an order has left the process."""
         for order in self.outstanding:
             if order.phase is phase and order.version == version:
                 order.written = True
 
     def on_heartbeat(self) -> None:
-        """An old sidecar's heartbeat acknowledges whatever was written to it before."""
+        """Treat a legacy sidecar's heartbeat as acknowledging every order written so far."""
         if self.outstanding:
             self.outstanding = [order for order in self.outstanding if not order.written]
 
     def was_never_sent(self, phase: Phase, version: int) -> bool:
-        """Whether a stream acknowledges an order that it has not got."""
+        """Return whether an acknowledgement refers to an order that was never sent."""
         if version != self.newest_version:
             return version > self.newest_version
         return phase.rank > self.newest_phase.rank
 
     def on_acknowledged(self, phase: Phase, version: int) -> None:
-        """An acknowledgement covers the order and those before it; one of an older version covers nothing."""
+        """Mark an order and its predecessors as acknowledged. Older versions are ignored."""
         if self.outstanding and version == self.newest_version:
             self.outstanding = [order for order in self.outstanding if order.phase.rank > phase.rank]
 
 
 @define(eq=False)
 class Round:
-    """One pass of lock, update, unlock over the streams that were admitted when it began.
+    """One lock, update, unlock sequence over the streams that were admitted when it started.
 
-    `participants` are still open. The streams in `waiting` have not acknowledged `phase` yet.
-    `budget_from_ms` is when the running timeout began: at the start, or when the round last cut silent streams.
+    Attributes:
+        participants: The streams that are still open.
+        budget_from_ms: When the round started or last timed out.
+        waiting: The streams that have not acknowledged `phase` yet.
     """
 
     version: int
@@ -323,6 +335,6 @@ class Round:
     cut: list[int] = Factory(list)
 
     def deadline_ms(self, settings: BarrierSettings) -> int:
-        """When the streams in `waiting` will be cut."""
+        """Return when the streams in `waiting` time out."""
         shortest_phase_ms = min(settings.phase_ms_min, settings.round_timeout_ms)
         return max(self.budget_from_ms + settings.round_timeout_ms, self.phase_from_ms + shortest_phase_ms)

@@ -1,1 +1,1 @@
-"""The protocol between the leader and native hosts: messages, and both sides as state machines."""
+"""The protocol between the leader and Python hosts: its messages and a state machine for each side."""

@@ -23,12 +23,12 @@ from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostN
 from callboard.core.state.table_view import HostEntry
 
 CONFIRM_PERIODS = 3
-"""A drain needs this much faulty time, and as much between the first and the last observation of a fault. A host that
-has paused once recovers sooner, and a shared fault shows at the other hosts meanwhile."""
+"""The faulty time required for a drain, and the minimum span from the first to the last faulty observation. This
+outlasts a single pause, and gives a shared fault time to appear on other hosts."""
 SETTLE_PERIODS = 6
-"""How long a shared fault may take to show at a new member. Until then the member does not count as free of it."""
+"""How long a shared fault may take to appear on a new member. Until then, the member does not count as healthy."""
 RECOVERY_PERIODS = 15
-"""The uninterrupted healthy time that clears the evidence and ends a first drain. It doubles with each further one."""
+"""The continuous healthy time that clears the evidence and lifts a first drain. Each further drain doubles it."""
 DOUBLINGS_MAX = 6
 RESET_PERIODS = 3600
 """The uninterrupted healthy time that resets the backoff."""
@@ -60,12 +60,12 @@ def _parse_machine(address: str) -> str:
 
 @define(eq=False)
 class Evidence:
-    """The observations of one host name.
+    """Health observations for one host name.
 
     Attributes:
-        faults: Those of the last observation.
-        recent: Those since the evidence was last cleared, first observed at `since_ms`.
-        settled_ms: From when the absence of faults is meaningful.
+        faults: The faults in the last observation.
+        recent: All faults since the evidence was last cleared. The first was observed at `since_ms`.
+        settled_ms: When the absence of faults starts to count as evidence of health.
     """
 
     observed_ms: int
@@ -93,7 +93,7 @@ class DrainPolicy:
     _suspects: set[str] = field(init=False, factory=set)
     """The members whose last observation showed a fault."""
     _probes: dict[str, dict[str, bool]] = field(init=False, factory=dict)
-    """By member and witness: whether the last probe reached the port."""
+    """Whether the last probe reached the port, by member and witness."""
 
     @property
     def period_ms(self) -> int:
@@ -101,7 +101,7 @@ class DrainPolicy:
         return probe_period_ms(self.namespace.settings)
 
     def follow(self, namespace: HostNamespace, now_ms: int) -> None:
-        """Follow a change of members or drains. Evidence outlives an eviction, because a faulty host rejoins."""
+        """Apply a membership or drain change. Evidence survives eviction, because a faulty host will rejoin."""
         before, self.namespace = self.namespace, namespace
         members = namespace.members
         self.drained = [name for name in namespace.drains if name in members and namespace.get_drain_fault(name)]
@@ -125,7 +125,7 @@ class DrainPolicy:
                 self._evidence[name] = Evidence(now_ms, now_ms, settled_ms)
 
     def note_stall(self, now_ms: int) -> None:
-        """Blame no host for renewals that waited while the leader itself stood still."""
+        """Record a leader stall, so that hosts are not blamed for the renewals it delayed."""
         self._resumed_ms = now_ms
 
     def observe(self, name: str, report: HealthReport | None, now_ms: int) -> None:
@@ -152,7 +152,7 @@ class DrainPolicy:
             evidence.recent.clear()
 
     def _is_late(self, evidence: Evidence, now_ms: int) -> bool:
-        """Whether the host has not renewed for so long that its lease is about to lapse."""
+        """Return whether the host's renewal is so late that its lease is about to lapse."""
         policy, settings = self.namespace.policy, self.namespace.settings
         gap_ms = now_ms - max(evidence.renewed_ms, self._resumed_ms)
         if gap_ms < 2 * self.period_ms:
@@ -166,7 +166,7 @@ class DrainPolicy:
             found.add(HostFault.LEASE)
         if len(self._list_accusers(name)) >= WITNESSES:
             found.add(HostFault.PORT)
-        if report.is_overloaded:  # its load explains delays, and would follow its slots
+        if report.is_overloaded:  # load explains the delays, and a drain would only move it elsewhere
             found &= {HostFault.STORE}
         return tuple(each for each in HostFault if each in found) if found else ()
 
@@ -208,18 +208,18 @@ class DrainPolicy:
     # ---- decisions
 
     def get_fault(self, name: str) -> HostFault | None:
-        """Return a member's present fault, if it has lasted long enough for a drain."""
+        """Return a member's current fault, if it has lasted long enough for a drain."""
         evidence = self._evidence[name]
         lasted_ms = min(evidence.faulty_ms, evidence.observed_ms - evidence.since_ms)
         return evidence.faults[0] if evidence.faults and lasted_ms >= CONFIRM_PERIODS * self.period_ms else None
 
     def is_unresponsive(self, name: str) -> bool:
-        """Whether a member is drained, and too slow to be relied on for releasing its slots."""
+        """Return whether a member is drained, and too slow to be relied on for releasing its slots."""
         fault = self.namespace.get_drain_fault(name)
         return fault is not None and HostFault.LEASE in {fault, *self._evidence[name].recent}
 
     def decide(self, now_ms: int) -> list[AutoDrain]:
-        """Return the drain records to change. This may look at all members, so it does so once a tick at most."""
+        """Return the drain records to change. Runs at most once per tick, because it may scan all members."""
         if now_ms < self._decide_at_ms or not (self.namespace.drains or self._suspects):
             return []
         self._decide_at_ms = now_ms + self.namespace.settings.tick_ms

@@ -1,11 +1,10 @@
-"""Connects a host to the leader, through one replica at a time, and brings the leader the host's farewell.
+"""Keeps a host connected to the leader through one replica at a time, and delivers its deregistration.
 
-A `Connection` lives as long as its host, which may be a member several times: as one incarnation after another. It
-gives events to `host`, the protocol of the present incarnation, and makes the next `HostProtocol` when that one is
-over. The farewell ends an incarnation. Without it, other hosts get the slots only when the incarnation's lease is over.
+A `Connection` lives as long as its host, across incarnations. It forwards events to the current incarnation's
+`HostProtocol`, and creates a new one when that incarnation stops. Deregistering an incarnation lets other hosts take
+over its slots without waiting for its lease to expire.
 
-`handle(event, now_ms)` returns effects, to be carried out in this order; `next_deadline_ms()` returns when the next
-`Tick` is due. The rules C1 to C5 are in spec/README.md, with their reasons.
+Rules C1 to C5 are explained in spec/README.md.
 """
 
 from __future__ import annotations
@@ -41,24 +40,24 @@ from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 
-NO_ANSWER = "the replica does not answer"
+NO_ANSWER = "the replica is not responding"
 FIRST_PAUSE_MS = 50
 LONGEST_PAUSE_MS = 2000
 SILENCE_MS = 3 * HELLO_REPEAT_MS
-"""A host that is no member yet leaves a replica after so long without an answer. Until then it repeats its hello: only
-a repeated hello takes over the name of a connected member."""
+"""How long a joining host waits for a response before trying another replica. It allows for several hellos, because
+only a repeated hello can take over a connected member's name."""
 TIMEOUT_DOUBLINGS_MAX = 4
-"""A member doubles its wait for an answer after each silent replica in a row, at most so many times."""
+"""Maximum number of times a member doubles its reply timeout, once per consecutive unresponsive replica."""
 MUTE_AFTER_TIMEOUTS = 3
-"""After so many reply timeouts of silence (a lease), a host stops repeating itself until the replica answers. Repeated
-messages would only pile up in front of an overloaded replica."""
+"""After this many reply timeouts (one lease), a host stops sending until the replica responds. More messages would only
+pile up at an overloaded replica."""
 GIVE_UP_MS = 60_000
 """If no probe succeeds for between one and two times this long, the host dials the next replica anyway."""
 
 
 @frozen
 class ReplicaFound:
-    """The replica at `address` has answered a probe: it is in contact with a quorum."""
+    """The replica at `address` responded to a probe, so it is in contact with a quorum."""
 
     connection: int
     address: str
@@ -66,14 +65,14 @@ class ReplicaFound:
 
 @frozen
 class StoreAwaited:
-    """A leader has welcomed the host. `WelcomeReceived` follows when the host's state store has the welcome's floor."""
+    """A welcome arrived. `WelcomeReceived` follows once its ownership record is in the state store."""
 
     connection: int
 
 
 @frozen
 class ClusterNamed:
-    """The replica has named its cluster, and is about to reject or redirect the host."""
+    """The replica sent its cluster ID, and is about to reject or redirect the host."""
 
     connection: int
     cluster_id: str
@@ -81,7 +80,7 @@ class ClusterNamed:
 
 @frozen
 class Failed:
-    """A fault in callboard ends this host."""
+    """An internal error requires the host to stop."""
 
     reason: str
 
@@ -92,8 +91,10 @@ ConnectionEvent = HostEvent | StreamEvent | Failed
 
 @frozen
 class Dial:
-    """Open a stream to the replica at `address`. Report `Connected` when messages can be sent, and in any case
-    `Disconnected` at the end."""
+    """Open a stream to the replica at `address`.
+
+    Report `Connected` once messages can be sent. Always report `Disconnected` at the end, even if dialing fails.
+    """
 
     connection: int
     address: str
@@ -101,7 +102,7 @@ class Dial:
 
 @frozen
 class Probe:
-    """Probe these replicas concurrently, instead of any earlier ones. Report the first answer as `ReplicaFound`."""
+    """Cancel earlier probes and probe these replicas concurrently. Report the first response as `ReplicaFound`."""
 
     connection: int
     addresses: tuple[str, ...]
@@ -109,31 +110,31 @@ class Probe:
 
 @frozen
 class EndStream:
-    """End the present stream. `Disconnected` follows."""
+    """Close the current stream, then report `Disconnected`."""
 
     reason: str
 
 
 @frozen
 class Welcomed:
-    """A leader has welcomed the host. `hello`: the host's present one, with its incarnation."""
+    """A leader welcomed the host. `hello` is the host's current hello, including its incarnation."""
 
     hello: Hello
 
 
 @frozen
 class LeaseRenewed:
-    """A leader has answered a renewal: wake the calls that wait to be admitted."""
+    """The lease was renewed. Wake the calls that are waiting for admission."""
 
 
 @frozen
 class ClusterReplaced:
-    """The host belongs to another cluster from now on: drop the tables and hints of the former one."""
+    """The host now belongs to another cluster. Drop the previous cluster's tables and hints."""
 
 
 @frozen
 class Left:
-    """The host has left, and sends nothing more. `is_heard`: a leader has confirmed that the host is no member."""
+    """The host has left and will send nothing more. `is_heard` is True if a leader confirmed its removal."""
 
     is_heard: bool
 
@@ -143,9 +144,11 @@ ConnectionEffect = HostEffect | Dial | Probe | EndStream | Welcomed | LeaseRenew
 
 @define(eq=False)
 class Stream:
-    """A stream from its `Dial` to its end.
+    """The state of one stream to a replica.
 
-    `unanswered_ms`: since when the host has waited for an answer. `give_up_ms`: set while it probes other replicas.
+    Attributes:
+        unanswered_ms: When the host started waiting for a response.
+        give_up_ms: When to abandon the stream. Set only while other replicas are being probed.
     """
 
     connection: int
@@ -159,10 +162,12 @@ class Stream:
 
 @define(eq=False)
 class Connection:
-    """See the module's description.
+    """The state machine for a host's connection to the placement service.
 
-    `record`: describes the host; each incarnation has its own `process`, from `new_token`. `random`: returns numbers
-    from 0 to 1. `departed_hello`: the last hello of an incarnation that still owes its farewell.
+    Attributes:
+        record: The host's description. Each incarnation gets its own `process` token from `new_token`.
+        random: Returns a random number between 0 and 1.
+        departed_hello: The last hello of a stopped incarnation that has yet to deregister.
     """
 
     namespace: str
@@ -175,21 +180,21 @@ class Connection:
     departed_hello: Hello | None = None
     host: HostProtocol = field(init=False)
     address: str = field(init=False, default="")
-    """Of the replica that was dialled last."""
+    """The address of the most recently dialed replica."""
     streams_ended: int = field(init=False, default=0)
     over: Stopped | None = field(init=False, default=None)
-    """Why the host is out for good."""
+    """Why the host stopped permanently, if it did."""
     is_stopping: bool = field(init=False, default=False)
     """Whether the application wants to stop the host."""
     _stream: Stream | None = field(init=False, default=None)
     _dial_ms: int = field(init=False, default=0)
     _found: str = field(init=False, default="")
-    """The replica to dial next, because it has answered a probe."""
+    """The replica to dial next, because it responded to a probe."""
     _pause_ms: int = field(init=False, default=FIRST_PAUSE_MS)
     _silent_replicas: int = field(init=False, default=0)
-    """How many silent replicas the host has left since a leader last answered a renewal."""
+    """The number of unresponsive replicas abandoned since the last renewal reply."""
     _backoff_ms: int = field(init=False, default=0)
-    """The least wait before the host probes again; 0 once replies are on time."""
+    """Minimum delay before the next probe. Reset to 0 once replies are on time."""
     _unwelcome: list[Disconnected] = field(init=False, factory=list)
     """How the streams since the last welcome ended, at most one for each replica."""
     _due_ms: int = field(init=False, default=0)
@@ -211,12 +216,12 @@ class Connection:
 
     @property
     def has_left(self) -> bool:
-        """Whether the host is out for good, and owes no farewell."""
+        """Whether the host has stopped permanently and has no pending deregistration."""
         return self.over is not None and self.departed_hello is None
 
     @property
     def is_rejected(self) -> bool:
-        """Whether a replica has refused the last attempt that the host made there, since its last welcome."""
+        """Whether any replica rejected the host's latest attempt there since the last welcome."""
         return any(each.is_rejection for each in self._unwelcome)
 
     @property
@@ -225,11 +230,11 @@ class Connection:
         return len(self._unwelcome) >= len(self.replicas)
 
     def next_deadline_ms(self) -> int | None:
-        """When the next `Tick` is due, or None if only other events can change anything."""
+        """Return when the next `Tick` is due, or None if no timer is pending."""
         return None if self.has_left or self._due_ms == NEVER_MS else self._due_ms
 
     def handle(self, event: ConnectionEvent, now_ms: int) -> list[ConnectionEffect]:
-        """Take in one event. Returns the effects, to be carried out in this order."""
+        """Handle one event and return the effects to execute, in order."""
         stream = self._stream
         if stream is not None and stream.unanswered_ms is not None and was_stalled(self._due_ms, now_ms):
             self._restart_wait(stream, now_ms)
@@ -257,7 +262,7 @@ class Connection:
         own_ms = self._dial_ms if self._stream is None else self._reply_deadline_ms(self._stream)
         return own_ms if host_ms is None else min(host_ms, own_ms)
 
-    # ---- the present incarnation
+    # ---- the current incarnation
 
     def _forward_to_host(self, event: HostEvent, now_ms: int) -> None:
         for effect in self.host.handle(event, now_ms):
@@ -269,7 +274,7 @@ class Connection:
                 self._effects.append(effect)
 
     def _on_incarnation_ended(self, stopped: Stopped, now_ms: int) -> None:
-        """Begin the next incarnation, or end the host if it has left or another process took its name."""
+        """Start the next incarnation, or stop the host if it left or another process took its name."""
         if self.host.incarnation != NO_INCARNATION:
             self.departed_hello = self.host.build_hello()
         if stopped.returns and not stopped.replaced:
@@ -282,21 +287,21 @@ class Connection:
         self._stop(stopped, now_ms)
 
     def _on_cluster_replaced(self, now_ms: int) -> None:
-        """End the incarnation. It owes the new cluster no deregistration: its number means another host there."""
+        """Stop the incarnation without deregistering, because its number means another host in the new cluster."""
         self._pause_ms, self._unwelcome = FIRST_PAUSE_MS, []
         self._forward_to_host(Evicted(f"its replicas now belong to cluster {self.replicas.cluster_id!r}"), now_ms)
         self.departed_hello = None
         self._effects.append(ClusterReplaced() if self.over is None else Left(is_heard=False))
 
     def _stop(self, stopped: Stopped, now_ms: int) -> None:
-        """End the host for good. If it has not sent its farewell, it does so on a new stream, without a pause."""
+        """Stop the host permanently. If it still has to deregister, reconnect immediately to do so."""
         self.over = stopped
         self._effects.append(stopped)
         if self._stream is None:
             self._dial_ms = now_ms
         elif self.departed_hello is not None and not self._stream.has_deregistration:
             self._pause_ms = 0
-            self._effects.append(EndStream("the host says farewell on another one"))
+            self._effects.append(EndStream("reconnecting to deregister"))
 
     # ---- the stream
 
@@ -348,7 +353,7 @@ class Connection:
                 stream.is_welcomed, self._unwelcome = True, []
                 self._deregister(stream, now_ms)
                 if self.over is None:
-                    self.departed_hello = None  # sent once: a host that joins again waits for no confirmation
+                    self.departed_hello = None  # sent only once: a rejoining host does not wait for confirmation
             case GoneReceived(_, gone):
                 self._on_gone(gone, stream, now_ms)
         self._forward_to_host(message, now_ms)
@@ -371,8 +376,7 @@ class Connection:
             self._send(SendDeregistration(stream.connection, deregistration), now_ms)
 
     def _on_gone(self, gone: Gone, stream: Stream, now_ms: int) -> None:
-        """A leader sends GONE to a former member. A host that is out for good then repeats its farewell if this leader
-        still awaits it (it may have been lost between two leaders); otherwise the host has left."""
+        """Finish leaving, or resend the deregistration if the leader lacks it, as it may after a leader change."""
         if self.over is None or self.departed_hello is None or self.departed_hello.incarnation != gone.incarnation:
             return
         if gone.awaits_deregistration:
@@ -385,10 +389,10 @@ class Connection:
         self._effects.append(Left(is_heard))
 
     def _reply_deadline_ms(self, stream: Stream) -> int:
-        """When the host starts to probe other replicas or, if it already does, gives up the stream."""
+        """Return when to probe other replicas or, if already probing, when to abandon the stream."""
         if stream.give_up_ms is not None:
             return stream.give_up_ms
-        # A host that is welcomed, but no member yet, waits for its own state store and not for the replica.
+        # A joining host that has been welcomed is waiting for its state store, not for the replica.
         if stream.unanswered_ms is None or (self.joins and stream.is_welcomed):
             return NEVER_MS
         if self.host.incarnation == NO_INCARNATION:
@@ -442,10 +446,10 @@ class Connection:
         if not stream.is_welcomed:
             self._unwelcome = [*self._unwelcome, end][-len(self.replicas) :]
         if self.joins and self.is_unwelcome and all(each.is_rejection for each in self._unwelcome):
-            self._stop(Stopped(f"{end.reason} (answer of replica {self.address})"), now_ms)
-        # The application stops, and no replica runs that could take the farewell: do not wait for one.
+            self._stop(Stopped(f"{end.reason} (response from replica {self.address})"), now_ms)
+        # Do not delay shutdown if no replica is reachable to receive the deregistration.
         if self.is_stopping and self.is_unwelcome and not any(each.is_reached for each in self._unwelcome):
             if self.over is None:
-                self._forward_to_host(LeaveRequested("the application stops, and no replica runs"), now_ms)
+                self._forward_to_host(LeaveRequested("shutting down with no replica reachable"), now_ms)
             else:
                 self._leave(is_heard=False)

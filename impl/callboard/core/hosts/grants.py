@@ -1,4 +1,4 @@
-"""The serving rights of one incarnation: which slots it holds, which of them admit, which drain (rules H3 to H7)."""
+"""Tracks the grants that one incarnation holds, and which slots are admitting or draining (rules H3 to H7)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from callboard.core.hosts.slot_index import NO_ACTORS, Slot, exclude_actors, mer
 from callboard.core.state.table_view import TableView
 
 REQUESTS_MAX = 2000
-"""Spans in one renewal; the others follow when these are answered."""
+"""Maximum number of spans requested in one renewal. The rest follow once these are granted."""
 RETAINED_BYTES_MAX = 2 * 1024 * 1024
-"""Size of the ids of all actors that a host retains, with 8 bytes more for each: a renewal may name them all."""
+"""Maximum total size of retained actor IDs, plus 8 bytes each. They must all fit in one renewal."""
 
 
 @define(eq=False)
 class Drain:
-    """Slots that stopped admitting together.
+    """A group of slots that stopped admitting turns at the same time.
 
-    `left_ms`: how long their turns may still run until the host cancels them; once they are `cancelled`, until it shuts
-    their gate. `retain_at_ms`: when the host releases the slots but for busy actors, if it may retain actors.
+    Attributes:
+        left_ms: Time until their turns are cancelled or, once `cancelled`, until their grants are released.
+        retain_at_ms: When to release the slots except for their busy actors, if the host may retain actors.
     """
 
     slots: set[Slot]
@@ -33,12 +34,16 @@ class Drain:
 
 @define(eq=False)
 class HeldGrants:
-    """Turns under `live` rights pass the gate, and new ones begin under those in `admitting`; by actor type and slot.
+    """The grants held by one incarnation.
 
-    `retained`: former rights, each kept alive only by these busy actors. `without`: busy actors that a former owner
-    still runs, by slot, with the incarnation of that owner (0 if unknown). `fences`: the highest ever accepted.
-    `lapsed`: (since, fence) of rights that ended with their lease, for which the host asks again. `unreported`: rights
-    that changed since the last renewal; None for a slot that the host does not hold any more.
+    Attributes:
+        live: Grants that pass the lease check, by actor type and slot.
+        admitting: Live grants under which new turns may start.
+        fences: The highest fencing token ever accepted for each slot.
+        lapsed: The (since, fence) of grants that expired with the lease and must be requested again.
+        unreported: Grants that changed since the last renewal. None marks a slot that is no longer held.
+        retained: Released grants that remain valid only for the listed busy actors.
+        without: By slot, the actors still running on a previous owner, with that owner's incarnation (0 if unknown).
     """
 
     live: dict[str, dict[int, HeldGrant]] = field(init=False, factory=dict)
@@ -53,16 +58,16 @@ class HeldGrants:
     _retained_bytes: int = field(init=False, default=0)
 
     def any_live(self) -> bool:
-        """Whether some right lives, or some actor is retained."""
+        """Return whether any grant is live or any actor is retained."""
         return bool(self.retained) or any(self.live.values())
 
     def live_slots(self) -> list[Slot]:
-        """All slots with a live right or retained actors, sorted."""
+        """Return the slots with a live grant or retained actors, sorted."""
         live = {(kind, slot) for kind, of_kind in self.live.items() for slot in of_kind}
         return sorted(live | {(grant.actor_type, grant.slot) for grant in self.retained})
 
     def list_held(self) -> tuple[tuple[HeldSpan, ...], tuple[RetainedActors, ...]]:
-        """All rights that the host holds, and all retained actors."""
+        """Return all held grants and all retained actors."""
         held = merge_held_runs(
             (kind, slot, grant.since, grant.fence)
             for kind, of_kind in sorted(self.live.items())
@@ -73,7 +78,7 @@ class HeldGrants:
         )
 
     def take_changes(self) -> tuple[tuple[HeldSpan, ...], tuple[SlotRun, ...], tuple[RetainedActors, ...]]:
-        """Return what changed since the last renewal (rights gained and lost, busy actors), and reset the record."""
+        """Return and clear the changes since the last renewal: grants gained, slots dropped and actors retained."""
         changes, self.unreported = sorted(self.unreported.items(), key=lambda item: item[0]), {}
         retained, self._retained_unreported = self._find_retained(self._retained_unreported), set()
         taken = merge_held_runs((*key, grant.since, grant.fence) for key, grant in changes if grant is not None)
@@ -84,7 +89,7 @@ class HeldGrants:
         )
 
     def _find_retained(self, slots: Iterable[Slot]) -> tuple[RetainedActors, ...]:
-        """The retained actors of these slots, each slot once: several rights to one slot may retain actors."""
+        """Return the retained actors of each slot, merged across all grants for that slot."""
         found: dict[Slot, frozenset[str]] = dict.fromkeys(sorted(slots), NO_ACTORS)
         for grant, actor_ids in self.retained.items():
             key = (grant.actor_type, grant.slot)
@@ -93,9 +98,11 @@ class HeldGrants:
         return tuple(RetainedActors(*key, tuple(sorted(actor_ids))) for key, actor_ids in found.items())
 
     def retain(self, grant: HeldGrant, actor_ids: Iterable[str]) -> Slot | None:
-        """Note that only these actors still have turns under a right that drains, or that is retained already.
+        """Record which actors still have turns under a draining or retained grant.
 
-        Returns the slot if the host releases it now, which it does not while it retains too many actors.
+        Returns:
+            The slot if this call released it, otherwise None. It is not released if that would exceed
+            `RETAINED_BYTES_MAX`.
         """
         key, kept = (grant.actor_type, grant.slot), frozenset(actor_ids)
         size = self._retained_bytes + _count_bytes(kept) - _count_bytes(self.retained.get(grant, NO_ACTORS))
@@ -117,7 +124,7 @@ class HeldGrants:
         return key
 
     def extend_coverage(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int]) -> bool:
-        """Take in a repeated grant. Returns whether the right now covers actors that it did not cover before."""
+        """Apply a repeated grant, and return whether it now covers more actors."""
         key, grant = (kind, slot), self.admitting.get(kind, {}).get(slot)
         before = self.without.get(key, {})
         after = {actor_id: without[actor_id] for actor_id in before if actor_id in without}
@@ -130,11 +137,11 @@ class HeldGrants:
         return covers_more
 
     def list_requests(self) -> tuple[HeldSpan, ...]:
-        """Rule H7: the rights to ask for again."""
+        """Return the lapsed grants to request again (rule H7)."""
         return merge_held_runs((*key, *last) for key, last in sorted(self.lapsed.items()))[:REQUESTS_MAX]
 
     def grant(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int] | None = None) -> None:
-        """Begin a new right, but for the actors in `without`. The caller has asked `may_accept`."""
+        """Add a grant that excludes the actors in `without`. The caller must check `may_accept` first."""
         grant = HeldGrant(kind, slot, since, fence)
         self.live.setdefault(kind, {})[slot] = grant
         self.admitting.setdefault(kind, {})[slot] = grant
@@ -145,11 +152,11 @@ class HeldGrants:
             self.without[kind, slot] = dict(without)
 
     def may_accept(self, kind: str, slot: int, fence: int) -> bool:
-        """Whether a fence is higher than all accepted for the slot, and no older right to it still drains."""
+        """Return whether `fence` is the slot's highest token so far and no older grant is still live."""
         return fence > self.fences.get(kind, {}).get(slot, -1) and slot not in self.live.get(kind, {})
 
     def find_lost_slots(self, before: TableView | None, after: TableView) -> list[Slot]:
-        """Return the admitting slots that the table `after` took away, sorted. Forget requests for such slots."""
+        """Return the admitting slots that `after` reassigns, sorted, and drop requests for reassigned slots."""
         lost = []
         for kind, of_kind in sorted(self.admitting.items()):
             table = after.tables.get(kind)
@@ -167,7 +174,7 @@ class HeldGrants:
         return lost
 
     def admitting_slots(self) -> list[Slot]:
-        """All slots that admit, sorted."""
+        """Return the slots that admit new turns, sorted."""
         return sorted((kind, slot) for kind, of_kind in self.admitting.items() for slot in of_kind)
 
     def drain(self, slots: Iterable[Slot], left_ms: int, retain_at_ms: int) -> None:
@@ -178,7 +185,7 @@ class HeldGrants:
         self.drains.append(drain)
 
     def release_drained(self, kind: str, slots: Iterable[int]) -> list[Slot]:
-        """End the rights of those slots that drain: no turn runs there any more. Returns these slots."""
+        """Release those of the given idle slots that are draining, and return them."""
         ended = []
         for slot in slots:
             key = (kind, slot)
@@ -191,7 +198,7 @@ class HeldGrants:
         return sorted(ended)
 
     def expire_all(self) -> list[Slot]:
-        """End all rights, with the lease. The host asks again for those that did not drain. Returns their slots."""
+        """Expire all grants and return their slots. Grants that were not draining will be requested again."""
         ended = self.live_slots()
         for kind, of_kind in self.admitting.items():
             for slot, grant in of_kind.items():

@@ -1,15 +1,15 @@
-"""A native host's side of the protocol: one incarnation of one process (rules H1 to H8 of tla/handoff).
+"""The host's side of the protocol, for one incarnation (rules H1 to H8 in tla/handoff).
 
-`handle(event, now_ms)` returns effects. `now_ms` is the process's own monotonic clock, one that goes on during suspend
-where the system has it. The host asks `admit` and `passes_lease_check` for every call; each takes a few look-ups.
+`now_ms` is the process's monotonic clock, which includes suspend time where the system supports that. `admit` and
+`passes_lease_check` run on every call and cost only a few lookups.
 
-* A lease counts from when the host *sent* the renewal that the leader answered. It has three deadlines (module leases):
-  the host stops admitting turns, cancels running ones, and shuts the gate, after which no effect or reply leaves it.
-  The gate compares with the clock; it needs no timer.
-* A right to a slot ends when the slot is drained after a table took it away, or with the lease. It never comes back:
-  the host needs a new grant with a higher fence. A turn carries its `HeldGrant` object, and the gate checks that very
-  object.
-* After `Stopped` this object does nothing more. The next incarnation takes over none of it.
+* A lease starts when the host *sent* the renewal that the leader replied to. It has three deadlines (see `leases`): the
+  host stops admitting turns, cancels running turns, and finally blocks all effects and replies. The lease check
+  compares against the clock, so it does not depend on a timer.
+* A grant ends when its slot has been reassigned and drained, or when the lease expires. It is never revived: the host
+  needs a new grant with a higher fencing token. Each turn carries its `HeldGrant`, which the lease check compares by
+  identity.
+* After `Stopped`, the protocol ignores all events. The next incarnation inherits no state.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ from callboard.core.state.versions import Policy
 
 
 class HostPhase(Enum):
-    """The stages in the life of an incarnation."""
+    """The lifecycle phases of an incarnation."""
 
     JOINING = auto()
     RUNNING = auto()
@@ -96,15 +96,16 @@ class HostPhase(Enum):
 
 
 UNANSWERED_MAX = 64
-"""Renewals whose send time the host remembers."""
+"""Maximum number of outstanding renewals whose send time is remembered."""
 
 
 @define(eq=False)
 class SentRenewals:
-    """The renewals that one incarnation has sent. Numbers begin at 1; times are milliseconds of the host's clock.
+    """The renewals sent by one incarnation, numbered from 1.
 
-    `base_number`: the renewal on which the next one builds; 0 if the next one is a full report. `sent_ms`: by number,
-    when the host sent those that the leader may still answer.
+    Attributes:
+        base_number: The renewal that the next one is a delta against, or 0 if the next one is a full report.
+        sent_ms: The send time of each outstanding renewal, by number.
     """
 
     number: int = field(init=False, default=0)
@@ -114,7 +115,7 @@ class SentRenewals:
     _full_number: int = field(init=False, default=0)
 
     def begin(self, now_ms: int) -> int:
-        """Note that the host sends the next renewal now. Returns the number of the renewal on which it builds."""
+        """Record that the next renewal is being sent, and return its base number."""
         base_number = self.base_number
         self.number += 1
         if base_number == 0:
@@ -126,14 +127,17 @@ class SentRenewals:
         return base_number
 
     def record_reply(self, number: int) -> int | None:
-        """Note the answer to a renewal. Returns when the host sent the renewal; None if a later one was answered."""
+        """Record a reply and return the renewal's send time, or None if it is no longer outstanding."""
         at_ms = self.sent_ms.get(number)
         self.sent_ms = {each: sent_ms for each, sent_ms in self.sent_ms.items() if each > number}
         return at_ms
 
     def start_over(self, number: int) -> bool:
-        """Note that the leader lacks the renewal before `number`. Returns whether the next one has to be a full report,
-        since none was after `number`."""
+        """Handle a reply saying that the leader lacks the base of renewal `number`.
+
+        Returns:
+            Whether a full report is now due. False if one was already sent after `number`.
+        """
         if number < self._full_number:
             return False
         self.base_number = 0
@@ -141,39 +145,39 @@ class SentRenewals:
 
 
 HELLO_REPEAT_MS = 1000
-"""How often a host repeats its hello until a leader answers."""
+"""How often a host repeats its hello until a leader responds."""
 
 
 JITTER_PER_HOST_MS = 10
 
 RETAIN_AFTER_MS = 200
-"""How long turns of a lost slot may take before the host releases the rest of the slot. Most turns end sooner."""
+"""How long to wait for turns in a lost slot before releasing its other actors. Most turns finish sooner."""
 
 
 @define(eq=False)
 class HostProtocol:
-    """One incarnation of a host; see the module's description."""
+    """The state machine for one incarnation of a host."""
 
     namespace: str
     policy: Policy
     record: HostRecord
     trace: TraceSink | None = None
     jitter: float = 0
-    """From 0 to 1, and different for each host: see `compute_jitter_ms`."""
+    """A per-host random number between 0 and 1, used by `compute_jitter_ms`."""
     incarnation: int = field(init=False, default=NO_INCARNATION)
     phase: HostPhase = field(init=False, default=HostPhase.JOINING)
     settings: HandoffSettings = field(init=False, factory=HandoffSettings)
-    """Of the namespace, from the first welcome."""
+    """The namespace's settings, from the first welcome."""
     view: TableView | None = field(init=False, default=None)
     """The installed table."""
     epoch: int = field(init=False, default=0)
-    """Of the newest leader that this host has heard."""
+    """The highest leader epoch seen."""
     health: HealthReport = field(init=False, factory=HealthReport)
     """The results of the last probes."""
     drained_for: str = field(init=False, default="")
     """The fault for which the leader has drained this host, if any."""
     _grace_ends_ms: int = field(init=False, default=NEVER_MS)
-    """When a drained host cancels its retained turns or, if `_grace_cancelled`, shuts their gate."""
+    """When a drained host cancels its retained turns or, if `_grace_cancelled`, revokes their grants."""
     _grace_cancelled: bool = field(init=False, default=False)
     _was_late: bool = field(init=False, default=False)
     """Whether the lease has been at risk since the last renewal."""
@@ -183,7 +187,7 @@ class HostProtocol:
     _hello_due_ms: int = field(init=False, default=NEVER_MS)
     _table_asked_until_ms: int = field(init=False, default=-NEVER_MS)
     _awaited_until_ms: int = field(init=False, default=-NEVER_MS)
-    """Until then the leader may wait for this host's reports, since slots have moved away from it."""
+    """After losing slots, the host reports new tables promptly until this time, because the leader may be waiting."""
     _held_grants: HeldGrants = field(init=False, factory=HeldGrants)
     _deadlines: Deadlines = field(init=False, default=NO_LEASE)
     _base_ms: int | None = field(init=False, default=None)
@@ -191,21 +195,24 @@ class HostProtocol:
     _renewals: SentRenewals = field(init=False, factory=SentRenewals)
     _renew_due_ms: int = field(init=False, default=NEVER_MS)
     _leaving: Stopped | None = field(init=False, default=None)
-    """How the incarnation will end. Set while the phase is still RUNNING: the host first gives its slots to others."""
+    """The pending `Stopped` effect. Already set in phase RUNNING while the host hands off its slots."""
     _removed: bool = field(init=False, default=False)
-    """Whether the host knows that it is no member any more, so that it renews no lease."""
+    """Whether the host has learned of its removal and stopped renewing its lease."""
     _gave_away: bool = field(init=False, default=False)
-    """Whether the other hosts have taken over all slots that they can: this one admits no turn and accepts no grant."""
+    """Whether the host has given up its slots. It then admits no turns and accepts no grants."""
     _drains_paused: bool = field(init=False, default=False)
     _heard_clock_ms: int = field(init=False, default=0)
-    """The clock at the last event."""
+    """The time of the last event."""
     _effects: list[HostEffect] = field(init=False, factory=list)
     _noted: list[tuple[int, Step]] = field(init=False, factory=list)
 
     # ---- queries
 
     def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> HeldGrant | NotAdmitted:
-        """Return the right under which a turn may start now, or why none may (rule H4). `actor_id`: None for any."""
+        """Return the grant under which a turn may start now, or the reason it may not (rule H4).
+
+        If `actor_id` is None, only the slot is checked.
+        """
         if now_ms < self._deadlines.admit_until_ms:
             grant = self._held_grants.admitting.get(actor_type, {}).get(slot)
             if grant is not None:
@@ -217,7 +224,7 @@ class HostProtocol:
         return self._explain_rejection(actor_type, slot, now_ms)
 
     def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:
-        """Whether an effect or reply of a turn admitted under `grant` may pass now (rule H5)."""
+        """Return whether an effect or reply of a turn admitted under `grant` may pass now (rule H5)."""
         if now_ms >= self._deadlines.serve_until_ms:
             return False
         of_type = self._held_grants.live.get(grant.actor_type)
@@ -228,27 +235,26 @@ class HostProtocol:
         return True
 
     def admits_within(self, grant: HeldGrant, now_ms: int) -> bool:
-        """Whether a call may begin now within, or beside, a turn that runs under `grant`: also after the slot or the
-        actor has moved."""
+        """Return whether a nested or concurrent call may join a turn under `grant`, even if the actor has moved."""
         return now_ms < self._deadlines.admit_until_ms and self.passes_lease_check(grant, now_ms)
 
     def retained_by(self, actor_type: str, slot: int, actor_id: str) -> HostEntry | None:
-        """The other host that still runs a turn of an actor of this host's slot; None if it is not known."""
+        """Return the previous owner that is still running a turn of this actor, or None if unknown."""
         incarnation = self._held_grants.without.get((actor_type, slot), {}).get(actor_id, NO_INCARNATION)
         if self.view is None or incarnation == self.incarnation:
             return None
         return self.view.hosts.get(incarnation)
 
     def live_runs(self) -> tuple[SlotRun, ...]:
-        """All slots in which turns may run."""
+        """Return all slots in which turns may run."""
         return merge_slot_runs(self._held_grants.live_slots())
 
     def retains(self, grant: HeldGrant) -> bool:
-        """Whether the host has released the slot but for actors that have turns under this right."""
+        """Return whether the grant was released but remains valid for its busy actors."""
         return grant in self._held_grants.retained
 
     def _trace_step(self, action: str, **fields: object) -> None:
-        """Trace a member's step of the specification that returns no effect; `to_host_step` traces the others."""
+        """Record a specification step that has no corresponding effect. `to_host_step` covers the rest."""
         if self.trace is not None and self.incarnation != NO_INCARNATION:
             self._noted.append((len(self._effects), (action, fields)))
 
@@ -264,7 +270,7 @@ class HostProtocol:
         self.trace(action, {"incarnation": self.incarnation, "now_ms": now_ms, **of_turn})
 
     def lease_remaining_ms(self, now_ms: int) -> int | None:
-        """How long the gate stays open without another answer; None for ever."""
+        """Return the time until the lease expires, or None if it never does."""
         until_ms = self._deadlines.serve_until_ms
         return None if until_ms == NEVER_MS else max(0, until_ms - now_ms)
 
@@ -279,7 +285,7 @@ class HostProtocol:
         return int(self.jitter * min(limit_ms, JITTER_PER_HOST_MS * hosts))
 
     def next_deadline_ms(self) -> int | None:
-        """When the next `Tick` is due, or None if only other events can change anything."""
+        """Return when the next `Tick` is due, or None if no timer is pending."""
         if self.phase is HostPhase.OVER:
             return None
         due = [self._hello_due_ms, self._grace_ends_ms, self._renew_due_ms if self._may_renew() else NEVER_MS]
@@ -310,11 +316,17 @@ class HostProtocol:
     # ---- events
 
     def handle(self, event: HostEvent, now_ms: int) -> list[HostEffect]:
-        """Take in one event. Returns the effects, to be carried out in this order. Raises ValueError if a connection is
-        not newer than the one before."""
+        """Handle one event.
+
+        Returns:
+            The effects to execute, in order.
+
+        Raises:
+            ValueError: A `Connected` event does not increase the connection number.
+        """
         if self._is_over():
             return []
-        # First the clock: an answer that comes too late must not revive rights (rule H7).
+        # Expire first, so that a late reply cannot revive grants (rule H7).
         self._expire(now_ms)
         if not self._is_over():
             self._take_in(event, now_ms)
@@ -377,7 +389,7 @@ class HostProtocol:
                 assert_never(unreachable)
 
     def _accept_epoch(self, epoch: int) -> bool:
-        """Note the epoch of a leader's message. Returns whether to heed it: not if a later leader is known."""
+        """Record a message's epoch. Return False if the message comes from a deposed leader."""
         if epoch < self.epoch:
             return False
         if epoch > self.epoch:
@@ -399,7 +411,7 @@ class HostProtocol:
         self._hello_due_ms = now_ms + HELLO_REPEAT_MS
 
     def build_hello(self) -> Hello:
-        """The hello of this incarnation on its newest connection."""
+        """Build the hello for this incarnation's latest connection."""
         view = self.view
         return Hello(
             namespace=self.namespace,
@@ -437,7 +449,7 @@ class HostProtocol:
             return
         self._table_asked_until_ms = -NEVER_MS
         if self.incarnation not in after.hosts:
-            text = f"table of version {after.version} does not have incarnation {self.incarnation}"
+            text = f"table version {after.version} does not include incarnation {self.incarnation}"
             self._leave(Stopped(text, returns=True), now_ms)
             return
         lost = self._held_grants.find_lost_slots(before, after)
@@ -453,8 +465,8 @@ class HostProtocol:
         self._effects.append(TableInstalled(after.version, changed_types(before, after)))
         if self.policy is Policy.EVENTUAL:
             self._take_owned(now_ms)
-        # The leader waits until former owners report the table, also if their slots have moved on meanwhile. A host
-        # that skipped a table may have owned slots in it. Other hosts report the table when they renew anyway.
+        # The leader waits for previous owners to report the table, even if their slots have moved again. A host that
+        # skipped a version may have owned slots in it. All other hosts report with their regular renewal.
         if (
             before is None
             or after.version > before.version + 1
@@ -471,14 +483,14 @@ class HostProtocol:
             self._effects.append(SendTableRequest(self._connection, TableRequest(self.incarnation, version)))
 
     def _stop_admitting(self, slots: list[Slot], now_ms: int) -> None:
-        """Admit no more turns to slots that moved. Clock readings are rounded down, hence one millisecond more."""
+        """Start draining slots. The extra millisecond compensates for clock readings being rounded down."""
         if slots:
             retain_at_ms = now_ms + min(RETAIN_AFTER_MS, self.settings.drain_ms)
             self._held_grants.drain(slots, self.settings.drain_ms + 1, retain_at_ms)
             self._effects.append(StopAdmitting(merge_slot_runs(slots)))
 
     def _accept(self, grants: Iterable[HeldSpan], now_ms: int) -> None:
-        """Rule H3, slot by slot."""
+        """Accept the grants that match the installed table (rule H3)."""
         view = self.view
         if self._gave_away or view is None or now_ms >= self._deadlines.serve_until_ms:
             return
@@ -509,7 +521,7 @@ class HostProtocol:
             self._renew_soon(now_ms)
 
     def _take_owned(self, now_ms: int) -> None:
-        """Policy `eventual`: the table alone gives rights, to slots that are not being drained."""
+        """Start serving all owned slots that are not draining. Policy `eventual` needs no grant from the leader."""
         view = self.view
         if self.phase is not HostPhase.RUNNING or view is None or now_ms >= self._deadlines.serve_until_ms:
             return
@@ -534,7 +546,7 @@ class HostProtocol:
             self._renew_soon(now_ms)
 
     def _on_turns_left(self, grant: HeldGrant, actor_ids: tuple[str, ...], now_ms: int) -> None:
-        """Release a slot but for these actors, or some of the actors that the host retained."""
+        """Release all actors under `grant` except `actor_ids`."""
         if grant in self._held_grants.retained or self._retains():
             released = self._held_grants.retain(grant, actor_ids)
             if released is not None:
@@ -551,7 +563,7 @@ class HostProtocol:
         return self._welcomed and not self._removed
 
     def _renew_soon(self, now_ms: int) -> None:
-        """Renew soon, to report news, but leave a gap after the last renewal."""
+        """Schedule an early renewal to report a change, subject to a rate limit."""
         gap_ms = max(1, self.settings.tick_ms // 8)
         self._renew_due_ms = min(self._renew_due_ms, max(now_ms, self._renewals.last_sent_ms + gap_ms))
 
@@ -602,7 +614,7 @@ class HostProtocol:
         have_version = 0 if self.view is None else self.view.version
         if reply.leaves and reply.version <= have_version:
             self._give_away(now_ms)
-        # Tables are sent before answers that know of them: this one was lost on its way.
+        # A table is sent before any reply that mentions its version, so this one was lost.
         if reply.version > have_version and self.phase is HostPhase.RUNNING:
             self._ask_for_table(now_ms)
 
@@ -622,7 +634,7 @@ class HostProtocol:
         self._finish()
 
     def _is_lease_at_risk(self, now_ms: int) -> bool:
-        """Whether the lease has lapsed, or a reply is so late that any further delay would let it lapse."""
+        """Return whether the lease has lapsed, or a reply is so late that any further delay would let it lapse."""
         admit_until_ms, sent_ms = self._deadlines.admit_until_ms, self.oldest_unanswered_ms
         if self._base_ms is not None and now_ms >= admit_until_ms:
             return True
@@ -635,7 +647,7 @@ class HostProtocol:
         return bool(self.drained_for and held.retained) and not any(held.live.values())
 
     def _end_grace(self, now_ms: int) -> None:
-        """Cancel the turns that a drained host retains, and shut their gate a margin later."""
+        """Cancel a drained host's retained turns, and revoke their grants `margin_ms` later."""
         self._grace_ends_ms = NEVER_MS
         if not self._is_drained_but_busy():
             return
@@ -655,17 +667,17 @@ class HostProtocol:
             self._emit_ended(ended, EndReason.LEASE)
 
     def _end_drains(self, now_ms: int) -> None:
-        """Report, cancel and at last cut off the turns of slots that moved.
+        """Advance draining slots: ask for their busy actors, then cancel their turns, then release them.
 
-        Of the time between two events at most one tick counts as time of the turns: if the host stood still for longer,
-        its turns did so too, and are not cancelled for that. Only the lease goes on meanwhile, and guards the slot.
+        At most one tick of drain time is charged between two events. A longer gap means that the host and its turns
+        were stalled, which is no reason to cancel them. The lease keeps running and still protects the slot.
         """
         ran_ms = 0 if self._drains_paused else min(now_ms - self._heard_clock_ms, self.settings.tick_ms)
         self._heard_clock_ms = now_ms
         for drain in list(self._held_grants.drains):
             drain.left_ms -= ran_ms
             if now_ms >= drain.retain_at_ms and self._retains():
-                drain.retain_at_ms = now_ms + RETAIN_AFTER_MS  # again: too many actors may be retained for now
+                drain.retain_at_ms = now_ms + RETAIN_AFTER_MS  # retry later in case the retention limit is reached
                 self._effects.append(ReportTurns(merge_slot_runs(drain.slots)))
             elif drain.left_ms <= 0 and not drain.cancelled:
                 drain.cancelled, drain.left_ms = True, self.settings.margin_ms
@@ -678,8 +690,11 @@ class HostProtocol:
     # ---- leaving
 
     def _leave_requested(self, reason: str, now_ms: int) -> None:
-        """An orderly stop. Under policy `exclusive` this host first gives its slots to others, and stays a member until
-        its last turn is over. Without a connection it does not wait for others to take the slots."""
+        """Start a graceful shutdown.
+
+        Under policy `exclusive`, the host hands off its slots first and remains a member until its last turn finishes.
+        If it is disconnected, it does not wait for the slots to be reassigned.
+        """
         leaving = Stopped(reason)
         if not (self._retains() and self._held_grants.any_live()):
             self._leave(leaving, now_ms)
@@ -692,16 +707,16 @@ class HostProtocol:
             self._give_away(now_ms)
 
     def _give_away(self, now_ms: int) -> None:
-        """Admit, accept and request nothing more (rule H8). Turns go on; the host is over after the last one."""
+        """Stop admitting turns and acquiring grants (rule H8). The host stops once its running turns finish."""
         self._gave_away = True
         self._stop_admitting(self._held_grants.admitting_slots(), now_ms)
         self._held_grants.lapsed = {}
 
     def _leave(self, leaving: Stopped, now_ms: int) -> None:
-        """Give up all slots, and report that in the next renewals, if the host still sends any.
+        """Give up all slots, and report that in any further renewals.
 
-        The host reports the first reason. But after a table that shows its removal, GONE may say that another process
-        took its name: this counts too.
+        The first reason is kept. A later call can still set `replaced`, because GONE may arrive after the table that
+        shows the removal.
         """
         first = self._leaving or leaving
         returns, replaced = first.returns and leaving.returns, first.replaced or leaving.replaced
@@ -714,7 +729,7 @@ class HostProtocol:
         self._renew_soon(now_ms)
 
     def _finish(self) -> None:
-        """Say farewell once no right lives."""
+        """Deregister a leaving host once it holds no grants."""
         leaving = self._leaving
         if leaving is None or self._held_grants.any_live():
             return

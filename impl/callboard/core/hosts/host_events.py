@@ -1,4 +1,4 @@
-"""Events and effects of a native host's side of the protocol (host.py), and the answers of its queries."""
+"""Events, effects and query results of `HostProtocol`."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from callboard.core.state.slot_records import StoreOwnership
 
 @frozen(eq=False, slots=True)
 class HeldGrant:
-    """A right to serve one slot. A turn carries it from its admission to the gate. Compares by identity.
+    """Permission to serve one slot. A turn carries it from admission through every lease check.
 
-    `fence` is 0 under policy `eventual`.
+    Grants compare by identity. `fence` is 0 under policy `eventual`.
     """
 
     actor_type: str
@@ -41,7 +41,7 @@ class HeldGrant:
 
 @frozen
 class Connected:
-    """The host opened a stream to a replica. `store_floor`: of its state store, which it reads before it joins."""
+    """A stream to a replica opened. `store_floor` is the store ownership record that the host read before joining."""
 
     connection: int
     store_floor: StoreOwnership | None = None
@@ -49,11 +49,12 @@ class Connected:
 
 @frozen
 class Disconnected:
-    """The stream ended, or could not be opened. The host ignores this, and all messages, of connections before the
-    newest.
+    """A stream closed or failed to open. Like messages, this is ignored unless it is for the latest connection.
 
-    `reason`: in the replica's words, if it gave any. `is_rejection`: the replica will refuse this host next time, too.
-    `is_reached`: whether a replica may have got a message.
+    Attributes:
+        reason: The error message, from the replica if it sent one.
+        is_rejection: Whether the replica would reject a retry too.
+        is_reached: Whether a replica may have received a message.
     """
 
     connection: int
@@ -64,7 +65,7 @@ class Disconnected:
 
 @frozen
 class WelcomeReceived:
-    """A welcome came."""
+    """The leader sent a welcome."""
 
     connection: int
     welcome: Welcome
@@ -72,7 +73,7 @@ class WelcomeReceived:
 
 @frozen
 class TableReceived:
-    """A delta or snapshot came."""
+    """The leader sent a table delta or snapshot."""
 
     connection: int
     delta: TableDelta
@@ -80,7 +81,7 @@ class TableReceived:
 
 @frozen
 class ReplyReceived:
-    """The answer to a renewal came."""
+    """The leader replied to a renewal."""
 
     connection: int
     reply: RenewalReply
@@ -88,7 +89,7 @@ class ReplyReceived:
 
 @frozen
 class GrantsReceived:
-    """Grants came outside of an answer."""
+    """The leader pushed grants outside a renewal reply."""
 
     connection: int
     grants: Grants
@@ -104,8 +105,7 @@ class GoneReceived:
 
 @frozen
 class Drained:
-    """The runtime has deactivated all actors of these slots, after `StopAdmitting`. The host ignores slots that it does
-    not drain."""
+    """The runtime deactivated all actors in these slots after `StopAdmitting`. Non-draining slots are ignored."""
 
     actor_type: str
     slots: tuple[int, ...]
@@ -120,8 +120,10 @@ class DrainsPaused:
 
 @frozen
 class TurnsLeft:
-    """Only these actors still have turns under a right that drains. The runtime reports this after `ReportTurns`, and
-    again whenever one of these actors has finished its last turn."""
+    """Lists the actors that still have turns under a draining grant.
+
+    The runtime sends this after `ReportTurns`, and again whenever one of the actors finishes its last turn.
+    """
 
     grant: HeldGrant
     actor_ids: tuple[str, ...]
@@ -129,15 +131,17 @@ class TurnsLeft:
 
 @frozen
 class LeaveRequested:
-    """Stop in good order: admit nothing, let turns finish, say farewell."""
+    """Shut down gracefully: stop admitting turns, let running turns finish, then deregister."""
 
     reason: str
 
 
 @frozen
 class Evicted:
-    """The host's grants are void, because its cluster was replaced or its store has another owner. It drops all
-    activations without draining them, and joins again."""
+    """The host's grants are void because its cluster was replaced or its store changed owner.
+
+    The host drops all activations without draining them, and rejoins.
+    """
 
     reason: str
 
@@ -161,8 +165,10 @@ class SendHello:
 
 @frozen
 class SendRenewal:
-    """Write a renewal to the connection. It counts as sent at `now_ms` of the call that returned this effect: it may
-    leave later, never earlier."""
+    """Write a renewal to the connection.
+
+    The lease counts from the `now_ms` that produced this effect, so sending later is safe.
+    """
 
     connection: int
     renewal: Renewal
@@ -170,7 +176,7 @@ class SendRenewal:
 
 @frozen
 class SendDeregistration:
-    """Write a farewell to the connection, as the incarnation's last message."""
+    """Write a deregistration to the connection, as the incarnation's last message."""
 
     connection: int
     deregistration: Deregistration
@@ -186,7 +192,7 @@ class SendTableRequest:
 
 @frozen
 class TableInstalled:
-    """A newer table is in use. `types` are those whose slots or hosts changed, sorted."""
+    """A newer table is in use. `types` lists the actor types whose slots or hosts changed, sorted."""
 
     version: int
     types: tuple[str, ...]
@@ -194,8 +200,12 @@ class TableInstalled:
 
 @frozen
 class Granted:
-    """The host may serve these slots from now on (`fence` 0 under policy `eventual`), except the actors in
-    `HeldSpan.without`. `again`: it already served the slots, and `without` now excepts fewer actors."""
+    """The host may now serve these slots, except for the actors in `HeldSpan.without`.
+
+    Attributes:
+        spans: The granted slots. Their `fence` is 0 under policy `eventual`.
+        again: Whether this extends existing grants to more actors.
+    """
 
     spans: tuple[HeldSpan, ...]
     again: bool = False
@@ -203,29 +213,31 @@ class Granted:
 
 @frozen
 class StopAdmitting:
-    """The host admits no more turns to these slots. Deactivate their idle actors, let running turns finish, and report
-    each slot by `Drained`, also empty ones. For turns that take too long `ReportTurns` or `CancelTurns` follows."""
+    """These slots no longer admit turns.
+
+    Deactivate their idle actors, let running turns finish, and report `Drained` for every slot, including empty ones.
+    If turns take too long, `ReportTurns` or `CancelTurns` follows.
+    """
 
     spans: tuple[SlotRun, ...]
 
 
 @frozen
 class ReportTurns:
-    """Report by `TurnsLeft`, for each right to these slots, which actors have turns. The host releases the rest."""
+    """Send `TurnsLeft` for each grant on these slots, so that the host can release the idle actors."""
 
     spans: tuple[SlotRun, ...]
 
 
 @frozen
 class Retained:
-    """The host has released the slot of this right, except for the actors that `TurnsLeft` named. They keep the right
-    until their last turns are over."""
+    """The grant's slot was released. The actors listed in `TurnsLeft` keep the grant until their turns finish."""
 
     grant: HeldGrant
 
 
 class TurnsOf(StrEnum):
-    """A choice of turns in a slot, which may run under several rights."""
+    """Selects which of a slot's turns to cancel."""
 
     ALL = "all"
     DRAINING = "draining"
@@ -234,7 +246,7 @@ class TurnsOf(StrEnum):
 
 @frozen
 class CancelTurns:
-    """Cancel the turns that still run in these slots. The slots' gate shuts at `lease_expires_at_ms` or earlier."""
+    """Cancel the running turns in these slots. Their lease checks fail from `lease_expires_at_ms` at the latest."""
 
     spans: tuple[SlotRun, ...]
     lease_expires_at_ms: int
@@ -243,24 +255,24 @@ class CancelTurns:
 
 @frozen
 class CancelTurn:
-    """Cancel the last turn of an actor that has moved: an operator asked for that."""
+    """Cancel the last turn of a moved actor, at an operator's request."""
 
     actor_type: str
     actor_id: str
 
 
 class EndReason(StrEnum):
-    """Why rights ended."""
+    """Why grants ended."""
 
     RELEASED = "released"
     LEASE = "lease"
     DRAINED = "drained"
-    """An automatic drain ended the rights of retained actors. Their slots were released before."""
+    """An automatic drain revoked the grants of retained actors, whose slots were already released."""
 
 
 @frozen
 class Ended:
-    """The gate of these slots is shut: cancel the turns that still run there, and drop the actors' activations."""
+    """The grants for these slots are no longer valid. Cancel their turns and drop their activations."""
 
     spans: tuple[SlotRun, ...]
     reason: EndReason
@@ -268,9 +280,11 @@ class Ended:
 
 @frozen
 class Stopped:
-    """This incarnation is over. `returns`: the host joins again, with a new `HostProtocol` and a new process token.
+    """This incarnation has stopped.
 
-    `replaced`: another process took the host's name. If the host joined again, it would disconnect that process.
+    Attributes:
+        returns: Whether the host rejoins, with a new `HostProtocol` and process token.
+        replaced: Whether another process took the host's name. Rejoining would disconnect that process.
     """
 
     reason: str
@@ -293,21 +307,21 @@ HostEffect = (
 )
 
 
-# -- answers of queries ----------------------------------------------------------------------------------
+# -- query results ---------------------------------------------------------------------------------------
 
 
 class NotAdmitted(StrEnum):
-    """Why a call is not admitted here now, in words that follow the name of the actor."""
+    """Why a call cannot be admitted now. Each value completes a sentence that starts with the actor's name."""
 
-    RETAINED = "is busy at its former host"
-    """The slot is this host's, but an earlier owner still runs a turn of this actor: the call may wait here."""
+    RETAINED = "is still busy on its previous host"
+    """This host owns the slot, but a previous owner is still running a turn of the actor. The call may wait."""
     NOT_OWNER = "has moved to another host"
-    """The installed table names another owner, or nobody."""
-    NOT_GRANTED = "may still run at an earlier host: callboard handoff shows for how long"
-    """The slot is this host's, but earlier owners have not released it yet: the call may wait here."""
-    NO_LEASE = "waits because no placement server has answered its host lately"
-    """The lease ran out, or too little of it is left: the call may wait here for a renewal."""
-    LEAVING = "is moving, because its host stops"
-    """The host admits nothing any more."""
-    UNKNOWN_TYPE = "is of a type that no host has yet"
+    """The installed table assigns the slot to another host, or to none."""
+    NOT_GRANTED = "may still be running on its previous host: see callboard handoff for the remaining wait"
+    """This host owns the slot, but previous owners have not released it yet. The call may wait."""
+    NO_LEASE = "is unavailable because its host cannot renew its lease with the placement service"
+    """The lease has expired or is about to. The call may wait for a renewal."""
+    LEAVING = "is moving because its host is shutting down"
+    """The host no longer admits calls."""
+    UNKNOWN_TYPE = "has a type that no host has registered yet"
     """No table has this actor type."""

@@ -1,9 +1,11 @@
-"""The leader's record of each native host. It decides which members and tombstones to remove, and which slots are
-clear: no earlier owner holds them any more.
+"""The leader's per-host state, failure detection and release tracking.
 
-A host reports: at version v I held exactly these slots, and have released all others. That stays true, so the leader
-keeps the newest report of each incarnation until it removes the incarnation's tombstone, also after the host's stream
-has ended. Rules L1, L2 and L4 of ExclusiveHandoff, and Leases, in tla/.
+This module decides which members and tombstones to remove, and which slots are *clear*, meaning that no previous owner
+still holds them.
+
+A host's report lists exactly the slots that it held at some version; it has released all others. Reports never become
+false, so the leader keeps each incarnation's latest one until its tombstone is removed, even after the stream closes.
+See rules L1, L2 and L4 of ExclusiveHandoff, and Leases, in tla/.
 """
 
 from __future__ import annotations
@@ -23,28 +25,31 @@ from callboard.core.state.commands import ConfirmClear, EntryBudget, FenceSpan, 
 from callboard.core.state.slot_records import Cause, HostNamespace
 
 LAGGING_IGNORED = 20
-"""Changes of members never wait for so few lagging hosts."""
+"""Membership changes are not delayed unless more than this many hosts are lagging."""
 BLACKOUT_MEMBERS_MIN = 3
-"""If at least so many members all fall silent, they probably share a temporary fault: a blackout."""
+"""Minimum cluster size at which silence from all members counts as a blackout: a shared, probably temporary fault."""
 BLACKOUT_TIMEOUTS = 8
-"""A blackout protects a member for so many failure timeouts. Removing it sooner helps nobody, because no host could
-take its slots, and the first host to return would get all of them."""
+"""How many failure timeouts a member survives during a blackout. Earlier removal would not help: no host could take its
+slots, and the first host to return would get all of them."""
 
 
 @define(eq=False)
 class KnownHost:
-    """The leader's record of one member or tombstone, in this epoch.
+    """The leader's state for one member or tombstone during this epoch.
 
-    `process`: its token; empty for a tombstone without one (`Tombstone.process`). `heard_ms`: when the host last sent
-    something itself, or when the epoch began. `answered_ms`: when this leader last answered a renewal of it. `version`,
-    `holding`: its newest report. `holding_number`: the renewal on `connection` that completed `holding`; 0 if a renewal
-    was lost, so that the leader has to ask for a full report. `owing`: for slots that the host still holds although a
-    table took them away, the version of this table, and when the host first reported this version or a later one, or
-    last released one of these slots.
-    `behind`: the oldest version that the leader sent and the host has not reported, and when it was sent.
-    `removed_as_overdue`: the leader removes the host since it was overdue, and answers no renewal of it any more.
-    `grants`: what the leader would grant now; None if it has to be computed anew. `snapshot_from_ms`: from when on the
-    host may request a snapshot again.
+    Attributes:
+        process: The process token. Empty for a tombstone that has none.
+        heard_ms: When the host itself last sent a message, or when this record was created.
+        answered_ms: When this leader last replied to one of its renewals.
+        version: The table version in its latest report.
+        holding: The grants in its latest report.
+        holding_number: The last renewal on `connection` included in `holding`, or 0 if a full report is needed.
+        behind: The oldest version sent to the host but not yet reported, and when it was sent.
+        owing: For each version that took away slots that the host still holds, the time of its last progress: reporting
+            that version or a later one, or releasing one of those slots.
+        removed_as_overdue: Whether the host is being removed as overdue, so that its renewals get no reply.
+        grants: The cached grants to send, or None if they must be recomputed.
+        snapshot_from_ms: The earliest time at which the host may request another snapshot.
     """
 
     incarnation: int
@@ -75,20 +80,18 @@ class KnownHost:
         return self.holding_number != 0
 
     def on_connected(self, stream_id: int, connection: int) -> None:
-        """Note a newer connection of the host. Its first report there must be a full one."""
+        """Record a new connection, on which the first report must be a full one."""
         self.stream_id, self.connection, self.holding_number = stream_id, connection, 0
 
     def may_request_snapshot(self, now_ms: int, tick_ms: int) -> bool:
-        """Whether to answer the host's request for a snapshot. The leader answers at most two requests a tick; hosts
-        send at most one."""
+        """Rate-limit snapshot requests to two per tick, and return whether this one is allowed."""
         if now_ms < self.snapshot_from_ms:
             return False
         self.snapshot_from_ms = now_ms + tick_ms // 2
         return True
 
     def take_in(self, renewal: Renewal) -> bool:
-        """Note what a renewal reports. Returns whether that changed the leader's record. A report that builds on a lost
-        renewal changes nothing."""
+        """Apply a renewal's report and return whether anything changed. A delta against a lost renewal is ignored."""
         self.last_number = renewal.number
         if renewal.base_number == 0:
             self.holding = ReportedGrants()
@@ -106,18 +109,17 @@ class KnownHost:
         return changed
 
     def has_released(self, kind: str, slot: int, since: int) -> bool:
-        """Whether the host holds no right to the slot from before version `since`, and never will again, but for actors
-        that it retains."""
+        """Return whether the host has permanently released grants older than `since`, ignoring retained actors."""
         return self.version >= since and not self.holding.has_before(kind, slot, since)
 
     def retained(self, kind: str, slot: int) -> frozenset[str]:
-        """Actors of a released slot whose last turns still run there."""
+        """Return the actors of a released slot that are still finishing turns on this host."""
         return self.holding.retained.get((kind, slot), NO_ACTORS)
 
 
 @define(eq=False)
 class Liveness:
-    """Decides which members are silent or lag, and which tombstones are over. The epoch began at `started_ms`."""
+    """Detects silent members, lagging members and expired tombstones in the epoch that started at `started_ms`."""
 
     namespace: HostNamespace
     started_ms: int
@@ -125,22 +127,22 @@ class Liveness:
     tombstone_due_ms: int | None = field(init=False, default=None)
     """When the next tombstone may be removed."""
     removals: dict[int, tuple[Cause, str]] = field(init=False, factory=dict)
-    """Members to remove for another reason than silence, with cause and reason."""
+    """Members to remove for reasons other than silence, each with a cause and a description."""
     newest: int = field(init=False, default=0)
-    """The newest incarnation that this leader ever knew."""
+    """The highest incarnation that this leader has seen."""
     _heard: dict[int, int] = field(init=False, factory=dict)
-    """When each member last sent something, the longest silent first."""
+    """The time of each member's last message, oldest first."""
     _behind: dict[int, int] = field(init=False, factory=dict)
     _grace_until_ms: int = field(init=False, default=-NEVER_MS)
     _blackout_ended_ms: int = field(init=False, default=-NEVER_MS)
     _answered_ms: int = field(init=False, default=-NEVER_MS)
-    """When the leader last answered renewals."""
+    """When the leader last replied to renewals."""
     _answering_since_ms: int = field(init=False, default=-NEVER_MS)
-    """Since when it has done so without a gap of `_gap_ms`."""
+    """When the leader resumed replying after its last gap of at least `_gap_ms`."""
 
     @property
     def _gap_ms(self) -> int:
-        """A time without any renewal that does not occur while the leader and one member work."""
+        """A gap between renewals that cannot occur while the leader and at least one member are healthy."""
         settings = self.namespace.settings
         return max(settings.failure_timeout_ms, 3 * renew_every_ms(self.namespace.policy, settings)) // 2
 
@@ -149,22 +151,21 @@ class Liveness:
         return len(heard) >= BLACKOUT_MEMBERS_MIN and now_ms - next(reversed(heard)) >= self._gap_ms
 
     def note_answered(self, now_ms: int) -> None:
-        """Note that the leader has answered renewals, which shows that it reads its streams."""
+        """Record that the leader replied to renewals, which proves that it is reading its streams."""
         if now_ms - self._answered_ms >= self._gap_ms:
             self._answering_since_ms = now_ms
         self._answered_ms = now_ms
 
     def reset_silence(self, now_ms: int) -> None:
-        """Count the silence of all hosts from now on, as at the start of an epoch: the leader's process stood still,
-        and hosts' messages may wait to be read."""
+        """Restart all failure timeouts after a leader stall, because unread messages may be queued."""
         self._grace_until_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
     def is_member(self, incarnation: int) -> bool:
-        """Whether the incarnation is a member in the newest state that this leader has seen."""
+        """Return whether the incarnation is a member in the newest state that this leader has seen."""
         return incarnation in self._heard
 
     def follow(self, namespace: HostNamespace, now_ms: int) -> list[KnownHost]:
-        """Follow a change of members or tombstones. Returns the hosts that are no members any more."""
+        """Apply a change to members or tombstones, and return the hosts that were removed."""
         self.namespace = namespace
         present = {member.incarnation: member for member in namespace.members.values()}
         for incarnation, member in present.items():
@@ -190,11 +191,11 @@ class Liveness:
         return removed
 
     def is_staying(self, incarnation: int) -> bool:
-        """Whether the incarnation is a member, and the leader is not about to remove it."""
+        """Return whether the incarnation is a member, and the leader is not about to remove it."""
         return incarnation in self._heard and incarnation not in self.removals
 
     def note_heard(self, known: KnownHost, now_ms: int) -> None:
-        """Note that the member itself sent something, and not a relay for it."""
+        """Record a message that originated from the member, as opposed to one replayed by a relay."""
         if self._is_blackout(now_ms):
             self._blackout_ended_ms = now_ms
         known.heard_ms = now_ms
@@ -202,13 +203,13 @@ class Liveness:
         self._heard[known.incarnation] = now_ms
 
     def note_tables_sent(self, known: KnownHost, now_ms: int) -> None:
-        """Note that the leader has sent tables up to `sent_version` to the host."""
+        """Record that the leader has sent tables up to `sent_version` to the host."""
         if known.behind is None:
             known.behind = (known.sent_version, now_ms)
             self._behind[known.incarnation] = now_ms
 
     def note_installed(self, known: KnownHost, now_ms: int) -> None:
-        """Note that the host reported a version. Its time for installing newer tables counts from now."""
+        """Record a version report. If the host made progress, restart its timeout for installing newer tables."""
         if known.behind is not None and known.version >= known.behind[0]:
             known.behind = None
             self._behind.pop(known.incarnation, None)
@@ -216,13 +217,13 @@ class Liveness:
                 self.note_tables_sent(known, now_ms)
 
     def find_silent(self, now_ms: int) -> list[int]:
-        """Members that the leader has not heard for the failure timeout, the longest silent first."""
+        """Return the members that have been silent for the failure timeout, longest silent first."""
         if now_ms < self._grace_until_ms:
             return self._find_silent_despite_stalls()
         return self._find_timed_out(self._heard, now_ms)
 
     def _find_silent_despite_stalls(self) -> list[int]:
-        """Return the members that stayed silent for a failure timeout in which the leader kept answering others.
+        """Return the members that stayed silent for a failure timeout in which the leader kept replying to others.
 
         If these are more than a third, the leader's own overload is the likelier cause, and none is returned.
         """
@@ -233,13 +234,13 @@ class Liveness:
         return silent if len(silent) <= max(1, len(self._heard) // 3) else []
 
     def is_failover_imminent(self, now_ms: int) -> bool:
-        """Whether a disconnected host is well into its failure timeout, or was only just due for removal."""
+        """Return whether a disconnected host is well into its failure timeout, or was only just due for removal."""
         timeout_ms = self.namespace.settings.failure_timeout_ms
         silences_ms = (now_ms - known.heard_ms for known in self.hosts.values() if known.stream_id is None)
         return any(timeout_ms // 3 <= each < 3 * timeout_ms // 2 for each in silences_ms)
 
     def to_remove(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
-        """Members to remove, with cause and reason, as many as one command takes; silent ones first."""
+        """Return up to `items_max` members to remove, silent ones first, each with a cause and a description."""
         timeout_s = self.namespace.settings.failure_timeout_ms / 1000
         silent = {
             each: (Cause.SILENT, f"{self.hosts[each].name} was silent for {timeout_s:g} s")
@@ -248,11 +249,11 @@ class Liveness:
         return dict(list({**silent, **self.removals}.items())[:items_max])
 
     def is_majority_lagging(self) -> bool:
-        """Whether most members, and not only a few, have not installed the newest tables that the leader sent."""
+        """Return whether a majority of members, and more than `LAGGING_IGNORED`, lack the latest tables."""
         return len(self._behind) > max(LAGGING_IGNORED, len(self._heard) // 2)
 
     def find_lagging(self, now_ms: int) -> list[int]:
-        """Members that have not installed a table for the failure timeout since it was sent."""
+        """Return the members that failed to install a table within the failure timeout."""
         return self._find_timed_out(self._behind, now_ms)
 
     def _find_timed_out(self, from_ms: dict[int, int], now_ms: int) -> list[int]:
@@ -273,28 +274,28 @@ class Liveness:
         return max(min(due_ms, from_ms + BLACKOUT_TIMEOUTS * timeout_ms), self._grace_until_ms)
 
     def timeouts_ms(self, now_ms: int) -> list[int]:
-        """When the longest silent member, and the one that lags longest, reach the failure timeout."""
+        """Return the earliest failure deadlines for silence and for table installation."""
         oldest = (next(iter(from_ms.values()), None) for from_ms in (self._heard, self._behind))
         return [self._compute_deadline_ms(at_ms, now_ms) for at_ms in oldest if at_ms is not None]
 
     def wait_over_ms(self, incarnation: int) -> int:
-        """When the last possible lease of a removed incarnation has surely run out (rule L2).
+        """Return when a removed incarnation's last lease has definitely expired (rule L2).
 
-        One tombstone may stand for all hosts of another placement cluster. They may have renewed their leases until
-        this namespace took their store."""
+        A tombstone may represent all hosts of another cluster, which could renew their leases until this namespace took
+        over their store.
+        """
         known, others_lease_ms = self.hosts[incarnation], self.namespace.tombstones[incarnation].lease_ms
         last_ms = known.heard_ms if others_lease_ms else known.answered_ms
         from_ms = self.started_ms if last_ms is None else max(self.started_ms, last_ms)
         return from_ms + self.namespace.settings.wait_ms(others_lease_ms)
 
     def schedule_tombstones(self, now_ms: int) -> None:
-        """Compute when the next tombstone may be removed, after a change of tombstones or a farewell."""
+        """Recompute when the next tombstone can be removed, after a tombstone change or a deregistration."""
         due = [self._tombstone_until_ms(incarnation, now_ms) for incarnation in self.namespace.tombstones]
         self.tombstone_due_ms = min(due, default=None)
 
     def find_removable_tombstones(self, name: str, now_ms: int, entry_bytes: int) -> RemoveTombstones | None:
-        """The command for tombstones of incarnations that surely hold nothing any more (rule L2), as many as fit, or
-        None."""
+        """Return a command that removes as many expired tombstones as fit (rule L2), or None."""
         if self.tombstone_due_ms is None or now_ms < self.tombstone_due_ms:
             return None
         gone = (each for each in self.namespace.tombstones if self._tombstone_until_ms(each, now_ms) <= now_ms)
@@ -307,19 +308,18 @@ class Liveness:
 
 @define(eq=False)
 class Releases:
-    """Finds the slots that are clear, so that the leader can grant them to their owners; the fences that owners ask
-    for; and the hosts that are late with releasing slots."""
+    """Tracks which slots are clear to grant, requests for new fencing tokens, and hosts with overdue releases."""
 
     index: SlotIndex
     hosts: dict[int, KnownHost]
     retained: dict[tuple[str, int], frozenset[str]] = field(init=False, factory=dict)
-    """Busy actors of slots that all earlier owners have released otherwise. None are left when their last turns are
-    over; the slot stays here until the log says that it is clear."""
+    """The busy actors of slots that all previous owners have otherwise released. A set becomes empty when the turns
+    finish, but its entry remains until the log confirms that the slot is clear."""
     _ready: dict[tuple[str, int], int] = field(init=False, factory=dict)
     fence_wishes: dict[int, tuple[int, tuple[HeldSpan, ...]]] = field(init=False, factory=dict)
-    """By owner: since when it has asked for higher fences, and the slots of its newest request that still need one."""
+    """Requests for new fencing tokens, by owner: when it first asked, and the slots that still need one."""
     _overdue_from_ms: dict[int, int] = field(init=False, factory=dict)
-    """When each host that owes slots becomes overdue."""
+    """When each host with unreleased slots becomes overdue."""
 
     @property
     def namespace(self) -> HostNamespace:
@@ -327,7 +327,7 @@ class Releases:
         return self.index.namespace
 
     def update(self, namespace: HostNamespace, now_ms: int) -> set[int]:
-        """Follow a change of the namespace. Returns the incarnations whose grants may have changed."""
+        """Apply a namespace change, and return the incarnations whose grants may have changed."""
         grants_before = self.namespace.grants
         affected = self.index.update(namespace)
         if namespace.grants is not grants_before:
@@ -343,8 +343,11 @@ class Releases:
         return affected
 
     def find_clear_slots(self, host: KnownHost, now_ms: int) -> set[int]:
-        """Find the slots that are clear now (rule L1), completely or except for retained actors, since this host has
-        reported something or other slots wait for it. Returns the owners of slots whose retained actors changed."""
+        """Recheck the slots waiting for `host`, and record those that are fully or partly clear (rule L1).
+
+        Returns:
+            The owners of the slots whose retained actors changed.
+        """
         owed, owners = Counter[int](), set[int]()
         for kind, slots in self.index.waiting.get(host.incarnation, {}).items():
             table, pending = self.namespace.tables[kind], self.namespace.grants[kind].pending
@@ -376,7 +379,7 @@ class Releases:
         return owners
 
     def _find_retained(self, givers: Iterable[int], kind: str, slot: int, since: int) -> frozenset[str] | None:
-        """The actors that earlier owners retain, or None if one of them has not released the slot."""
+        """Return the actors that earlier owners retain, or None if one of them has not released the slot."""
         retained = NO_ACTORS
         for giver in givers:
             known = self.hosts.get(giver)
@@ -386,12 +389,12 @@ class Releases:
         return retained
 
     def pending_sinces(self) -> set[int]:
-        """The `since` of all slots that wait for earlier owners."""
+        """Return the `since` versions of all slots that are waiting for previous owners."""
         tables = self.namespace.tables
         return {tables[kind].since[slot] for kind, grants in self.namespace.grants.items() for slot in grants.pending}
 
     def overdue_ms(self, host: KnownHost, now_ms: int) -> int | None:
-        """For how long the host has been overdue, or None if it is not.
+        """Return how long the host has been overdue, or None if it is not.
 
         A host is overdue if it reported a table and releases none of the slots that this table took away for
         `overdue_after_ms`, or if it renews its lease but has not installed a table for the failure timeout.
@@ -403,26 +406,29 @@ class Releases:
         return worst if worst >= 0 else None
 
     def overdue_times_ms(self, removals: Container[int]) -> list[int]:
-        """When each host that owes slots becomes overdue; without hosts that the leader removes anyway."""
+        """Return when each host with unreleased slots becomes overdue, skipping those in `removals`."""
         return [at_ms for each, at_ms in self._overdue_from_ms.items() if each not in removals]
 
     def find_overdue(self, now_ms: int) -> list[int]:
-        """Hosts that are overdue with releasing slots."""
+        """Return the hosts whose slot releases are overdue."""
         return [each for each, at_ms in self._overdue_from_ms.items() if at_ms <= now_ms]
 
     def request(self, owner: int, requests: Iterable[HeldSpan], now_ms: int) -> None:
-        """Note for which slots an owner asks for higher fences (rule L4): only those that it asks for with the present
-        `since` and fence. If it names a lower fence, it has missed a grant, which the leader repeats anyway. A host
-        repeats its requests until they are granted, so that only its newest message counts."""
+        """Record an owner's request for new fencing tokens (rule L4).
+
+        Only spans with the current `since` and token count. A lower token means that the owner missed a grant, which
+        the leader resends anyway. Hosts repeat requests until they are granted, so each message replaces the previous
+        one.
+        """
         wished = tuple(run for held in requests for run in self._filter_current(held, owner))
         from_ms, _ = self.fence_wishes.pop(owner, (now_ms, ()))
         if wished:
             self.fence_wishes[owner] = from_ms, wished
 
     def _filter_current(self, held: HeldSpan, owner: int) -> list[HeldSpan]:
-        """The slots of `held` that `owner` has now with this `since` and fence.
+        """Return the parts of `held` whose owner, `since` and fencing token are still current.
 
-        One short message can name all slots of a thousand types, so that this loop has to be quick.
+        This must be fast, because one short message can cover every slot of a thousand types.
         """
         kind, first, end = held.actor_type, held.first, held.first + held.count
         grants = self.namespace.grants.get(kind)
@@ -436,17 +442,17 @@ class Releases:
         return [HeldSpan(kind, *run, held.since, held.fence) for run in find_runs(slots)]
 
     def build_confirmation(self, name: str, entry_bytes: int) -> ConfirmClear | None:
-        """The command for slots that are clear, as many as fit, or None."""
+        """Return a command that confirms as many clear slots as fit, or None."""
         if not self._ready:
             return None
         clear = (span for kind in sorted({kind for kind, _ in self._ready}) for span in self._clear_spans(kind))
         return ConfirmClear(name, EntryBudget.for_command(ConfirmClear(name, ()), entry_bytes).take(clear))
 
     def _clear_spans(self, kind: str) -> Iterator[SlotSpan]:
-        """The fewest spans that name the clear slots of a type, and no slot that has to wait on.
+        """Yield the fewest spans that cover a type's clear slots without confirming any that must keep waiting.
 
-        A span reaches over slots that have another `since` or wait for nobody, which `apply` leaves alone (rule S4).
-        After many changes a host's slots are scattered, and a span for each would take dozens of commands.
+        A span may include slots that have a different `since` or are not pending, because `apply` skips them (rule S4).
+        Otherwise a host's scattered slots could take dozens of commands.
         """
         since = self.namespace.tables[kind].since
         waiting = sorted((since[slot], slot) for slot in self.namespace.grants[kind].pending)
@@ -456,7 +462,7 @@ class Releases:
                 yield SlotSpan(kind, slots[0], slots[-1] - slots[0] + 1, clear_since)
 
     def build_raise_fences(self, name: str, entry_bytes: int) -> RaiseFences | None:
-        """The command for fences that owners asked for, as many as fit, or None."""
+        """Return a command that raises as many requested fencing tokens as fit, or None."""
         if not self.fence_wishes:
             return None
         wished = sorted(
@@ -476,7 +482,7 @@ class Releases:
         return host.grants
 
     def _add_retaining_hosts(self, granted: HeldSpan) -> HeldSpan:
-        """The grant of a slot with the incarnations that retain its actors."""
+        """Return the grant with `retained_by` filled in."""
         kind, slot = granted.actor_type, granted.first
         hosts = [self.hosts[each] for each in self.namespace.grants[kind].pending.get(slot, ()) if each in self.hosts]
         found = {actor_id: host.incarnation for host in hosts for actor_id in host.retained(kind, slot)}
@@ -484,7 +490,7 @@ class Releases:
 
 
 def find_renewal_problem(renewal: Renewal, namespace: HostNamespace) -> str | None:
-    """Why no correct host sends this, as one line naming field and value, or None."""
+    """Return a one-line error if the renewal is invalid, otherwise None."""
     if renewal.version > namespace.version.wire:
         return f"table version {renewal.version} is above the newest, {namespace.version.wire}"
     named: tuple[HeldSpan | SlotRun, ...] = (*renewal.taken, *renewal.dropped, *renewal.requests)

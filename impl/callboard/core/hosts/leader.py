@@ -1,23 +1,23 @@
-"""The leader of one namespace admits hosts, answers their renewals and grants them slots, during one leader epoch.
+"""The leader's side of the protocol for one namespace and epoch: admits hosts, renews leases and grants slots.
 
-A new leader knows only the replicated namespace, and counts every wait from the start of its epoch. It follows rules L1
-to L5 of ExclusiveHandoff and "The rule, as checked" of Leases (tla):
+A new leader knows only the replicated namespace, so it counts every wait from the start of its epoch. It follows rules
+L1 to L5 of ExclusiveHandoff and the lease rule of Leases, both in tla/:
 
-* A host sends a hello (`_on_hello`). The leader makes it a member by a batch in the log, and then welcomes it.
-* The leader collects the renewals of all members for a tick. Then one leadership check, an entry in the log, confirms
-  that it still leads, and it answers them. If the check fails, they wait for the next one.
-* Only after such a check does the leader refuse a host for good or tell it that it was removed: a deposed leader may
-  not know its successor's members. It needs no check for facts that hold under any leader.
-* The leader grants a slot to its owner once all earlier owners have released it or are gone (`Releases`).
-* The leader removes members that leave, are silent for the failure timeout, or are overdue (`_remove_overdue`). The log
-  refuses removals by a deposed leader. A removed incarnation is gone, and its tombstone removed, after its farewell, or
-  `wait_ms` after the later of the start of this epoch and this leader's last answer to it.
-* The leader drains members that are heard but cannot serve, and readmits them (`DrainPolicy`).
-* The leader has at most one proposal of each kind in flight: batches of members, confirmed slots, removed tombstones,
-  raised fences. It computes each proposal from the present state, and so computes a failed one anew.
+* When a host sends a hello, the leader commits a batch that makes it a member, and then welcomes it.
+* Renewals are collected for one tick. The leader replies after a single quorum check (a log entry) confirms its
+  leadership. If the check fails, the renewals wait for the next one.
+* Permanent rejections and removal notices also wait for a quorum check, because a deposed leader may not know its
+  successor's members. Facts that hold under any leader need no check.
+* A slot is granted to its owner once all previous owners have released it or are gone (`Releases`).
+* Members are removed when they leave, are silent for the failure timeout, or are overdue (`_remove_overdue`). The log
+  rejects removals by a deposed leader. The tombstone is removed when the incarnation deregisters, or `wait_ms` after
+  the epoch started or this leader last replied to it, whichever is later.
+* Members that are alive but cannot serve are drained, and later readmitted (`DrainPolicy`).
+* At most one proposal of each kind is in flight. Proposals are derived from the current state, so a failed one is
+  recomputed instead of resent.
 
-The work for a renewal grows with what has changed for its host; that for a change of state with the change, the slots
-that wait for earlier owners, and the owners in new tables.
+The cost of a renewal is proportional to what changed for its host. The cost of a state change depends on its size, the
+pending slots and the owners in new tables.
 """
 
 from __future__ import annotations
@@ -95,21 +95,22 @@ TAKEOVER_AFTER_MS = 500
 every second (`host.HELLO_REPEAT_MS`)."""
 
 INSTALL_TICKS = 4
-"""The leader delays the next batch of members, by so many ticks at most, until most hosts have installed the tables of
-the last one."""
+"""Maximum number of ticks to delay a membership batch while most hosts are still installing the previous tables."""
 
 
 @define(eq=False)
 class Streams(Mapping[int, Hello]):
-    """The newest hello of each open stream, by stream id. A stream is open from its first hello on; it belongs to a
-    member from the welcome on."""
+    """The latest hello on each open stream, by stream ID.
+
+    A stream is added on its first hello, and attached to a member when that member is welcomed.
+    """
 
     _hellos: dict[int, Hello] = field(init=False, factory=dict)
     _incarnations: dict[int, int] = field(init=False, factory=dict)
     _asked_for_name_ms: dict[int, int] = field(init=False, factory=dict)
     """When each stream first asked for the name of a connected member."""
     _deferred: dict[int, int] = field(init=False, factory=dict)
-    """By stream: the leadership check that has to succeed before the leader refuses its hello."""
+    """For each stream, the quorum check that must succeed before its hello is rejected."""
 
     def __getitem__(self, stream_id: int) -> Hello:
         return self._hellos[stream_id]
@@ -121,64 +122,64 @@ class Streams(Mapping[int, Hello]):
         return len(self._hellos)
 
     def record_hello(self, stream_id: int, hello: Hello) -> None:
-        """Note the first or a later hello of a stream."""
+        """Record a stream's latest hello, cancelling any deferred rejection."""
         self._hellos[stream_id] = hello
         self._deferred.pop(stream_id, None)
 
     def forget(self, stream_id: int) -> int:
-        """The stream ended. Returns the incarnation that it belonged to, or NO_INCARNATION."""
+        """Drop a closed stream and return its incarnation, or NO_INCARNATION."""
         for each in (self._hellos, self._asked_for_name_ms, self._deferred):
             each.pop(stream_id, None)
         return self._incarnations.pop(stream_id, NO_INCARNATION)
 
     def attach(self, stream_id: int, incarnation: int) -> None:
-        """The stream belongs to this member from here on."""
+        """Attach the stream to a member."""
         self._incarnations[stream_id] = incarnation
         self._asked_for_name_ms.pop(stream_id, None)
 
     def detach(self, stream_id: int) -> None:
-        """The stream's member was removed. The stream stays open, so that the leader can tell the host."""
+        """Detach the stream from a removed member. It stays open so that the leader can notify the host."""
         del self._incarnations[stream_id]
 
     def incarnation(self, stream_id: int) -> int:
-        """The incarnation that the stream belongs to, or NO_INCARNATION."""
+        """Return the incarnation that the stream belongs to, or NO_INCARNATION."""
         return self._incarnations.get(stream_id, NO_INCARNATION)
 
     @property
     def any_deferred(self) -> bool:
-        """Whether a refusal waits for a leadership check."""
+        """Whether any rejection is waiting for a quorum check."""
         return bool(self._deferred)
 
     def defer_rejection(self, stream_id: int, check_id: int) -> None:
-        """Refuse the stream's hello later: once this leadership check, or a later one, has succeeded."""
+        """Defer rejecting the stream's hello until this quorum check or a later one succeeds."""
         self._deferred[stream_id] = check_id
 
     def take_deferred(self, check_id: int) -> list[int]:
-        """A leadership check succeeded. Returns the streams whose refusal waited for it."""
+        """Remove and return the streams whose rejection was waiting for this quorum check."""
         sure = [stream_id for stream_id, least in self._deferred.items() if least <= check_id]
         for stream_id in sure:
             del self._deferred[stream_id]
         return sure
 
     def may_take_over_name(self, stream_id: int, now_ms: int) -> bool:
-        """Whether the stream's process may take the name of a connected member: it has asked for that name long enough.
+        """Return whether the stream has been asking for a connected member's name long enough to take it over.
 
-        The network may deliver a hello after its sender died; such a hello must not disconnect the next process of that
-        name. A living process repeats its hello, while delayed hellos of a dead one arrive together.
+        A hello may be delivered after its sender died, and must not disconnect the sender's successor. A live process
+        repeats its hello over time, whereas a dead one's delayed hellos arrive together.
         """
         return now_ms - self._asked_for_name_ms.setdefault(stream_id, now_ms) >= TAKEOVER_AFTER_MS
 
 
 FORMER_PROCESSES_MAX = 10_000
-"""Removed processes that one leader remembers; it forgets the oldest."""
+"""Maximum number of removed processes that a leader remembers. The oldest are evicted first."""
 
 
 @define(eq=False)
 class Joins:
-    """Hosts that wait to become members, or to change their record; the newest hello of each host name counts.
+    """The queue of hosts waiting to join or update their record. The latest hello for each name wins.
 
-    At most one batch is in flight, of at most `items_max` hosts. If apply refuses a batch, the leader proposes its
-    hosts one by one, and refuses only those that apply refuses alone.
+    One batch of up to `items_max` hosts is in flight at a time. If `apply` rejects it, its hosts are retried
+    individually to isolate the offenders.
     """
 
     items_max: int
@@ -186,9 +187,9 @@ class Joins:
     _names: dict[int, str] = field(init=False, factory=dict)
     _in_flight: tuple[tuple[HostRecord, int], ...] = field(init=False, default=())
     _singly: int = field(init=False, default=0)
-    """How many hosts of a refused batch the leader still has to propose one by one."""
+    """How many hosts from a rejected batch remain to be retried individually."""
     _was_rejected: bool = field(init=False, default=False)
-    """Whether the last batch had hosts, and apply refused it."""
+    """Whether the last batch contained hosts and was rejected."""
     _former: dict[tuple[str, str], None] = field(init=False, factory=dict)
     """Names and tokens of processes that were members, the oldest first."""
 
@@ -196,7 +197,7 @@ class Joins:
         return len(self._waiting)
 
     def add(self, host: HostRecord, stream_id: int) -> int | None:
-        """The stream asks for `host` to become a member. Returns another stream that it displaces, if any."""
+        """Queue a join request, and return the stream that it displaces, if any."""
         earlier = self._waiting.get(host.name)
         self._waiting[host.name] = (host, stream_id)
         self._names[stream_id] = host.name
@@ -206,13 +207,13 @@ class Joins:
         return None
 
     def forget_stream(self, stream_id: int) -> None:
-        """The stream ended, so its host no longer wants to join."""
+        """Drop a stream's join request."""
         name = self._names.pop(stream_id, None)
         if name is not None:
             del self._waiting[name]
 
     def settle(self, members: Mapping[str, HostMember]) -> list[int]:
-        """Forget hosts that are members now. Returns their streams."""
+        """Dequeue the hosts that have become members, and return their streams."""
         settled = []
         for name, (host, stream_id) in list(self._waiting.items()):
             member = members.get(name)
@@ -222,7 +223,7 @@ class Joins:
         return settled
 
     def follow(self, before: Mapping[str, HostMember], after: Mapping[str, HostMember]) -> None:
-        """Members changed: remember the removed processes, and forget their own requests to join."""
+        """Remember the processes that a membership change removed, and drop their join requests."""
         for name, member in before.items():
             present = after.get(name)
             if present is member or (present is not None and present.host.process == member.host.process):
@@ -237,27 +238,29 @@ class Joins:
             del self._former[next(iter(self._former))]
 
     def is_gone(self, hello: Hello, member: HostMember | None) -> bool:
-        """Whether the hello comes from a former member, as far as this leader knows. `member`: the present one of that
-        name."""
+        """Return whether the hello appears to come from a removed member. `member` is the name's current holder."""
         if member is not None and is_of(hello, member):
             return False
         return hello.incarnation != NO_INCARNATION or self.was_member(hello.host)
 
     def was_member(self, host: HostRecord) -> bool:
-        """Whether the process of `host` was a member and was removed: it must join as a new incarnation, with a new
-        token.
+        """Return whether the host's process token was removed, so that it must rejoin with a new one.
 
-        Its hello may arrive after it died, and must not disconnect the next process of that name. The removals of this
-        epoch are enough for that: hellos to an earlier leader ended with that leader's streams.
+        A dead process's delayed hello must not disconnect its successor. Tracking this epoch's removals is enough,
+        because hellos to an earlier leader were lost with that leader's streams.
         """
         return (host.name, host.process) in self._former
 
     def next_batch(self, room: EntryBudget, removed: Collection[tuple[str, str]]) -> tuple[HostRecord, ...]:
-        """The hosts of the next batch that fit its command. Call `on_committed` or `on_rejected` with its outcome.
+        """Return the hosts for the next batch. Report its outcome with `on_committed` or `on_rejected`.
 
-        `removed`: names and tokens of the processes that the command removes. The batch leaves them out: apply removes
-        first, and would then add such a process as a new incarnation. After a refused batch, removals go without
-        any host: refused hosts come again, and would keep dead members in the tables for ever.
+        After a rejection, a batch with removals gets no joins. Otherwise a rejected host that keeps retrying could
+        block the removal of dead members forever.
+
+        Args:
+            room: The space left in the command.
+            removed: The names and tokens of the processes that the command removes. They are skipped, because `apply`
+                would add them back as new incarnations.
         """
         waiting = (each for each in self._waiting.values() if (each[0].name, each[0].process) not in removed)
         count = 1 if self._singly else self.items_max
@@ -266,13 +269,12 @@ class Joins:
         return hosts
 
     def on_committed(self) -> None:
-        """The batch committed."""
+        """Record that the in-flight batch committed."""
         self._was_rejected = False
         self._singly = max(0, self._singly - len(self._in_flight))
 
     def on_rejected(self) -> int | None:
-        """Apply refused the batch, and would refuse it again. Returns the stream of the refused host, if it is
-        known."""
+        """Record that the batch was permanently rejected, and return the offender's stream if it is known."""
         tried, self._in_flight = self._in_flight, ()
         self._was_rejected = bool(tried)
         if len(tried) == 1:
@@ -284,7 +286,7 @@ class Joins:
 
 @define(eq=False)
 class LeaderProtocol:
-    """See the module's description. `handle` takes events; times are milliseconds of any clock that never goes back."""
+    """The leader's state machine for one namespace and epoch. Times are monotonic milliseconds."""
 
     name: str
     epoch: int
@@ -300,8 +302,8 @@ class LeaderProtocol:
     _removes_overdue_from_ms: int = field(init=False)
     """Before this time, the leader removes no overdue host."""
     _installed_by_ms: int = field(init=False)
-    """Until then the leader delays the next batch while most hosts lag. Otherwise it would send new tables faster than
-    the hosts of a large cluster install them, and then remove these hosts."""
+    """The next batch is delayed until this time while most hosts lag. Otherwise a large cluster would receive tables
+    faster than it can install them, and its hosts would be removed as overdue."""
     _streams: Streams = field(init=False, factory=Streams)
     _joins: Joins = field(init=False)
     _releases: Releases = field(init=False)
@@ -310,7 +312,7 @@ class LeaderProtocol:
     _drains: DrainPolicy = field(init=False)
     _feed: TableFeed = field(init=False)
     views: OperatorViews = field(init=False)
-    """The leader's knowledge, as operators see it."""
+    """Queries that expose the leader's state to operators."""
     _effects: list[LeaderEffect] = field(init=False, factory=list)
     _noted: list[tuple[int, Step]] = field(init=False, factory=list)
 
@@ -331,7 +333,7 @@ class LeaderProtocol:
         self._trace_steps(())
 
     def _trace_step(self, action: str, **fields: object) -> None:
-        """Trace a step of the specification that returns no effect; `to_leader_step` traces the others."""
+        """Record a specification step that has no corresponding effect. `to_leader_step` covers the rest."""
         if self.trace is not None:
             self._noted.append((len(self._effects), (action, fields)))
 
@@ -343,7 +345,7 @@ class LeaderProtocol:
                 self.trace(action, {**common, **fields})
 
     def handle(self, event: LeaderEvent, now_ms: int) -> list[LeaderEffect]:
-        """Take in one event. Returns the effects, to be carried out in this order; none after the end of this epoch."""
+        """Handle one event and return the effects to execute, in order. There are none once the epoch has ended."""
         self._now_ms = max(self._now_ms, now_ms)
         if isinstance(event, StateChanged) and event.epoch != self.epoch:
             self.close()
@@ -388,24 +390,24 @@ class LeaderProtocol:
                 assert_never(unreachable)
 
     def is_failover_imminent(self, now_ms: int) -> bool:
-        """Whether the wait for a lost host is nearly over. A new leader would have to restart it."""
+        """Return whether the wait for a lost host is nearly over. A new leader would have to restart it."""
         return self._liveness.is_failover_imminent(now_ms)
 
     def was_late(self, now_ms: int) -> None:
-        """Restart all timeouts for silent hosts: this process was frozen or overloaded until now."""
+        """Restart all failure timeouts, because this process was frozen or overloaded until now."""
         self._liveness.reset_silence(now_ms)
         self._drains.note_stall(now_ms)
         self._removes_overdue_from_ms = now_ms + self.namespace.settings.failure_timeout_ms
 
     def close(self) -> None:
-        """End this leader's work: it returns no more effects. Idempotent."""
+        """Step down and stop producing effects. Idempotent."""
         if not self._over:
             self._over = True
             self._trace_step("StepDown")
             self._trace_steps(())
 
     def next_deadline_ms(self) -> int | None:
-        """When the next `Tick` is due, or None if only other events can change anything."""
+        """Return when the next `Tick` is due, or None if no timer is pending."""
         if self._over:
             return None
         due = self._liveness.timeouts_ms(self._now_ms)
@@ -426,7 +428,7 @@ class LeaderProtocol:
 
     @property
     def exclusive(self) -> bool:
-        """Whether slots are handed over with leases, grants and fences."""
+        """Whether slots are handed over with leases, grants and fencing tokens."""
         return self.namespace.policy is Policy.EXCLUSIVE
 
     # ---- hellos and streams
@@ -436,18 +438,18 @@ class LeaderProtocol:
         if problem is not None:
             self._close(stream_id, "INVALID_ARGUMENT", problem)
         elif stream_id not in self._streams and len(self._streams) >= self.limits.streams_max:
-            text = f"namespace {self.name} has {len(self._streams)} streams, the most allowed"
+            text = f"namespace {self.name} has reached its limit of {len(self._streams)} streams"
             self._close(stream_id, "RESOURCE_EXHAUSTED", text)
         else:
             self._streams.record_hello(stream_id, hello)
             self._reply_to_hello(stream_id, hello, leads=False)
 
     def _reply_to_hello(self, stream_id: int, hello: Hello, *, leads: bool) -> None:
-        """Welcome the host, let it join, or refuse it. `leads`: a leadership check has succeeded since the hello came.
+        """Welcome the host, queue its join, or reject it.
 
-        A host takes a refusal as final, but a later leader might admit it; so the leader checks its leadership first.
-        It needs no check to refuse a removed incarnation up to the newest that it ever knew: numbers ascend, so no
-        later leader gives that one out again.
+        Hosts treat rejection as final, so it is deferred until a quorum check has succeeded after the hello (`leads`).
+        No check is needed for a removed incarnation up to the highest one seen, because incarnation numbers are never
+        reused.
         """
         member = self.namespace.members.get(hello.host.name)
         rejection = find_admission_problem(hello, self.name, self.namespace)
@@ -462,7 +464,7 @@ class LeaderProtocol:
             else:
                 self._send_gone(stream_id, hello.incarnation)
         elif member is None or not is_of(hello, member):
-            # The host may have died since it sent a hello that a relay repeats: only a host's own hello lets it join.
+            # A hello replayed by a relay cannot start a join, because the host may have died since.
             if not hello.by_relay and self._may_have_name(member, stream_id):
                 self._join(hello, stream_id)
         else:
@@ -480,20 +482,19 @@ class LeaderProtocol:
         self._attach(known, stream_id, hello)
 
     def _may_have_name(self, member: HostMember | None, stream_id: int) -> bool:
-        """Whether the stream's process may join under the name of `member`: that name is free, its member is not
-        connected, or the process has asked for it long enough."""
+        """Return whether the name is free, its holder is disconnected, or the takeover delay has passed."""
         is_free = member is None or self._hosts[member.incarnation].stream_id in {None, stream_id}
         return is_free or self._streams.may_take_over_name(stream_id, self._now_ms)
 
     def _join(self, hello: Hello, stream_id: int) -> None:
         displaced = self._joins.add(hello.host, stream_id)
         if displaced is not None and self._streams.incarnation(displaced) == NO_INCARNATION:
-            self._close(displaced, "ABORTED", f"another process says that it is host {hello.host.name}")
+            self._close(displaced, "ABORTED", f"another process claims to be host {hello.host.name}")
 
     def _attach(self, known: KnownHost, stream_id: int, hello: Hello) -> None:
-        """Make this stream the member's, end its older one, and send the welcome and the tables that the host lacks.
+        """Attach the stream to the member, close its previous stream, and send the welcome and any missing tables.
 
-        If the host repeats its hello on the member's own stream, the leader does not send the tables again.
+        A repeated hello on the same stream does not resend the tables.
         """
         repeated = known.stream_id == stream_id
         if known.stream_id is not None and not repeated:
@@ -560,18 +561,17 @@ class LeaderProtocol:
 
     def _on_renewal(self, stream_id: int, renewal: Renewal) -> None:
         if stream_id not in self._streams:
-            self._close(stream_id, "FAILED_PRECONDITION", "a renewal came before the hello")
+            self._close(stream_id, "FAILED_PRECONDITION", "received a renewal before the hello")
             return
         if renewal.epoch > self.epoch:
-            # This leader is deposed and does not know yet. It has not seen the newest members and tables, so it must
-            # not judge what the host sends.
-            text = f"a leader of epoch {renewal.epoch} has followed the one of epoch {self.epoch}"
+            # This leader has been deposed. Its members and tables may be stale, so it cannot validate the renewal.
+            text = f"leader epoch {self.epoch} was superseded by epoch {renewal.epoch}"
             self._close(stream_id, "ABORTED", text)
             return
         known = self._hosts.get(renewal.incarnation)
         if known is None or not self._liveness.is_member(renewal.incarnation):
-            # This needs no leadership check: a leader of this or an earlier epoch made the incarnation a member, and
-            # this leader has followed the log since.
+            # No quorum check is needed: the incarnation joined in this or an earlier epoch, so this leader has seen its
+            # removal in the log.
             self._send_gone(stream_id, renewal.incarnation)
             return
         stale = known.stream_id != stream_id or renewal.connection != known.connection
@@ -597,16 +597,18 @@ class LeaderProtocol:
             self._checks.collect(known.incarnation, renewal.number)
 
     def _on_deregistration(self, stream_id: int, deregistration: Deregistration) -> None:
-        """The incarnation holds nothing any more: let other hosts have its slots at once. A forged farewell would give
-        one slot to two hosts, so the leader checks the sender first."""
+        """Free the incarnation's slots without waiting for its lease.
+
+        The sender is verified first, because a forged deregistration would give one slot to two hosts.
+        """
         known = self._hosts.get(deregistration.incarnation)
         if deregistration.incarnation > self._liveness.newest:
-            # Another cluster's incarnation, or one that joined under a later leader, which has to hear the farewell.
+            # The incarnation is from another cluster, or joined under a later leader and must deregister there.
             hello = self._streams.get(stream_id)
             if hello is not None and hello.incarnation == deregistration.incarnation:
                 self._streams.defer_rejection(stream_id, self._checks.check_id + 1)
             return
-        if known is None or not known.process:  # no tombstone any more, or one without a token: the lease decides
+        if known is None or not known.process:  # no token to verify, so any tombstone waits for lease expiry
             self._confirm_deregistration(stream_id, deregistration)
             return
         problem = find_deregistration_problem(deregistration, self._streams.get(stream_id), known)
@@ -624,15 +626,14 @@ class LeaderProtocol:
             self._confirm_deregistration(stream_id, deregistration)
 
     def _confirm_deregistration(self, stream_id: int, deregistration: Deregistration) -> None:
-        """Confirm the farewell of an incarnation that was removed before. (The leader sends GONE to a member once its
-        removal has committed.)"""
+        """Send GONE to an incarnation that is already removed. Members get it when their removal commits."""
         hello = self._streams.get(stream_id)
         if hello is not None:
             self._effects.append(
                 SendGone(stream_id, build_final_rejection(hello, deregistration.incarnation, self.namespace))
             )
 
-    # ---- leadership checks
+    # ---- quorum checks
 
     def _begin_check(self) -> None:
         tick_ms = self.namespace.settings.tick_ms
@@ -641,8 +642,11 @@ class LeaderProtocol:
             self._effects.append(RequestQuorumCheck(self._checks.check_id, renewals))
 
     def _on_quorum_confirmed(self, check_id: int) -> None:
-        """Answer the renewals, and refuse the hellos, that came before the check. An answer extends a lease, so only
-        present members get one: no other host has a `stream_id`. The wait for that lease counts from now."""
+        """Send the renewal replies and deferred rejections that were waiting for this check.
+
+        A reply extends a lease, so only current members get one; no other host has a `stream_id`. The leader's wait for
+        that lease starts now.
+        """
         renewals = self._checks.on_confirmed(check_id)
         if renewals is None:
             return
@@ -666,7 +670,7 @@ class LeaderProtocol:
             self._effects.append(SendReply(known.stream_id, reply))
         for stream_id in self._streams.take_deferred(check_id):
             hello = self._streams.get(stream_id)
-            if hello is not None:  # the refusal of another stream may have closed this one
+            if hello is not None:  # rejecting another stream may have closed this one
                 self._reply_to_hello(stream_id, hello, leads=True)
 
     def _on_quorum_check_failed(self, check_id: int) -> None:
@@ -737,8 +741,10 @@ class LeaderProtocol:
                 self._effects.append(ProbePort(*hosts, self.namespace.cluster_id, self._drains.period_ms))
 
     def _is_unresponsive(self, known: KnownHost) -> bool:
-        """Whether slots wait for a drained member whose release may never arrive. Its lease is not renewed meanwhile,
-        so the handoff takes one lease at most."""
+        """Return whether slots are waiting for a drained member whose release may never arrive.
+
+        Its lease is not renewed meanwhile, so the handoff takes at most one lease.
+        """
         return known.incarnation in self._releases.index.waiting and self._drains.is_unresponsive(known.name)
 
     def _list_unresponsive(self) -> list[KnownHost]:
@@ -750,7 +756,10 @@ class LeaderProtocol:
         return max(self.started_ms, known.answered_ms or self.started_ms) + self.namespace.settings.wait_ms()
 
     def _remove_unresponsive(self) -> None:
-        """Safety does not depend on this timing: slots wait for the tombstone, as after any removal."""
+        """Remove unresponsive members whose lease has expired.
+
+        Safety does not depend on this timing: slots wait for the tombstone, as after any removal.
+        """
         for known in self._list_unresponsive():
             if self._now_ms >= self._compute_lease_end_ms(known):
                 known.removed_as_overdue = True
@@ -768,10 +777,10 @@ class LeaderProtocol:
     # ---- time and proposals
 
     def _remove_overdue(self) -> None:
-        """Remove the host that has been overdue for longest, and no other one within a failure timeout.
+        """Remove the most overdue host, at most once per failure timeout.
 
-        If many hosts are overdue at once, the cluster is overloaded. Each removal adds load, since slots move and the
-        host joins again.
+        Many overdue hosts indicate an overloaded cluster, and each removal adds load as slots move and the host
+        rejoins.
         """
         if self._now_ms < self._removes_overdue_from_ms:
             return
@@ -790,7 +799,7 @@ class LeaderProtocol:
         known.removed_as_overdue = True
         why = f"has not installed a table for {timeout_ms / 1000:g} s"
         if known.incarnation in owing:
-            why = "is overdue with releasing slots"
+            why = "did not release its slots in time"
         self._liveness.removals[known.incarnation] = (Cause.OVERDUE, f"{known.name} {why}")
 
     def _propose(self) -> None:
@@ -817,7 +826,7 @@ class LeaderProtocol:
             evolve(batch, at_s=LATEST_S), self.limits.command_bytes_max
         )  # the driver adds the time
         removals = room.take(Removal(self._hosts[each].name, each, cause) for each, (cause, _) in reasons.items())
-        # Batches that follow each other are a tick apart, so that many hosts that start together need few versions.
+        # Space batches a tick apart, so that hosts starting together share a table version.
         tick_ms = self.namespace.settings.tick_ms
         self._proposals.pause("batch", self._now_ms + tick_ms)
         self._installed_by_ms = self._now_ms + INSTALL_TICKS * tick_ms
@@ -859,47 +868,48 @@ class LeaderProtocol:
 
 
 def is_of(hello: Hello, member: HostMember) -> bool:
-    """Whether the hello comes from `member`: it has that process's token, and names no other incarnation.
+    """Return whether the hello has the member's process token and does not name a different incarnation.
 
-    An incarnation number proves nothing, since every table has it.
+    The incarnation number alone proves nothing, because it is published in every table.
     """
     return hello.host.process == member.host.process and hello.incarnation in {NO_INCARNATION, member.incarnation}
 
 
 def find_deregistration_problem(deregistration: Deregistration, hello: Hello | None, known: KnownHost) -> str | None:
-    """Why the farewell does not come from `known`, the incarnation that it names, as one line; None if it does.
+    """Return a one-line error unless the deregistration really comes from `known`.
 
-    `hello`: the newest on the stream. Servers compare its host name with the peer's certificate, so that both the name
-    and the token must fit.
+    Both the process token and the host name in the stream's latest `hello` must match. The server checks that name
+    against the peer's certificate.
     """
     if hello is None:
-        return f"a farewell of incarnation {deregistration.incarnation} came before the hello"
+        return f"deregistration of incarnation {deregistration.incarnation} arrived before the hello"
     if hello.host.name != known.name:
-        return f"incarnation {deregistration.incarnation} is of host {known.name}, not of {hello.host.name}"
+        return f"incarnation {deregistration.incarnation} belongs to host {known.name}, not {hello.host.name}"
     if (deregistration.process or hello.host.process) != known.process:
-        return f"no proof that the farewell comes from incarnation {deregistration.incarnation} of host {known.name}"
+        return f"cannot deregister incarnation {deregistration.incarnation} of host {known.name}: wrong process token"
     return None
 
 
 def find_hello_problem(hello: Hello, earlier: Hello | None, namespace_name: str) -> str | None:
-    """Why any leader refuses this hello, as one line, or None. `earlier`: the stream's hello before; all hellos of a
-    stream name one host."""
+    """Return a one-line error if the hello is invalid or names another host than the stream's `earlier` hello."""
     if hello.namespace != namespace_name:
-        return f"host {hello.host.name} is of namespace {hello.namespace}, not {namespace_name}"
+        return f"host {hello.host.name} belongs to namespace {hello.namespace}, not {namespace_name}"
     if earlier is not None and hello.host.name != earlier.host.name:
         return f"host name changed from {earlier.host.name} to {hello.host.name} on one stream"
     return find_host_problem(hello.host) or find_ownership_problem(hello.host.store_floor)
 
 
 def find_admission_problem(hello: Hello, namespace_name: str, namespace: HostNamespace) -> str | None:
-    """Why the host cannot be a member of the namespace as it is now, as one line, or None.
+    """Return a one-line error if the host cannot currently join the namespace, otherwise None.
 
-    A host with an incarnation of a former placement cluster read its store's floor long ago, so the leader does not
-    judge that floor. It sends GONE, and the host's next incarnation reads the store again.
+    The store ownership record is not checked if the host already has an incarnation, because it was read long ago. A
+    host from a previous cluster gets GONE instead, and its next incarnation rereads the store.
     """
     if hello.policy is not namespace.policy:
-        problem = f"host {hello.host.name} has policy {hello.policy}, but namespace {namespace_name} {namespace.policy}"
-        other = f"delete the namespace if nobody uses it, and create it with --policy {hello.policy}"
+        problem = (
+            f"host {hello.host.name} has policy {hello.policy}, but namespace {namespace_name} has {namespace.policy}"
+        )
+        other = f"delete the namespace if it is unused and recreate it with --policy {hello.policy}"
         return f"{problem}: set Host(policy=Policy.{namespace.policy.name}), or {other}"
     other_store = find_store_problem(namespace.policy, namespace.members, hello.host)
     if other_store is not None or hello.incarnation != NO_INCARNATION:
@@ -908,14 +918,15 @@ def find_admission_problem(hello: Hello, namespace_name: str, namespace: HostNam
 
 
 def only_adds(known: HostRecord, said: HostRecord) -> bool:
-    """Whether `said` differs from the member's record `known` only in that the host leaves. Hosts never take that back,
-    so the leader accepts it even from an old hello that a relay repeats."""
+    """Return whether `said` differs from `known` only by setting `leaving`.
+
+    Hosts never unset it, so this change is safe to accept even from a stale, replayed hello.
+    """
     return evolve(known, leaving=True) == said
 
 
 def build_final_rejection(hello: Hello, incarnation: int, namespace: HostNamespace) -> Gone:
-    """The GONE message for a removed process. `incarnation`: NO_INCARNATION if it never learned that it was a
-    member."""
+    """Build the GONE message for a removed process. `incarnation` is NO_INCARNATION if it was never welcomed."""
     name = hello.host.name
     member, tombstone = namespace.members.get(name), namespace.tombstones.get(incarnation)
     replaced = member is not None and member.host.process != hello.host.process

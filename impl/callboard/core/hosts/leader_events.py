@@ -1,4 +1,4 @@
-"""Bounds, events and effects of the leader's side of the native protocol (leader.py)."""
+"""Limits, events and effects of `LeaderProtocol`."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ from callboard.core.state.slot_records import HostNamespace, HostRecord
 
 @frozen
 class LeaderLimits:
-    """Bounds of one namespace's leader. `grants_max`: spans in one message; the others follow with the next answer.
+    """Limits and options for a namespace's leader.
 
-    `steps_kept`: how many changes of version a host may have missed to get deltas and no snapshot.
-    `command_bytes_max`: the largest command that the log takes. `stores_may_change`: whether hosts may bring another
-    state store than the namespace had, without an operator's word, once no host has the former one. `auto_drain`:
-    whether to drain hosts that cannot serve.
+    Attributes:
+        command_bytes_max: The largest command that the log accepts.
+        grants_max: Maximum number of spans in one message. The rest follow in later replies.
+        steps_kept: How many table deltas to keep. Hosts that are further behind get a snapshot.
+        stores_may_change: Whether hosts may switch to another state store without operator approval, once no host uses
+            the previous one.
+        auto_drain: Whether to drain hosts that cannot serve.
     """
 
     streams_max: int = 20_000
@@ -47,9 +50,9 @@ class LeaderLimits:
 
 @frozen
 class StateChanged:
-    """The replicated namespace changed. Comes before the events of later log entries.
+    """The replicated namespace changed. Delivered before any event for a later log entry.
 
-    `epoch` is that of the replicated state: a leader of an earlier epoch does nothing any more.
+    `epoch` is the replicated state's epoch. A leader from an earlier epoch steps down.
     """
 
     namespace: HostNamespace
@@ -58,7 +61,7 @@ class StateChanged:
 
 @frozen
 class HelloReceived:
-    """A hello came by a stream. Stream ids are never used twice."""
+    """A host sent a hello. Stream IDs are never reused."""
 
     stream_id: int
     hello: Hello
@@ -66,7 +69,7 @@ class HelloReceived:
 
 @frozen
 class RenewalReceived:
-    """A renewal came by a stream."""
+    """A host sent a renewal."""
 
     stream_id: int
     renewal: Renewal
@@ -74,14 +77,14 @@ class RenewalReceived:
 
 @frozen
 class RenewalsReceived:
-    """Several renewals came at about the same time. To take them in together costs less than one by one."""
+    """A batch of renewals, which is cheaper to handle than separate events."""
 
     renewals: Sequence[RenewalReceived]
 
 
 @frozen
 class DeregistrationReceived:
-    """A farewell came by a stream."""
+    """A host sent a deregistration."""
 
     stream_id: int
     deregistration: Deregistration
@@ -97,7 +100,7 @@ class TableRequested:
 
 @frozen
 class StreamEnded:
-    """A stream ended, from whichever side."""
+    """Either side closed a stream."""
 
     stream_id: int
 
@@ -118,7 +121,7 @@ class QuorumCheckFailed:
 
 @frozen
 class ProposalDone:
-    """The command was applied, with this answer. `StateChanged` with its effect came before."""
+    """The command was applied with this result. Any resulting `StateChanged` has already been delivered."""
 
     proposal_id: int
     reply: CommandResult
@@ -126,7 +129,7 @@ class ProposalDone:
 
 @frozen
 class ProposalFailed:
-    """The command was not applied, or its outcome is unknown. The leader computes it anew after a pause."""
+    """The command was not applied, or its outcome is unknown. The leader rebuilds it after a delay."""
 
     proposal_id: int
 
@@ -175,7 +178,7 @@ class SendTable:
 
 @frozen
 class SendReply:
-    """Write an answer to a stream."""
+    """Write a renewal reply to a stream."""
 
     stream_id: int
     reply: RenewalReply
@@ -191,7 +194,7 @@ class SendGrants:
 
 @frozen
 class SendGone:
-    """Write GONE to a stream. The host ends the stream."""
+    """Write GONE to a stream. The host then closes the stream."""
 
     stream_id: int
     gone: Gone
@@ -199,7 +202,7 @@ class SendGone:
 
 @frozen
 class CloseStream:
-    """End a stream with a gRPC status (its name, as in `FAILED_PRECONDITION`). Its `StreamEnded` may be left out."""
+    """Close a stream with a gRPC status such as `FAILED_PRECONDITION`. Reporting `StreamEnded` is optional."""
 
     stream_id: int
     status: str
@@ -208,10 +211,12 @@ class CloseStream:
 
 @frozen
 class RequestQuorumCheck:
-    """Ask a quorum whether this leader still leads: propose `ConfirmEpoch(epoch)` after this effect, and report the
-    outcome. One entry may serve several namespaces that asked before it was proposed.
+    """Confirm leadership by proposing `ConfirmEpoch(epoch)`, and report the outcome.
 
-    `renewals`: those that the leader answers once it is confirmed, as numbers by incarnation.
+    Several namespaces may share one entry, provided that it is proposed after all of their requests.
+
+    Attributes:
+        renewals: The renewal numbers to reply to on success, by incarnation.
     """
 
     check_id: int
@@ -220,7 +225,7 @@ class RequestQuorumCheck:
 
 @frozen
 class Propose:
-    """Put this command into the log. `ProposalDone` or `ProposalFailed` answers."""
+    """Propose a command, then report `ProposalDone` or `ProposalFailed`."""
 
     proposal_id: int
     command: Command

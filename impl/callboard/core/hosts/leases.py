@@ -1,7 +1,7 @@
-"""The arithmetic of leases: how long hosts may serve, and how long leaders wait (module Leases in tla/).
+"""Lease arithmetic: how long hosts may serve and how long leaders wait (see Leases in tla/).
 
-All times are milliseconds on one process's own monotonic clock. How long a leader waits for the last lease of
-a silent host is `HandoffSettings.wait_ms`.
+Times are milliseconds on the local monotonic clock. For the leader's wait on a silent host's last lease, see
+`HandoffSettings.wait_ms`.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ NEVER_MS = 1 << 62
 
 HEARTBEAT_MIN_MS = 2000
 REPLY_TIMEOUT_MIN_MS = 1000
-"""The least patience, also under leases of less than three seconds, so that a host does not leave a busy replica."""
+"""Minimum reply timeout, so that hosts with leases under three seconds do not abandon a replica that is merely busy."""
 PROBE_HOLD_MS = 3000
 """How long a replica without a quorum holds a probe before it rejects it: about one election."""
 BLOCKED_MS = 1000
-"""A process whose timers fire so late was frozen, or something blocked its event loop."""
+"""A timer that fires this late means that the process was frozen or its event loop was blocked."""
 
 
 @frozen
 class Deadlines:
-    """When a host stops, on its clock; each applies from that reading on.
+    """A lease's deadlines on the host's clock. Each takes effect as soon as the clock reaches it.
 
-    `admit_until_ms`: no turn is admitted, for it might need its whole drain time. `cancel_at_ms`: running turns are
-    cancelled. `serve_until_ms`: no effect or reply passes.
+    Attributes:
+        admit_until_ms: New turns are no longer admitted, because they would not get the full drain time.
+        cancel_at_ms: Running turns are cancelled.
+        serve_until_ms: Effects and replies are blocked.
     """
 
     admit_until_ms: int
@@ -42,9 +44,12 @@ UNLIMITED = Deadlines(NEVER_MS, NEVER_MS, NEVER_MS)
 
 
 def compute_deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | None) -> Deadlines:
-    """The deadlines of a host whose newest answered renewal was sent at `base_ms` (None: none was).
+    """Return a host's lease deadlines.
 
-    Under policy `eventual` the longest isolation takes the lease's place; without one a host never stops.
+    Args:
+        policy: Under `eventual`, `max_isolation_ms` replaces the lease. If it is 0, the host never stops serving.
+        settings: The namespace's timing settings.
+        base_ms: When the latest acknowledged renewal was sent, or None if there is none.
     """
     if policy is Policy.EVENTUAL and settings.max_isolation_ms == 0:
         return UNLIMITED
@@ -56,8 +61,7 @@ def compute_deadlines(policy: Policy, settings: HandoffSettings, base_ms: int | 
 
 
 def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
-    """How often a host renews if nothing changes: so that one renewal may get lost without harm, and not more often
-    than the leader answers."""
+    """Return the regular renewal interval. It aims to tolerate one lost renewal without outpacing the leader's tick."""
     limit_ms = settings.lease_ms if policy is Policy.EXCLUSIVE else settings.max_isolation_ms
     admits_ms = limit_ms - settings.drain_ms - settings.margin_ms
     if policy is Policy.EXCLUSIVE:
@@ -68,19 +72,23 @@ def renew_every_ms(policy: Policy, settings: HandoffSettings) -> int:
 
 
 def probe_period_ms(settings: HandoffSettings) -> int:
-    """The timeout of a health probe, and the unit of the times for automatic drains. Longer leases tolerate more."""
+    """Return the health probe timeout, which is also the time unit for automatic drains. It grows with the lease."""
     return max(BLOCKED_MS, settings.lease_ms // 6)
 
 
 def was_stalled(due_ms: int, now_ms: int) -> bool:
-    """Whether this process was frozen or blocked until now, and so did not act at `due_ms`. Then it must not give up
-    others for their silence: their messages may wait to be read."""
+    """Return whether this process missed `due_ms` because it was frozen or blocked.
+
+    If so, it must not time out its peers, whose messages may be queued unread.
+    """
     return now_ms - due_ms >= BLOCKED_MS
 
 
 def reply_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
-    """How long a member waits for an answer before it probes other replicas: a third of the time after which it stops
-    serving (its lease, its longest isolation) or is removed. Two thirds are left to be answered elsewhere."""
+    """Return how long a member waits for a reply before probing other replicas.
+
+    This is a third of the time until it stops serving or is removed, which leaves two thirds for failover.
+    """
     if policy is Policy.EXCLUSIVE:
         limit_ms = settings.lease_ms
     else:
@@ -98,24 +106,24 @@ def probe_backoff_ms(view: TableView | None) -> int:
 
 
 def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:
-    """How often a replica writes to a router while the tables do not change, in milliseconds.
+    """Return the interval between a replica's heartbeats to a router.
 
-    Not more often than hosts renew their leases: the actors of a silent host move only when its lease is over, and
-    after planned moves hosts redirect their callers.
+    It need not be shorter than the renewal interval: a silent host's actors move only after its lease expires, and
+    hosts redirect callers after planned moves.
     """
     return max(HEARTBEAT_MIN_MS, renew_every_ms(policy, settings))
 
 
 def watch_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
-    """After so many milliseconds without a message, a router leaves its replica."""
+    """Return how long a router waits for a message before switching replicas."""
     return 3 * sign_of_life_ms(policy, settings) + 1000
 
 
 def overdue_after_ms(settings: HandoffSettings) -> int:
-    """How long a host may hold slots, without releasing any, after it has reported the table that took them away.
+    """Return how long a host may go without releasing any lost slot after reporting the table that moved it.
 
-    This is drain, margin and a lease (for which the host may have been frozen), on the slowest clock of a host measured
-    by the fastest of a leader, and two ticks until the host's renewal comes.
+    This is the drain time, the margin and one lease (in case the host was frozen), scaled for worst-case clock drift,
+    plus two ticks for the renewal to arrive.
     """
     fast, slow = PARTS_PER_MILLION + settings.rate_error_ppm, PARTS_PER_MILLION - settings.rate_error_ppm
     longest_ms = settings.drain_ms + settings.margin_ms + settings.lease_ms + 1

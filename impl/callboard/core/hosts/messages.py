@@ -1,13 +1,14 @@
-"""Messages between native hosts and the leader of their namespace.
+"""Messages between Python hosts and their namespace's leader.
 
 `LeaderProtocol` (leader.py) follows rules L1 to L5 of tla/handoff in one leader epoch, `HostProtocol` (host.py) rules
 H1 to H8 in one incarnation of a host. `Connection` (connection.py) lives as long as the host's process.
 
-A host numbers its connections 1, 2, 3 ... over the life of its process, one for each stream that it opens. Messages of
-one connection arrive in order or not at all. Those of different connections may overtake each other, and only the
-newest connection of an incarnation counts. A stream id names the path from this leader to a connection.
+A host numbers its connections from 1 over the life of its process. Within a connection, messages arrive in order or not
+at all. Messages on different connections may be reordered, and only an incarnation's latest connection counts. The
+leader addresses a connection by its stream ID.
 
-Under policy `eventual` there are no grants, fences or leases: renewals are heartbeats, and their answers end isolation.
+Policy `eventual` has no grants, fencing tokens or leases. Renewals act as heartbeats, and replies reset the isolation
+timer.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from callboard.core.state.slot_records import HandoffSettings, HostFault, HostRe
 from callboard.core.state.versions import Policy
 
 NO_INCARNATION = 0
-"""In a hello: the process has not got an incarnation yet."""
+"""The incarnation number of a process that has not joined yet."""
 
 
 @frozen
 class Tick:
-    """Time has passed. Due when `next_deadline_ms` says so; harmless at any other time. For both sides."""
+    """A timer event for the host or leader, due at `next_deadline_ms`. Extra ticks are harmless."""
 
 
 @frozen
@@ -38,10 +39,11 @@ class SlotRun:
 
 @frozen
 class HeldSpan:
-    """Consecutive slots of one actor type with the same `since` and fence: held, granted or asked for again.
+    """A run of held, granted or requested slots with the same actor type, `since` and fencing token.
 
-    `without`: actors of a single slot that the right does not cover yet, because an earlier owner retains them. A grant
-    names the incarnation of that owner for each of them in `retained_by`; 0 if it is not known.
+    Attributes:
+        without: Actors excluded from the grant because a previous owner retains them. Only set on single-slot spans.
+        retained_by: In a grant, the incarnation that retains each of those actors, or 0 if unknown.
     """
 
     actor_type: str
@@ -55,23 +57,26 @@ class HeldSpan:
 
 @frozen
 class RetainedActors:
-    """Actors of one slot whose last turns still run on a host that has released the rest of the slot. No ids: none."""
+    """The actors still finishing turns in a slot that the host has otherwise released. Empty once all are done."""
 
     actor_type: str
     slot: int
     actor_ids: tuple[str, ...]
 
 
-# -- messages of hosts -----------------------------------------------------------------------------------
+# -- host messages ---------------------------------------------------------------------------------------
 
 
 @frozen
 class Hello:
-    """First message of a connection; repeated by the host until it is welcomed.
+    """The first message on a connection. The host repeats it until it is welcomed.
 
-    `incarnation`: NO_INCARNATION, or the one that the process has. `have_version`, `have_digest`: of the installed
-    table (0 and empty for none). `by_relay`: a relay repeats it to a new leader; such a hello never creates a member.
-    `cluster_id`: the cluster that the host means; empty before it has reached one.
+    Attributes:
+        incarnation: The process's incarnation, or NO_INCARNATION.
+        have_version: The installed table's version, or 0.
+        have_digest: The installed table's digest, or empty.
+        by_relay: Whether a relay is replaying the hello to a new leader. Such a hello never creates a member.
+        cluster_id: The cluster that the host expects. Empty until it has reached one.
     """
 
     namespace: str
@@ -94,8 +99,8 @@ class HealthReport:
     """The results of a host's last probes.
 
     Attributes:
-        faults: The host's own.
-        reached: The peers whose ports answered, by name.
+        faults: The faults that the host detected in itself.
+        reached: The peers whose ports responded, by name.
         unreached: The peers whose ports did not.
         is_overloaded: The application's own work delays the event loop.
     """
@@ -108,13 +113,18 @@ class HealthReport:
 
 @frozen
 class Renewal:
-    """Asks the leader to renew the lease, and reports what the host holds.
+    """Asks the leader to renew the lease, and reports the host's grants.
 
-    `number` rises over the life of the incarnation; the answer echoes it. `epoch`: of the newest leader heard.
-    `version`: of the installed table. With `base_number` 0 the host holds exactly `taken` and `retained`. Otherwise it
-    reports what has changed since the renewal of that number on this connection: without `dropped`, with `taken` and
-    `retained`, which replace slot by slot. The host has released all other slots up to `version`. `requests`: slots
-    whose right ended with its lease, with the last fence. `leaving`: an orderly stop.
+    As of `version`, the host has released every slot that it does not report as held.
+
+    Attributes:
+        number: Increases with each renewal of the incarnation. The reply echoes it.
+        epoch: The highest leader epoch seen.
+        version: The installed table's version.
+        base_number: If 0, `taken` and `retained` are a full report. Otherwise this is a delta against that renewal on
+            the same connection: remove `dropped`, then overwrite the slots in `taken` and `retained`.
+        requests: Slots whose grants expired with the lease, with their last fencing tokens.
+        leaving: Whether the host is shutting down gracefully.
     """
 
     number: int
@@ -133,10 +143,12 @@ class Renewal:
 
 @frozen
 class Deregistration:
-    """The last message of an incarnation, which holds nothing and will never admit a call again.
+    """An incarnation's last message, stating that it holds nothing and will never admit another call.
 
-    `process` is the incarnation's token (`HostRecord.process`), which proves that the farewell is its own. It may
-    be empty on a stream whose hello gave the token. `has_crashed`: the process is dead, and its parent sends this.
+    Attributes:
+        process: The `HostRecord.process` token, which authenticates the message. May be empty if the stream's hello
+            carried it.
+        has_crashed: Whether the process died and its parent is sending this on its behalf.
     """
 
     incarnation: int
@@ -146,19 +158,22 @@ class Deregistration:
 
 @frozen
 class TableRequest:
-    """The installed table is not the one that a delta started from, or its digest was wrong: send a snapshot."""
+    """Asks for a snapshot because a delta was lost or could not be applied."""
 
     incarnation: int
     have_version: int
 
 
-# -- messages of leaders ---------------------------------------------------------------------------------
+# -- leader messages -------------------------------------------------------------------------------------
 
 
 @frozen
 class Welcome:
-    """The host is a member as `incarnation`. Tables follow. The host sets `store_floor` in its state store, unless it
-    found that floor there, before it takes in its first welcome."""
+    """Confirms that the host is a member as `incarnation`. Tables follow.
+
+    Before acting on its first welcome, the host writes the ownership record `store_floor` to its state store, unless it
+    is already there.
+    """
 
     incarnation: int
     epoch: int
@@ -171,12 +186,14 @@ class Welcome:
 
 @frozen
 class RenewalReply:
-    """The lease runs from when renewal `number` was sent. `version` is the newest of the tables.
+    """Renews the lease, counting from when renewal `number` was sent.
 
-    `holding_known`: the leader knows what the host holds, as of that renewal; else it asks for a full report.
-    `leaves`: the tables up to `version` take from this host what others can have, because it leaves. `cancel`: actors
-    that have moved, by type and id, whose last turns here an operator cancels. `drained_for`: the `HostFault` for which
-    the host is drained automatically, if any.
+    Attributes:
+        version: The latest table version.
+        holding_known: Whether the leader knows the host's grants as of that renewal. False requests a full report.
+        leaves: Whether the host is leaving, and the tables up to `version` reassign every slot that others can take.
+        cancel: The (type, ID) of moved actors whose last turns an operator wants cancelled.
+        drained_for: The `HostFault` for which the host is automatically drained, if any.
     """
 
     number: int
@@ -192,9 +209,11 @@ class RenewalReply:
 
 @frozen
 class Grants:
-    """Earlier owners have released these slots: `incarnation`, their owner, may serve them.
+    """Allows `incarnation` to serve slots that their previous owners have released.
 
-    `drained_for`: as in `RenewalReply`. Without grants, it informs a drained host whose lease is not renewed.
+    Attributes:
+        drained_for: As in `RenewalReply`. Sent with no grants to notify a drained host whose lease is not being
+            renewed.
     """
 
     incarnation: int
@@ -205,8 +224,13 @@ class Grants:
 
 @frozen
 class Gone:
-    """The incarnation is no member any more and never will be. `replaced`: another process has its name.
-    `awaits_deregistration`: the leader has no farewell of it, so that its slots wait for the end of its lease."""
+    """Tells a host that its incarnation was permanently removed.
+
+    Attributes:
+        replaced: Whether another process took its name.
+        awaits_deregistration: Whether the leader still lacks its deregistration, so that its slots are waiting for the
+            lease to expire.
+    """
 
     incarnation: int
     text: str

@@ -15,24 +15,24 @@ def find_cluster_mismatch(reached: str, expected: str) -> str | None:
 
 
 class ReplicaAddresses:
-    """Returns the addresses in turn, beginning with the one at index `first`.
+    """Cycles through replica addresses, starting at index `first`.
 
-    One bit of `first`, for which hosts take a hash of their name, decides the direction. So the hosts of a replica that
-    ends go to all others, and not to a single one.
+    Hosts pass a hash of their name as `first`, and one bit of it sets the direction. This keeps the hosts of a failed
+    replica from all moving to the same neighbor.
 
-    A group of replicas that has ended names the addresses of its successor. These come first from then on; the
-    configured ones stay, in case the former group was wrong.
+    A retired replica group redirects to its successor, whose addresses then take priority. The configured addresses
+    remain as a fallback.
     """
 
     def __init__(self, configured: Sequence[str], first: int, cluster_id: str = "") -> None:
         self.cluster_id = cluster_id
-        """The cluster of this host or router; empty before the first answer."""
+        """The cluster of this host or router; empty before the first response."""
         self._foreign: dict[str, str] = {}
-        """By configured address, the other cluster that has answered there since this one last did."""
+        """The foreign cluster seen at each configured address since the expected cluster last responded."""
         self._configured = list(configured)
         self._first = first
         self.addresses = tuple(configured)
-        """All of them, those of the newest group first."""
+        """All known addresses, with the newest group's first."""
         self.former: frozenset[str] = frozenset()
         """The configured addresses outside the newest group. Hosts and routers pause only briefly after these."""
         self._next = first
@@ -50,7 +50,7 @@ class ReplicaAddresses:
         return address
 
     def record_cluster(self, address: str, cluster_id: str) -> bool:
-        """Record which cluster has answered at an address (rule C5).
+        """Record which cluster responded at an address (rule C5).
 
         Returns:
             Whether that cluster replaces the former one, whose activations and tables the caller must then drop. This
@@ -67,12 +67,12 @@ class ReplicaAddresses:
         return is_foreign
 
     def follow(self, text: str) -> bool:
-        """Take the successor's addresses from the text of a replica's status. Returns whether they are new here."""
+        """Follow a redirect in a replica's status message, and return whether its addresses are new."""
         moved = parse_redirect(text)
         if not moved:
             return False
         if self.addresses[: len(moved)] == moved:
-            # The new replicas that were dialled last did not answer. Another round begins with the others.
+            # The new replicas dialed so far did not respond, so start another pass over the new group.
             self._next = 0 if self._step > 0 else len(moved) - 1
             return False
         self.addresses = (*moved, *(each for each in self._configured if each not in moved))

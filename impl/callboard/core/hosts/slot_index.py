@@ -1,7 +1,6 @@
-"""The leader's index of slot tables, brought up to date only for what changed.
+"""The leader's incrementally updated index of slot tables.
 
-Actor types that share a table and its rights are worked out once. Nothing here costs time proportional to all slots,
-except the owners of a table that is new, once.
+Actor types that share a table and its grants are processed once. The only full scan is indexing a new table by owner.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ Slot = tuple[str, int]
 
 
 ActorsOfSlots = Mapping[Slot, frozenset[str]]
-"""Ids of actors by slot."""
+"""Actor IDs by slot."""
 
 
 NO_ACTORS: frozenset[str] = frozenset()
 
 
 def merge_held_runs(slots: Iterable[HeldSlot]) -> tuple[HeldSpan, ...]:
-    """Join slots, ascending within each type, into runs with equal `since` and fence."""
+    """Merge slots, sorted within each type, into runs with the same `since` and fencing token."""
     found: list[tuple[str, int, int, int, int]] = []
     for kind, slot, since, fence in slots:
         if found:
@@ -45,7 +44,7 @@ def merge_held_runs(slots: Iterable[HeldSlot]) -> tuple[HeldSpan, ...]:
 
 
 def exclude_actors(spans: Sequence[HeldSpan], actors: Mapping[Slot, Iterable[str]]) -> tuple[HeldSpan, ...]:
-    """Except these actors from the spans, by `HeldSpan.without`: each slot that has some becomes a span of its own."""
+    """Exclude actors through `HeldSpan.without`, splitting each affected slot into its own span."""
     if not actors:
         return tuple(spans)
     slots: dict[str, list[int]] = {}
@@ -75,19 +74,20 @@ def merge_slot_runs(slots: Iterable[tuple[str, int]]) -> tuple[SlotRun, ...]:
 
 @define(eq=False)
 class ReportedGrants:
-    """The rights that one incarnation reported.
+    """The grants that one incarnation has reported.
 
-    `slots`: by actor type and slot, the right's `since` and fence, and the actors that it does not cover yet.
-    `retained`: busy actors of slots that the incarnation has released otherwise.
+    Attributes:
+        slots: Each grant's `since`, fencing token and excluded actors, by actor type and slot.
+        retained: The busy actors of otherwise released slots.
     """
 
     slots: dict[str, dict[int, tuple[int, int, frozenset[str]]]] = field(factory=dict)
     retained: dict[Slot, frozenset[str]] = field(factory=dict)
 
     def change(self, taken: Iterable[HeldSpan], dropped: Iterable[SlotRun]) -> None:
-        """Remove `dropped`, then add `taken`, in place of earlier rights to the same slots.
+        """Remove `dropped`, then add `taken`, replacing earlier grants for the same slots.
 
-        A short message can name all slots of many types. So the work to drop slots grows only with those that are held.
+        A short message can cover every slot of many types, so the cost of dropping is bounded by the slots held.
         """
         for run in dropped:
             of_kind, end = self.slots.get(run.actor_type, {}), run.first + run.count
@@ -102,7 +102,7 @@ class ReportedGrants:
             self.slots.setdefault(held.actor_type, {}).update(dict.fromkeys(slots, grant))
 
     def retain(self, retained: Iterable[RetainedActors]) -> None:
-        """Note the retained actors that a host reports for some slots."""
+        """Record the retained actors that a host reports for some slots."""
         for each in retained:
             key = (each.actor_type, each.slot)
             self.retained.pop(key, None)
@@ -110,14 +110,14 @@ class ReportedGrants:
                 self.retained[key] = frozenset(each.actor_ids)
 
     def has_before(self, kind: str, slot: int, since: int) -> bool:
-        """Whether a right to the whole slot is held that is older than `since`."""
+        """Return whether the host holds the slot under a grant older than `since`."""
         grant = self.slots.get(kind, {}).get(slot)
         return grant is not None and grant[0] < since
 
 
 @define(eq=False)
 class SlotIndex:
-    """Owners and waits of one namespace; `update` follows its changes."""
+    """Indexes a namespace's slots by owner and by the incarnations that they are waiting for."""
 
     namespace: HostNamespace
     waiting: dict[int, dict[str, tuple[int, ...]]] = field(init=False, factory=dict)
@@ -129,7 +129,7 @@ class SlotIndex:
         self._index_waiting()
 
     def update(self, namespace: HostNamespace) -> set[int]:
-        """Follow a change of the namespace. Returns the incarnations whose grants may have changed."""
+        """Apply a namespace change, and return the incarnations whose grants may have changed."""
         before, self.namespace = self.namespace, namespace
         if namespace.grants is before.grants and namespace.tables is before.tables:
             return set()
@@ -148,17 +148,17 @@ class SlotIndex:
         return affected
 
     def list_owned(self, kind: str, incarnation: int) -> list[int]:
-        """Slots of a type that the incarnation owns, ascending."""
+        """Return the incarnation's slots for an actor type, sorted."""
         table = self.namespace.tables.get(kind)
         return [] if table is None else self._owned[id(table)][1].get(incarnation, [])
 
     def iter_granted(
         self, incarnation: int, kinds: Iterable[str], holding: ReportedGrants, retained: ActorsOfSlots
     ) -> Iterator[HeldSlot]:
-        """Yield slots that are granted to the incarnation (rule L3), and that `holding` lacks or has by another right.
+        """Yield the incarnation's grants (rule L3) that are missing or different in `holding`.
 
-        `retained`: pending slots that all earlier owners have released but for these actors. They are granted without
-        these, and again when `holding` lacks others.
+        `retained` lists pending slots that previous owners have released except for some actors. These slots are
+        granted without those actors, and granted again whenever that set changes.
         """
         for kind in kinds:
             grants = self.namespace.grants.get(kind)
@@ -174,7 +174,7 @@ class SlotIndex:
                     yield (kind, slot, since, fence)
 
     def _index_owners(self) -> None:
-        """Index new tables by owner. The index keeps each table, so that Python gives its `id` to no other one."""
+        """Index new tables by owner. Holding a reference to each table keeps its `id` from being reused."""
         owned: dict[int, tuple[SlotTable, dict[int, list[int]]]] = {}
         for table in self.namespace.tables.values():
             if id(table) not in owned:
@@ -209,8 +209,10 @@ def _group_by_giver(grants: SlotGrants) -> dict[int, tuple[int, ...]]:
 def _find_affected_owners(
     old_table: SlotTable | None, old_grants: SlotGrants | None, table: SlotTable, grants: SlotGrants
 ) -> Iterator[int]:
-    """The owners of all slots whose owner, since, fence or pending changed, and their former owners, whose earlier
-    grants the leader must not repeat (rule L3)."""
+    """Yield the owners of slots whose owner, `since`, fencing token or pending list changed.
+
+    Previous owners are included, because the leader must stop resending their grants (rule L3).
+    """
     if old_table is None or old_grants is None:
         yield from set(table.owners)
         return

@@ -1,11 +1,11 @@
-"""Views of a namespace's tables, as hosts have them, and deltas between the views.
+"""Computes and applies deltas between table views.
 
-`patch(before, diff(before, after)) == after`. Each delta names the version that it starts from and the digest of its
-result, so a host that applies it to anything else, or whose own copy went wrong, refuses it and keeps what it has
-(`TableAgreement`). A snapshot is a delta from nothing (`from_version` 0).
+`patch(before, diff(before, after)) == after`. A delta carries its base version and the digest of its result, so a host
+with the wrong or a corrupt base rejects it and keeps its current view (`TableAgreement`). A snapshot is a delta from
+version 0.
 
-Actor types with the same changes are one group; consecutive slots with the same change are one range. No loop in here
-runs over all slots: differences are found by comparing long pieces, digests by packing whole tables.
+Actor types with identical changes are grouped, and consecutive slots are merged into ranges. To avoid Python loops over
+all slots, tables are compared in chunks and hashed as packed arrays.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from callboard.core.state.table_view import (
 
 
 class SlotRange(NamedTuple):
-    """Consecutive slots that came to the same owner (an incarnation, or 0 for nobody) at the same version."""
+    """Consecutive slots assigned to the same incarnation (0 if unowned) at the same version."""
 
     first: int
     length: int
@@ -39,7 +39,7 @@ class SlotRange(NamedTuple):
 
 @frozen
 class TypeChanges:
-    """The slots that changed alike in each of these actor types. A type not seen before starts with all slots empty."""
+    """Slot changes shared by several actor types. A new type starts with all slots unowned."""
 
     actor_types: tuple[str, ...]
     ranges: tuple[SlotRange, ...]
@@ -47,10 +47,14 @@ class TypeChanges:
 
 @frozen
 class TableDelta:
-    """The difference between the tables of `from_version` (0: no tables) and those of `to_version`.
+    """The difference between two table versions.
 
-    `hosts`: new or changed entries, ascending by incarnation; `hosts_gone`: incarnations that left, ascending;
-    `types_gone`: actor types without a table any more, sorted; `digest`: of the view after it.
+    Attributes:
+        from_version: The base version, or 0 for a snapshot.
+        hosts: New or changed entries, sorted by incarnation.
+        hosts_gone: Removed incarnations, sorted.
+        types_gone: Actor types that no longer have a table, sorted.
+        digest: The digest of the resulting view.
     """
 
     from_version: int
@@ -64,7 +68,7 @@ class TableDelta:
 
     @property
     def is_snapshot(self) -> bool:
-        """Whether it can be applied to whatever is installed."""
+        """Whether the delta needs no base version."""
         return self.from_version == 0
 
 
@@ -96,8 +100,11 @@ def diff(before: TableView | None, after: TableView) -> TableDelta:
 
 
 def patch(view: TableView, delta: TableDelta) -> TableView:
-    """Return the view after `delta`. Raises TableError if the delta starts from another version, names slots that do
-    not exist, or has another digest than the result. Does not change `view`."""
+    """Return a new view with `delta` applied.
+
+    Raises:
+        TableError: The delta's versions or slots do not fit `view`, or the result has the wrong digest.
+    """
     origin = empty_view(delta.slot_bits) if delta.is_snapshot else view
     if origin.version != delta.from_version:
         raise TableError(f"delta starts from version {delta.from_version}, but {origin.version} is installed")
@@ -127,7 +134,7 @@ def patch(view: TableView, delta: TableDelta) -> TableView:
 
 
 def find_runs(slots: Iterable[int]) -> list[tuple[int, int]]:
-    """Ascending slots as (first, count) of consecutive ones."""
+    """Group sorted slots into (first, count) runs."""
     found: list[tuple[int, int]] = []
     for slot in slots:
         if found and slot == found[-1][0] + found[-1][1]:
@@ -166,7 +173,7 @@ def _patch_table(before: SlotTable, ranges: tuple[SlotRange, ...]) -> SlotTable:
 
 
 def find_former_owners(before: TableView, delta: TableDelta) -> set[int]:
-    """The owners, before `delta`, of the slots that it changes."""
+    """Return the previous owners of the slots that `delta` changes."""
     found = set[int]()
     for change in delta.changes:
         tables = {id(table): table for kind in change.actor_types if (table := before.tables.get(kind)) is not None}
@@ -176,7 +183,7 @@ def find_former_owners(before: TableView, delta: TableDelta) -> set[int]:
 
 
 def changed_types(before: TableView | None, after: TableView) -> tuple[str, ...]:
-    """Actor types whose owners, or whose owners' addresses, may be others than before."""
+    """Return the actor types whose owners or owner addresses may have changed."""
     if before is None or before.hosts != after.hosts:
         return tuple(after.tables)
     return tuple(kind for kind, table in after.tables.items() if before.tables.get(kind) is not table)
@@ -184,26 +191,28 @@ def changed_types(before: TableView | None, after: TableView) -> tuple[str, ...]
 
 @define(eq=False)
 class TableFeed:
-    """Keeps `steps_kept` changes of version: hosts that missed more get a snapshot."""
+    """Keeps the last `steps_kept` table deltas. Hosts that are further behind get a snapshot."""
 
     steps_kept: int
     view: TableView
     _steps: deque[tuple[bytes, TableDelta]] = field(init=False)
-    """The digest before each kept change, and the change."""
+    """Recent deltas, each with the digest of its base view."""
     _snapshot: TableDelta | None = field(init=False, default=None)
 
     def __attrs_post_init__(self) -> None:
         self._steps = deque(maxlen=self.steps_kept)
 
     def follow(self, namespace: HostNamespace) -> None:
-        """Keep the change from the last version to the namespace's present one."""
+        """Advance to the namespace's current version and record the delta."""
         earlier, self.view, self._snapshot = self.view, build_view(namespace), None
         self._steps.append((earlier.digest, diff(earlier, self.view)))
 
     def find_deltas(self, version: int, digest: bytes | None = None) -> list[TableDelta]:
-        """The deltas that lead from a table to the newest one; a snapshot if no others do.
+        """Return the deltas from `version` to the latest table, falling back to a snapshot.
 
-        `digest`: of the table; None if it is known to be right.
+        Args:
+            version: The version that the recipient has installed.
+            digest: The digest of that table, or None to skip verifying it.
         """
         if version == self.view.version and digest in {None, self.view.digest}:
             return []
@@ -213,7 +222,7 @@ class TableFeed:
         return [step for _, step in steps]
 
     def snapshot(self) -> TableDelta:
-        """The delta from the empty table to the newest one."""
+        """Return the delta from the empty table to the newest one."""
         if self._snapshot is None:
             self._snapshot = diff(None, self.view)
         return self._snapshot

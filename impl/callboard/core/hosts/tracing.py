@@ -22,7 +22,7 @@ from callboard.core.state.tracing import Step
 
 
 def to_leader_step(effect: LeaderEffect) -> Step | None:
-    """The step of the specification that an effect of the leader stands for, or None."""
+    """Return the specification step that corresponds to a leader effect, or None."""
     match effect:
         case SendReply(_, reply):
             told = {"incarnation": reply.incarnation, "number": reply.number, "version": reply.version}
@@ -38,7 +38,7 @@ def to_leader_step(effect: LeaderEffect) -> Step | None:
 
 
 def to_host_step(effect: HostEffect, epoch: int) -> Step | None:
-    """The step of the specification that an effect of a host stands for, or None. `epoch`: the newest it knows."""
+    """Return the specification step for a host effect, or None. `epoch` is the highest that the host has seen."""
     match effect:
         case SendHello(_, hello) if hello.incarnation:
             return "SendReport", {"version": hello.have_version}
@@ -68,10 +68,10 @@ def _renewal_fields(renewal: Renewal) -> dict[str, object]:
 
 
 def held_fields(spans: Iterable[HeldSpan]) -> list[list[object]]:
-    """Rights as [actor type, first slot, count, since, fence]."""
+    """Encode grants as [actor type, first slot, count, since, fence]."""
     return [[each.actor_type, each.first, each.count, each.since, each.fence] for each in spans]
 
 
 def run_fields(runs: Iterable[SlotRun]) -> list[list[object]]:
-    """Slots as [actor type, first slot, count]."""
+    """Encode slot runs as [actor type, first slot, count]."""
     return [[each.actor_type, each.first, each.count] for each in runs]

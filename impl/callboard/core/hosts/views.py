@@ -1,4 +1,4 @@
-"""Shows operators what the leader knows: which slots wait, for whom, since when and why; and leases."""
+"""Operator views of the leader's pending handoffs and leases."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases
 from callboard.core.hosts.leases import overdue_after_ms
 from callboard.core.state.slot_records import NOBODY, HostFault
 
-# -- views of operators ----------------------------------------------------------------------------------
-
-
 FINISHES_TURNS = "finishes turns"
 
 
 @frozen
 class Giver:
-    """An earlier owner that slots wait for, or THE_LEADER. `why`: `draining`, `not heard`, `removed` (its lease runs
-    out), `overdue`, `released` (the slots wait only for others), or `finishes turns` (only of the actors in `retained`;
-    the owner serves all others). `remaining_ms`: at most so long, if there is a bound."""
+    """A previous owner that slots are waiting for, or THE_LEADER.
+
+    Attributes:
+        why: One of `draining`, `not heard`, `removed` (waiting for lease expiry), `overdue`, `released` (waiting only
+            for other hosts), or FINISHES_TURNS.
+        remaining_ms: An upper bound on the wait, if there is one.
+        retained: The actors that are still finishing turns. The new owner already serves all others.
+    """
 
     incarnation: int
     name: str
@@ -31,14 +33,16 @@ class Giver:
 
 
 THE_LEADER = Giver(NOBODY, "the leader", "gives new fences", None)
-"""Slots whose owner had lost its lease wait for the leader, until their new fences are in the log."""
+"""What slots wait for after their owner's lease lapsed: the leader must commit new fencing tokens."""
 
 
 @frozen
 class PendingHandoff:
-    """Consecutive slots that are not granted to `owner` yet, and the earlier owners that they wait for, or THE_LEADER.
+    """A run of slots that are not yet granted to `owner`.
 
-    `waited_ms`: since this leader first saw that change of owner, or first heard the owner ask for new fences.
+    Attributes:
+        waited_ms: Time since this leader first saw the reassignment or the request for new fencing tokens.
+        givers: The previous owners that the slots are waiting for, or THE_LEADER.
     """
 
     actor_type: str
@@ -57,8 +61,13 @@ class PendingHandoff:
 
 @frozen
 class LeaseState:
-    """One member as the leader sees it. `heard_ms`: since its last renewal. `margin_ms`: the rest of the failure
-    timeout, after which the leader removes the member. `fault`: a lasting one, whether or not the member is drained."""
+    """The leader's view of one member.
+
+    Attributes:
+        heard_ms: Time since its last renewal.
+        margin_ms: Time left until the failure timeout removes it.
+        fault: Its persistent fault, if any, whether or not it is drained.
+    """
 
     incarnation: int
     name: str
@@ -73,22 +82,25 @@ GiverOf = Callable[[int, str, int, int], Giver]
 
 @define(eq=False)
 class OperatorViews:
-    """What operators see of one leader epoch. Times are readings of the leader's clock."""
+    """Operator queries for one leader epoch. Times are on the leader's clock."""
 
     _releases: Releases
     _liveness: Liveness
     _drains: DrainPolicy
     _waits_from_ms: dict[int, int] = field(init=False, factory=dict)
-    """Since when slots have waited, by their `since`."""
+    """When pending slots started waiting, by their `since` version."""
 
     def note_waits(self, now_ms: int) -> None:
-        """Note since when each slot waits, after a change of the slots that wait."""
+        """Record the start time of newly pending slots."""
         sinces = self._releases.pending_sinces()
         self._waits_from_ms = {since: self._waits_from_ms.get(since, now_ms) for since in sinces}
 
     def list_handoffs(self, now_ms: int) -> list[PendingHandoff]:
-        """Slots that are not granted to their owner yet: the answer to "why is my actor not served?". As runs with the
-        same owner, `since` and givers: by actor type and slot, and then those that wait for new fences."""
+        """Return the slots that are not yet granted to their owners.
+
+        Slots with the same owner, `since` and previous owners are merged into runs, sorted by actor type and slot.
+        Slots waiting for new fencing tokens come last.
+        """
         found: list[PendingHandoff] = []
         for kind, slot, owner, since, givers in _iter_pending(self._releases, self._giver_at(now_ms)):
             last = found[-1] if found else None
@@ -104,7 +116,7 @@ class OperatorViews:
         return found + self.list_awaiting_fence(now_ms)
 
     def list_awaiting_fence(self, now_ms: int) -> list[PendingHandoff]:
-        """Slots whose owners lost their leases and wait for THE_LEADER."""
+        """Return the slots that need new fencing tokens because their owner's lease lapsed."""
         return [
             PendingHandoff(
                 each.actor_type, each.first, each.count, owner, each.since, max(0, now_ms - from_ms), (THE_LEADER,)
@@ -131,7 +143,7 @@ class OperatorViews:
         return giver
 
     def list_leases(self, now_ms: int) -> list[LeaseState]:
-        """Every member as the leader sees it, by incarnation."""
+        """Return the lease state of every member, sorted by incarnation."""
         timeout_ms = self._releases.namespace.settings.failure_timeout_ms
         return [
             LeaseState(

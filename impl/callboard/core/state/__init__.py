@@ -1,1 +1,1 @@
-"""The replicated state: commands, what each does to it, and its encoding. Every replica computes the same."""
+"""The deterministic replicated state machine: its records, commands and encodings."""

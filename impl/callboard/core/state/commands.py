@@ -1,9 +1,9 @@
-"""The commands of the replicated state machine and their encoding.
+"""The replicated state machine's commands and their encoding.
 
 A log entry is the msgpack array [ENCODING_VERSION, kind, session, sequence, acknowledged_below, operator, body].
-`operator` is nil unless an operator asked for the command. The body is a map of the command's fields. Unknown fields
-are ignored and missing ones take their defaults, so that a newer replica may add fields within one feature level only
-if old replicas may ignore them.
+`operator` is nil except for operator requests. `body` is a map of the command's fields. Unknown fields are ignored and
+missing ones take their defaults, so adding a field requires a new feature level unless old replicas can safely ignore
+it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from callboard.core.state.versions import Policy
 ENCODING_VERSION = 3
 
 NO_SESSION = 0
-"""Session number of a request that needs no protection against repetition."""
+"""The session number of requests that need no deduplication."""
 
 
 class MalformedCommandError(ValueError):
-    """The bytes are no command: every replica answers them alike, with INVALID."""
+    """The bytes are not a valid command. Every replica returns INVALID for them."""
 
 
 class UnknownCommandError(ValueError):
@@ -36,9 +36,10 @@ class UnknownCommandError(ValueError):
 
 @frozen
 class RequestId:
-    """A client's session and the sequence number of its request. A repeated request has no second effect (ApplyOnce).
+    """Identifies a request by session and sequence number, so that retries apply only once (`ApplyOnce`).
 
-    `acknowledged_below`: the client has the answers to all lower sequence numbers, so the log may forget them.
+    Attributes:
+        acknowledged_below: The client has received all results below this sequence number, so they can be discarded.
     """
 
     session: int = field(default=NO_SESSION, validator=ge(0))
@@ -51,8 +52,7 @@ UNPROTECTED = RequestId()
 
 @frozen
 class OperatorRequest:
-    """The id that an operator gave to a change, so that it can be asked for again at any leader, and a digest of all
-    that was asked."""
+    """An operator's idempotency key and a digest of the request, which make it safe to retry at any leader."""
 
     request_id: str
     digest: bytes
@@ -60,12 +60,12 @@ class OperatorRequest:
 
 @frozen
 class OpenSession:
-    """Issue a session number. Opening is also what expires sessions: the oldest, and those long unused."""
+    """Issue a session number, and expire sessions that are idle or over the limit."""
 
 
 @frozen
 class StartEpoch:
-    """A newly elected leader starts its epoch. `nonce` makes a repetition by the same leader harmless."""
+    """Start a newly elected leader's epoch. `nonce` makes retries idempotent."""
 
     replica_id: str
     nonce: str
@@ -73,16 +73,21 @@ class StartEpoch:
 
 @frozen
 class CreateNamespace:
-    """Create a namespace for sidecars, of policy `barrier`. The first committed policy of a name wins."""
+    """Create a sidecar namespace (policy `barrier`). The first policy committed for a name wins."""
 
     namespace: str
 
 
 @frozen
 class CreateHostNamespace:
-    """Create a namespace for native hosts: 2^slot_bits slots for each actor type, and its times, which never
-    change. The first committed policy wins. `restored_store_id`: the namespace's state store in a backup.
-    `may_take_store`: see `HostNamespace`."""
+    """Create a namespace for Python hosts. The first policy committed for a name wins.
+
+    Attributes:
+        slot_bits: Each actor type has 2^slot_bits slots.
+        settings: Timing settings, which cannot be changed later.
+        restored_store_id: The state store recorded in the backup being restored.
+        may_take_store: See `HostNamespace`.
+    """
 
     namespace: str
     policy: Policy
@@ -94,14 +99,14 @@ class CreateHostNamespace:
 
 @frozen
 class DeleteNamespace:
-    """Delete a namespace without members. Its version floor is kept."""
+    """Delete a namespace that has no members, keeping its high-water mark."""
 
     namespace: str
 
 
 @frozen
 class Removal:
-    """Remove a member, if it still is this incarnation. `cause`: for the history of native hosts."""
+    """Remove a member if its incarnation still matches. `cause` is recorded in the history of Python hosts."""
 
     name: str
     incarnation: int
@@ -110,7 +115,7 @@ class Removal:
 
 @frozen
 class CommitBatch:
-    """Removals, then upserts, applied as one change of version. Refused unless `epoch` is the current one."""
+    """Apply sidecar removals, then upserts, as one version change. Rejected unless `epoch` is current."""
 
     epoch: int
     namespace: str
@@ -120,16 +125,16 @@ class CommitBatch:
 
 @frozen
 class RaiseGeneration:
-    """Start a new generation, above every version used before; after a restore, or a start of the memory engine."""
+    """Start a generation above all earlier versions, after a restore or when the memory engine starts."""
 
     generation: int = field(validator=ge(1))
 
 
 @frozen
 class BeginRestore:
-    """Take a backup's place: every number issued from here on lies above those of the backup.
+    """Start a restore, so that all numbers issued from now on exceed those in the backup.
 
-    Only for a state without namespaces, or to continue the restore of the same backup (`source` is its digest).
+    Allowed only if there are no namespaces, or to resume restoring the same backup. `source` is the backup's digest.
     """
 
     source: str
@@ -140,21 +145,21 @@ class BeginRestore:
 
 @frozen
 class CompleteRestore:
-    """The whole backup is in the log, and hosts may join. `source` as in `BeginRestore`."""
+    """Finish restoring the backup with digest `source`, and allow hosts to join."""
 
     source: str
 
 
 @frozen
 class RecordBackup:
-    """An operator has stored a backup that was made at `made_ms`, in milliseconds since 1970."""
+    """Record that an operator saved a backup taken at `made_ms` (Unix time)."""
 
     made_ms: int
 
 
 @frozen
 class RaiseFeatureLevel:
-    """Let apply behave as `level` says from here on. Sent once every replica has announced that it knows it."""
+    """Switch `apply` to feature level `level`. Proposed once every replica has announced support for it."""
 
     epoch: int
     level: int = field(validator=ge(1))
@@ -162,12 +167,15 @@ class RaiseFeatureLevel:
 
 @frozen
 class CommitHostBatch:
-    """Marks, removals, then upserts of native hosts, applied as one change of version, if `epoch` is the current one.
+    """Apply host marks, removals and upserts, in that order, as one version change.
 
-    An upsert with the process token of the present member changes nothing if the record is equal, and the member's
-    record if it is not; any other token under that name is a new incarnation. `reason` is kept with tombstones.
-    `at_s`: the leader's time in seconds since 1970, for the history of hosts; with 0 the history stays as it is.
-    `drains`: automatic drains and readmissions, which apply last.
+    Attributes:
+        epoch: The command is rejected unless this is the current epoch.
+        upserts: A record with the current member's process token updates that member. Any other token creates a new
+            incarnation.
+        reason: Stored in the resulting tombstones.
+        at_s: The leader's Unix time, for the host history. 0 leaves the history unchanged.
+        drains: Automatic drains and readmissions, applied last.
     """
 
     epoch: int
@@ -182,15 +190,17 @@ class CommitHostBatch:
 
 @frozen
 class TakeStore:
-    """Let a namespace take the state store of its hosts, from whichever cluster has it now.
-    All its members are removed, and come back as new incarnations."""
+    """Allow a namespace to take over its hosts' state store from the cluster that owns it.
+
+    All members are removed and rejoin as new incarnations.
+    """
 
     namespace: str
 
 
 @frozen
 class SlotSpan:
-    """The slots with this `since`, among consecutive ones of one actor type."""
+    """Selects the slots in a range whose `since` version matches."""
 
     actor_type: str
     first: int
@@ -200,8 +210,10 @@ class SlotSpan:
 
 @frozen
 class ConfirmClear:
-    """Every incarnation in `pending` of these slots has released them (rule S4). Slots with another `since` are left
-    alone, so a leader of any epoch may propose it."""
+    """Confirm that all previous owners have released these slots (rule S4).
+
+    Slots with a different `since` are skipped, so a leader of any epoch may propose this.
+    """
 
     namespace: str
     spans: tuple[SlotSpan, ...]
@@ -209,7 +221,7 @@ class ConfirmClear:
 
 @frozen
 class RemoveTombstones:
-    """These removed incarnations hold nothing any more (rule S5): from here on no slot waits for them."""
+    """Stop waiting for removed incarnations that can no longer hold any slots (rule S5)."""
 
     namespace: str
     incarnations: tuple[int, ...]
@@ -228,8 +240,7 @@ class FenceSpan:
 
 @frozen
 class RaiseFences:
-    """Give the owners of these slots a new fence after their lease ran out (rule S6), where `since` and `fence` still
-    are the present ones."""
+    """Issue new fencing tokens after a lease lapsed, for slots whose `since` and `fence` still match (rule S6)."""
 
     namespace: str
     spans: tuple[FenceSpan, ...]
@@ -237,14 +248,14 @@ class RaiseFences:
 
 @frozen
 class ConfirmEpoch:
-    """Changes nothing; its answer says whether `epoch` was current when it committed. The quorum round of renewals."""
+    """A no-op that succeeds only if `epoch` is current when it commits. Used as the quorum check for renewals."""
 
     epoch: int
 
 
 @frozen
 class AnnounceService:
-    """The leader of `epoch` tells the other replicas the "host:port" of its gRPC services."""
+    """Publish the leader's gRPC address ("host:port") to the other replicas."""
 
     epoch: int
     replica_id: str
@@ -253,14 +264,14 @@ class AnnounceService:
 
 @frozen
 class AwaitState:
-    """A new group admits nobody before it has the state of another one. `group`: a random name."""
+    """Make a new replica group admit no hosts until it receives another group's state. `group` is a random name."""
 
     group: str
 
 
 @frozen
 class EndGroup:
-    """End this group of replicas: the group `successor` continues its state at these addresses."""
+    """Retire this replica group in favor of the group `successor` at `addresses`."""
 
     successor: str
     addresses: tuple[str, ...]
@@ -268,8 +279,13 @@ class EndGroup:
 
 @frozen
 class TakeState:
-    """Part `number`, from 0, of `count` parts of the snapshot that the former group ended with.
-    `source` is the digest of its state."""
+    """Import one chunk of the previous group's final snapshot.
+
+    Attributes:
+        source: The digest of the snapshot's state.
+        number: The zero-based chunk index.
+        count: The total number of chunks.
+    """
 
     source: str
     number: int = field(validator=ge(0))
@@ -302,12 +318,12 @@ Command = (
 )
 
 KINDS: dict[str, type[Any]] = {each.__name__: each for each in get_args(Command)}
-"""Commands by the names that log entries have for them: from the first release on, no class changes its name."""
+"""Command classes by name. Log entries store these names, so released classes must never be renamed."""
 
 
 @frozen
 class Request:
-    """A command with the id under which it takes effect at most once, and the operator's request that it is for."""
+    """A command with its deduplication ID and, if an operator issued it, the operator's request."""
 
     command: Command
     request_id: RequestId = UNPROTECTED
@@ -315,7 +331,7 @@ class Request:
 
 
 def encode_request(request: Request) -> bytes:
-    """The log entry of `request`; equal requests give equal bytes."""
+    """Encode a request as a log entry, deterministically."""
     identity = request.request_id
     return msgspec.msgpack.encode(
         [
@@ -332,34 +348,38 @@ def encode_request(request: Request) -> bytes:
 
 
 def encoded_bytes(item: object) -> int:
-    """The size of one item of a command, such as a host or a run of slots, in a log entry."""
+    """Return the encoded size of one command item, such as a host or a span."""
     return len(msgspec.msgpack.encode(item, order="deterministic"))
 
 
 Item = TypeVar("Item")
 LAST_ID = RequestId(2**63 - 1, 2**63 - 1, 2**63 - 1)
-"""No other request id takes more bytes."""
+"""The request ID with the longest encoding."""
 LATEST_S = 2**63 - 1
-"""No other time takes more bytes."""
+"""The timestamp with the longest encoding."""
 LIST_HEADS_BYTES = 16
-"""An upper bound of the bytes that encode the lengths of a command's full lists, beyond the bytes for empty lists."""
+"""An upper bound on how much a command's list headers grow when the lists are filled."""
 
 
 @define(eq=False)
 class EntryBudget:
-    """Measures the items of one command, so that the command fits a log entry. `bytes_max`: for all items together."""
+    """Limits a command's items to `bytes_max` in total, so that the command fits in a log entry."""
 
     bytes_max: int
     taken: int = field(init=False, default=0)
 
     @classmethod
     def for_command(cls, command: Command, entry_bytes: int) -> EntryBudget:
-        """The room that `command`, whose lists are empty, leaves in a log entry of at most `entry_bytes`."""
+        """Return the budget that `command`, with empty lists, leaves in a log entry of `entry_bytes`."""
         return cls(entry_bytes - len(encode_request(Request(command, LAST_ID))) - LIST_HEADS_BYTES)
 
     def try_take(self, item: object) -> bool:
-        """Add the item if it fits beside those before. The first one is always added: if it were too large, nobody
-        would notice that the leader leaves it out, but the engine's refusal is an error that operators see."""
+        """Reserve space for an item.
+
+        Returns:
+            Whether it fits. The first item always does, so that an oversized one causes a visible engine error instead
+            of being skipped silently.
+        """
         size = encoded_bytes(item)
         if self.taken and self.taken + size > self.bytes_max:
             return False
@@ -367,25 +387,27 @@ class EntryBudget:
         return True
 
     def take(self, items: Iterable[Item]) -> tuple[Item, ...]:
-        """The first items, as many as fit."""
+        """Reserve and return the longest prefix of `items` that fits."""
         return tuple(takewhile(self.try_take, items))
 
 
 def decode_request(entry: bytes) -> Request:
-    """The request of a log entry.
+    """Return the request encoded in a log entry.
 
     Raises:
-        MalformedCommandError: not what `encode_request` writes.
-        UnknownCommandError: written by a release with another log format.
+        MalformedCommandError: The entry is not a valid command.
+        UnknownCommandError: The entry was written by a release with a different log format.
     """
     try:
         version, kind, session, sequence, acknowledged_below, operator, body = msgspec.msgpack.decode(entry, type=list)
     except (msgspec.DecodeError, TypeError, ValueError) as error:
         raise MalformedCommandError(f"log entry of {len(entry)} bytes is not a command: {error}") from None
     if version != ENCODING_VERSION:
-        raise UnknownCommandError(f"log entry has encoding version {version!r}; this replica knows {ENCODING_VERSION}")
+        raise UnknownCommandError(
+            f"log entry has encoding version {version!r}; this replica supports {ENCODING_VERSION}"
+        )
     if kind not in KINDS:
-        raise UnknownCommandError(f"log entry is a {kind!r} command, which this replica does not know")
+        raise UnknownCommandError(f"log entry is a {kind!r} command, which this replica does not support")
     try:
         command = msgspec.convert(body, KINDS[kind])
         identity = RequestId(session, sequence, acknowledged_below)

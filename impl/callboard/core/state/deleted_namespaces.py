@@ -1,7 +1,7 @@
 """Keeps a recreated namespace above its former versions and fencing tokens, in bounded space (NamespaceLives.tla).
 
-The highest marks are kept by name. The others are merged into one floor, at which every new namespace starts. Merging
-all of them would let one damaged store, which dictates its namespace's fences, spoil every later namespace.
+The highest marks are kept by name. The rest are merged into one lower bound for all new namespaces. Merging all marks
+would let one corrupt store, which dictates its namespace's tokens, affect every later namespace.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ NAMES_KEPT = 64
 
 
 def find_start(state: ReplicatedState, name: str) -> HighWaterMark:
-    """Return the version and the fence at which a new namespace of this name starts."""
+    """Return the version and fencing token at which a new namespace of this name starts."""
     first = Version(state.generation, 0)
     return _merge(HighWaterMark(first, first.wire), state.deleted_floor, state.deleted.get(name, HighWaterMark()))
 
 
 def record_deletion(state: ReplicatedState, name: str, mark: HighWaterMark) -> ReplicatedState:
-    """Return the state with the last version and fence of a namespace that is being deleted."""
+    """Return the state with a deleted namespace's high-water mark recorded."""
     deleted = {**state.deleted, name: _merge(mark, state.deleted.get(name, mark))}
     floor = state.deleted_floor
     if len(deleted) > NAMES_KEPT:

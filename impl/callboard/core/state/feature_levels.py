@@ -1,4 +1,4 @@
-"""The feature levels of the replicated state: `apply` behaves as the state's level says, whatever version runs it."""
+"""Feature levels, which make `apply` behave identically on replicas that run different releases."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ KNOWN_FEATURE_LEVEL = 1
 
 
 class UnknownFeatureLevelError(ValueError):
-    """The log or snapshot needs a feature level that this replica does not know: it must stop."""
+    """The log or snapshot requires an unsupported feature level, so the replica must stop."""
 
 
 def require_known_level(level: int) -> None:
     """Raise UnknownFeatureLevelError unless this code implements `level`."""
     if level > KNOWN_FEATURE_LEVEL:
         raise UnknownFeatureLevelError(
-            f"the replicated state needs feature level {level}, but this callboard knows only up to "
+            f"the replicated state needs feature level {level}, but this callboard supports only up to "
             f"{KNOWN_FEATURE_LEVEL}: install a newer version on this replica"
         )

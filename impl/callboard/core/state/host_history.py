@@ -1,7 +1,6 @@
-"""The replicated state keeps for a day when each host joined and why it was removed, so that operators see who vanished
-and who comes and goes. No decision of a leader or host depends on this history.
+"""Keeps one day of host joins and departures, so that operators can spot lost and flapping hosts.
 
-Times are seconds since 1970, by the clock of the leader that proposed the change.
+Timestamps are Unix time on the clock of the leader that proposed the change.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from callboard.core.state.slot_records import Cause, Departure, HostHistory, Hos
 
 KEPT_S = 24 * 3600
 DEPARTURES_MAX = 10
-"""The newest departures that are kept of one host name."""
+"""Maximum number of departures kept per host name."""
 FORMER_HOSTS_MAX = 1000
-"""The names in one namespace's history that no member has. Vanished hosts are forgotten last."""
+"""Maximum number of former members in a namespace's history. Lost hosts are evicted last."""
 RECENT_S = 600
 FLAPS = 3
-"""A host flaps if the cluster lost it so often within RECENT_S."""
+"""A host counts as flapping if it was lost this many times within RECENT_S."""
 LOSSES = frozenset({Cause.SILENT, Cause.OVERDUE, Cause.CRASHED, Cause.REPLACED})
-"""The causes of departures that nobody planned."""
+"""The causes of unplanned departures."""
 
 
 def record_history(before: HostNamespace, after: HostNamespace, command: CommitHostBatch) -> HostNamespace:
-    """Add the joins and departures that `command` caused to the history of `after`, and forget what is too old.
+    """Return `after` with the command's joins and departures added to its history, and old entries pruned.
 
-    An operator's removal of a vanished host acknowledges its loss: the host no longer counts as vanished.
+    An operator can acknowledge a lost host by removing it, after which it no longer counts as lost.
     """
     if not command.at_s:
         return after
@@ -68,12 +67,12 @@ def _prune(history: Mapping[str, HostHistory], namespace: HostNamespace, now_s: 
 
 
 def list_recent_departures(known: HostHistory, now_s: int) -> list[Departure]:
-    """The host's departures within KEPT_S, the oldest first."""
+    """Return the host's departures within KEPT_S, the oldest first."""
     return [each for each in known.departures if now_s - each.at_s < KEPT_S]
 
 
 def find_recent_loss(namespace: HostNamespace, name: str, now_s: int) -> Departure | None:
-    """The loss, within KEPT_S, of a host that has not come back; None for all other hosts."""
+    """Return the host's unplanned departure within KEPT_S if it has not rejoined, otherwise None."""
     known = namespace.history.get(name)
     recent = [] if known is None or name in namespace.members else list_recent_departures(known, now_s)
     return recent[-1] if recent and recent[-1].cause in LOSSES else None

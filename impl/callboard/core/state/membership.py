@@ -1,31 +1,19 @@
-"""The replicated state machine: `apply` maps a state, a log position and a request to the next state and an answer.
+"""The replicated state machine: `apply` maps a state, a log position and a request to a new state and a result.
 
-Which commands raise a namespace's version (`GenerationExact`):
+How each command changes a namespace's version (`GenerationExact`):
 
-    ============================ =====================================================================
-    OpenSession, StartEpoch      never
-    CreateNamespace,             never: it starts at (generation, 0), or at the floor of a deleted one
-    CreateHostNamespace
-    DeleteNamespace              never: the floor is kept
-    CommitBatch                  by one if a table changes, else not at all
-    RaiseGeneration              every namespace, to (generation, 1)
-    BeginRestore                 never: there are no namespaces yet
-    CompleteRestore,             never
-    RecordBackup
-    RaiseFeatureLevel            never
-    CommitHostBatch              by one if a member or a slot's owner changes, else not at all
-    ConfirmClear,                never
-    RemoveTombstones
-    RaiseFences                  never: fences are no part of the tables that hosts install
-    ConfirmEpoch,                never
-    AnnounceService
-    TakeStore                    as the CommitHostBatch that removes all members
-    AwaitState, EndGroup         never
-    TakeState                    never: the last part brings all namespaces with their versions
-    ============================ =====================================================================
+* `CommitBatch` increments it if a table changes.
+* `CommitHostBatch` increments it if a member or a slot's owner changes. `TakeStore` acts as a batch that removes all
+  members.
+* `RaiseGeneration` sets every namespace to (generation, 1).
+* `CreateNamespace` and `CreateHostNamespace` start at (generation, 0), or at the high-water mark left by
+  `DeleteNamespace`.
+* `TakeState` imports namespaces with their versions unchanged.
+* No other command changes it. That includes `RaiseFences`, because fencing tokens are not part of the tables that hosts
+  install.
 
-Apply is total and deterministic: whatever the bytes, every replica gives the same answer. The one exception is a
-command or level of a newer callboard: `UnknownCommandError` and `UnknownFeatureLevelError` tell the replica to stop.
+`apply` is total and deterministic: every replica returns the same result for any input. The exception is a command or
+feature level from a newer release, for which `UnknownCommandError` or `UnknownFeatureLevelError` stops the replica.
 """
 
 from __future__ import annotations
@@ -76,12 +64,12 @@ from callboard.core.state.records import (
 from callboard.core.state.versions import MAX_GENERATION, Policy, Version
 
 OPERATOR_RESULTS_MAX = 1024
-"""Answers to operators' requests that are kept; then the oldest go."""
+"""Maximum number of operator results kept for deduplication. The oldest are evicted first."""
 REQUEST_ID_LENGTH_MAX = 64
 REQUEST_DIGEST_BYTES = 16
 
 SERVICE_ADDRESS_LENGTH_MAX = 300
-"""In characters: a DNS name and a port."""
+"""Enough characters for a DNS name and a port."""
 
 SESSIONS_MAX = 1024
 SESSION_IDLE_ENTRIES = 100_000
@@ -91,12 +79,21 @@ NAMESPACES_MAX = 1024
 
 
 def apply(state: ReplicatedState, index: int, request: Request) -> tuple[ReplicatedState, CommandResult]:
-    """The state after the request at log position `index`, and its answer.
+    """Apply one log entry.
 
-    Positions must rise; an entry at or below `state.applied_index` is skipped (it was applied before). Raises
-    UnknownFeatureLevelError if the request raises the level beyond `KNOWN_FEATURE_LEVEL`."""
+    Args:
+        state: The current state, which is not modified.
+        index: The entry's log position. Entries at or below `state.applied_index` are skipped.
+        request: The decoded entry.
+
+    Returns:
+        The new state and the command's result.
+
+    Raises:
+        UnknownFeatureLevelError: The request raises the level above `KNOWN_FEATURE_LEVEL`.
+    """
     if index <= state.applied_index:
-        return state, CommandResult(ResultCode.STALE_REQUEST, detail=f"position {index} was applied before")
+        return state, CommandResult(ResultCode.STALE_REQUEST, detail=f"position {index} was already applied")
     state = state.advance_to(index)
     identity = request.request_id
     if identity.session == NO_SESSION:
@@ -109,17 +106,17 @@ def apply(state: ReplicatedState, index: int, request: Request) -> tuple[Replica
 
 
 def find_operator_result(state: ReplicatedState, request_id: str) -> OperatorResult | None:
-    """Return the answer to the first request with this id, if it is still kept."""
+    """Return the cached result for an operator's request ID, or None."""
     return next((kept for kept in reversed(state.operator_answers) if kept.request_id == request_id), None)
 
 
 def describe_reused_request_id(request_id: str) -> str:
-    """Return one line for an operator who used an id twice."""
+    """Return the error message for a request ID that was reused for a different request."""
     return f"request_id {request_id} was used for another request"
 
 
 def _execute_asked(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, CommandResult]:
-    """An operator's request with a known id gets the first answer. What was refused may be asked for again."""
+    """Execute a request, deduplicating by operator request ID. Failures are not cached, so they can be retried."""
     rejected = reject_during_move(state, request.command)
     if rejected is not None:
         return state, rejected
@@ -144,14 +141,14 @@ def _execute_asked(state: ReplicatedState, request: Request) -> tuple[Replicated
 
 
 def _check_duplicate(state: ReplicatedState, identity: RequestId) -> CommandResult | None:
-    """The answer for a request that must not be executed (again), or None if it is new."""
+    """Return the result for a duplicate or expired request, or None if the request is new."""
     session = state.sessions.get(identity.session)
     if session is None:
         return CommandResult(ResultCode.EXPIRED_SESSION, detail=f"session {identity.session} is not open")
     if identity.sequence in session.answers:
         return session.answers[identity.sequence]
     if identity.sequence < session.forgotten_below:
-        return CommandResult(ResultCode.STALE_REQUEST, detail=f"request {identity.sequence} was answered and forgotten")
+        return CommandResult(ResultCode.STALE_REQUEST, detail=f"request {identity.sequence} is too old to retry")
     return None
 
 
@@ -217,7 +214,7 @@ def _start_epoch(state: ReplicatedState, command: StartEpoch) -> tuple[Replicate
 
 
 def _derive_cluster_id(seed: str) -> str:
-    """Apply must be deterministic, so the randomness of an id comes from the nonce of the first leader."""
+    """Derive a cluster ID deterministically. Its randomness comes from the first leader's nonce."""
     return hashlib.blake2b(seed.encode(), digest_size=8).hexdigest()
 
 
@@ -246,12 +243,12 @@ def _create_namespace(
     if isinstance(command, CreateNamespace):
         return sidecar_membership.create(state, command)
     if policy is Policy.BARRIER:
-        return state, CommandResult(ResultCode.INVALID, detail="native namespaces have policy eventual or exclusive")
+        return state, CommandResult(ResultCode.INVALID, detail="host namespaces require policy eventual or exclusive")
     return slot_membership.create(state, command)
 
 
 def _check_new_namespace(state: ReplicatedState, name: str, policy: Policy) -> CommandResult | None:
-    """The answer if the namespace exists already, or if there are too many."""
+    """Return a result if the namespace already exists or the limit is reached, otherwise None."""
     existing = state.namespaces.get(name) or state.native.get(name)
     if existing is not None:
         if existing.policy is policy:
@@ -272,11 +269,11 @@ def _delete_namespace(state: ReplicatedState, command: DeleteNamespace) -> tuple
 
 def _raise_generation(state: ReplicatedState, command: RaiseGeneration) -> tuple[ReplicatedState, CommandResult]:
     if not state.generation < command.generation <= MAX_GENERATION:
-        detail = f"generation {command.generation} is not above {state.generation} and at most {MAX_GENERATION}"
+        detail = f"generation {command.generation} must be above {state.generation} and at most {MAX_GENERATION}"
         return state, CommandResult(ResultCode.INVALID, detail=detail)
     first = Version(command.generation, 1)
     namespaces = {name: evolve(namespace, version=first) for name, namespace in state.namespaces.items()}
-    # Fences stay in the generation of the state store's floor.
+    # Fencing tokens keep the generation of the store's ownership record.
     host_namespaces = {name: evolve(kept, version=first) for name, kept in state.native.items()}
     state = evolve(state, generation=command.generation, namespaces=namespaces, native=host_namespaces)
     return state, CommandResult(ResultCode.OK, command.generation)
@@ -291,7 +288,7 @@ def _apply_backup_command(
         case CompleteRestore():
             return _complete_restore(state, command)
         case RecordBackup():
-            # Not the maximum: after a clock that was ahead, no backup would ever count as old.
+            # Do not take the maximum: one timestamp from a fast clock would hide stale backups from then on.
             return evolve(state, last_backup_ms=command.made_ms), CommandResult(ResultCode.OK)
 
 
@@ -305,7 +302,7 @@ def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[Repli
             ResultCode.CONFLICT, detail=f"only an empty cluster can be restored; this one has {holds}"
         )
     if not state.generation < command.generation <= MAX_GENERATION:
-        detail = f"generation {command.generation} is not above {state.generation} and at most {MAX_GENERATION}"
+        detail = f"generation {command.generation} must be above {state.generation} and at most {MAX_GENERATION}"
         return state, CommandResult(ResultCode.INVALID, detail=detail)
     state = evolve(
         state,
@@ -323,11 +320,11 @@ def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[Repli
 
 
 def _complete_restore(state: ReplicatedState, command: CompleteRestore) -> tuple[ReplicatedState, CommandResult]:
-    """Ends the epoch too: the next one begins with all members that were restored."""
+    """Finish the restore and end the epoch, so that the next epoch starts with all restored members."""
     if state.restored_from != command.source:
         holds = f"backup {state.restored_from}" if state.restored_from else "no backup"
         return state, CommandResult(
-            ResultCode.CONFLICT, detail=f"the restore of {command.source} never began: {holds} did"
+            ResultCode.CONFLICT, detail=f"restore of {command.source} was never started; this cluster has {holds}"
         )
     if not state.restoring:
         return state, CommandResult(ResultCode.UNCHANGED, state.generation)
@@ -353,7 +350,7 @@ def _apply_host_command(
         if rejected is not None:
             return state, rejected
     if namespace is None:
-        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no native namespace {command.namespace}")
+        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no host namespace {command.namespace}")
     match command:
         case CommitHostBatch():
             return slot_membership.commit_batch(state, command)
@@ -381,7 +378,7 @@ def _raise_feature_level(state: ReplicatedState, command: RaiseFeatureLevel) -> 
 
 
 def _reject_epoch(state: ReplicatedState, epoch: int) -> CommandResult | None:
-    """Commands of a deposed leader have no effect, however late they commit."""
+    """Reject a deposed leader's command, however late it commits."""
     if epoch == state.epoch:
         return None
     return CommandResult(

@@ -1,12 +1,12 @@
-"""A cluster moves into another group of replicas: the last state of one log is the first state of another.
+"""Moves a cluster to a new replica group, whose log starts from the old group's final state.
 
-To hosts such a move is a change of leader, and safe for the same reasons: one log after the other decides, never both.
+To hosts, a move looks like a leader change. It is safe for the same reason: only one log is authoritative at a time.
 
-1. The new group awaits a state, under a random name (`AwaitState`). Its log creates no namespace before.
-2. The former group ends, for good (`EndGroup`). It names its successor. No later command of its log changes members,
-   tables or fences, so no leader there can renew a lease.
-3. The new group takes the state that the former one ended with (`TakeState`). Only the group that this state names as
-   its successor can take it, and only once. Any other group can restore it, in a new generation.
+1. The new group picks a random name and waits for a state (`AwaitState`). It creates no namespaces meanwhile.
+2. The old group retires permanently and names its successor (`EndGroup`). Its members, tables and fencing tokens are
+   then frozen, and its leaders renew no leases.
+3. The new group imports the final state (`TakeState`). Only the named successor can do so, and only once. Any other
+   group must restore it as a backup, in a new generation.
 """
 
 from __future__ import annotations
@@ -34,20 +34,21 @@ SUCCESSOR_ADDRESSES_MAX = 20
 ADDRESS_LENGTH_MAX = 300
 
 ALLOWED_AFTER_THE_END = OpenSession, StartEpoch, ConfirmEpoch, AnnounceService, RaiseFeatureLevel, EndGroup
-"""Commands that a group applies after its end: they elect a leader, who tells hosts where the cluster is."""
+"""The commands that a retired group still applies, so that it can elect a leader to redirect hosts."""
 
 
 def reject_during_move(state: ReplicatedState, command: Command) -> CommandResult | None:
-    """Refuse a command that a group must not apply after its end, or while it awaits a state; None if it may."""
+    """Return a rejection if the command is not allowed in a retired or waiting group, otherwise None."""
     if state.successor is not None and not isinstance(command, ALLOWED_AFTER_THE_END):
         return CommandResult(ResultCode.CONFLICT, detail=format_redirect(state.successor.addresses))
     if state.awaiting and isinstance(command, CreateNamespace | CreateHostNamespace):
-        # A replica without --await-restore can have proposed it. `TakeState` would replace what it brought.
-        return CommandResult(ResultCode.CONFLICT, detail="this group awaits the state of another one")
+        # A replica without --await-restore may have proposed this. `TakeState` would overwrite the namespace.
+        return CommandResult(ResultCode.CONFLICT, detail="this group is waiting to import another group's state")
     return None
 
 
 def move(state: ReplicatedState, command: AwaitState | EndGroup | TakeState) -> tuple[ReplicatedState, CommandResult]:
+    """Apply one step of a move, and return the new state and the result."""
     match command:
         case AwaitState():
             return _await_state(state, command)
@@ -61,7 +62,7 @@ def _await_state(state: ReplicatedState, command: AwaitState) -> tuple[Replicate
     if state.awaiting:
         return state, CommandResult(ResultCode.UNCHANGED)
     if not command.group or not state.is_new:
-        return state, CommandResult(ResultCode.CONFLICT, detail="only a new group can await a state")
+        return state, CommandResult(ResultCode.CONFLICT, detail="only a new group can wait for a state import")
     return evolve(state, awaiting=command.group), CommandResult(ResultCode.OK)
 
 
@@ -72,12 +73,12 @@ def _end_group(state: ReplicatedState, command: EndGroup) -> tuple[ReplicatedSta
             return state, CommandResult(ResultCode.UNCHANGED)
         return state, CommandResult(ResultCode.CONFLICT, detail=format_redirect(state.successor.addresses))
     if state.is_new or state.restoring:
-        return state, CommandResult(ResultCode.CONFLICT, detail="this group has no state that another one could take")
+        return state, CommandResult(ResultCode.CONFLICT, detail="this group has no state to hand over")
     lengths = [len(address) for address in successor.addresses]
     if not successor.group or not 0 < len(lengths) <= SUCCESSOR_ADDRESSES_MAX or max(lengths) > ADDRESS_LENGTH_MAX:
         limits = f"1 to {SUCCESSOR_ADDRESSES_MAX} addresses of up to {ADDRESS_LENGTH_MAX} characters"
         found = f"{successor.group[:20]!r} with {len(lengths)} of up to {max(lengths, default=0)}"
-        detail = f"a successor has a name and {limits}, not {found}"
+        detail = f"a successor must have a name and {limits}, not {found}"
         return state, CommandResult(ResultCode.INVALID, detail=detail)
     state = evolve(state, successor=successor, epoch=state.epoch + 1, epoch_holder="")
     return state, CommandResult(ResultCode.OK)
@@ -87,11 +88,11 @@ def _take_state(state: ReplicatedState, command: TakeState) -> tuple[ReplicatedS
     if command.source == state.restored_from:
         return state, CommandResult(ResultCode.UNCHANGED)
     if not state.awaiting:
-        return state, CommandResult(ResultCode.CONFLICT, detail="this group awaits no state")
+        return state, CommandResult(ResultCode.CONFLICT, detail="this group is not waiting for a state import")
     arrived = () if command.number == 0 else state.arrived
     if command.number != len(arrived):
         return state, CommandResult(
-            ResultCode.CONFLICT, detail=f"part {command.number} came after {len(arrived)} parts"
+            ResultCode.CONFLICT, detail=f"part {command.number} arrived out of order, after {len(arrived)} parts"
         )
     arrived = (*arrived, command.content)
     if len(arrived) < command.count:
@@ -101,10 +102,10 @@ def _take_state(state: ReplicatedState, command: TakeState) -> tuple[ReplicatedS
     except SnapshotError as error:
         return evolve(state, arrived=()), CommandResult(ResultCode.INVALID, detail=str(error))
     if taken.successor is None or taken.successor.group != state.awaiting:
-        detail = "the state is not that of a group that ended for this one"
+        detail = "the imported state does not name this group as its successor"
         return evolve(state, arrived=()), CommandResult(ResultCode.CONFLICT, detail=detail)
-    # Positions, sessions and leaders belong to this log; all else goes on as the former one left it. The former
-    # one awaited no state when it ended (only a new group does, and no new group ends), nor does this one now.
+    # Keep this log's positions, sessions and leader, and import everything else. That also clears `awaiting`, which is
+    # never set in a retired group.
     taken = evolve(
         taken,
         feature_level=max(taken.feature_level, state.feature_level),

@@ -11,20 +11,21 @@ from callboard.core.state.sidecar_records import SidecarNamespace
 from callboard.core.state.slot_records import HighWaterMark, HostNamespace
 
 NAME_LENGTH_MAX = 255
-"""In characters; of hosts, namespaces, application ids and actor types."""
+"""Maximum length in characters of host names, namespaces, app IDs and actor types."""
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-"""None may be in a name that hosts and sidecars give: operators read these names on terminals, which obey them."""
+"""Forbidden in names from hosts and sidecars, to prevent escape sequence injection into operators' terminals."""
 ACTOR_TYPES_PER_HOST_MAX = 1000
 HOST_RECORD_BYTES_MAX = 32 * 1024
-"""The largest record of a host in a log entry, so that one entry of any engine always takes one record."""
+"""Maximum encoded size of a host record, chosen to fit in one log entry on every engine."""
 
 
 @frozen
 class Session:
-    """One client's answered requests that it may still repeat (`ApplyOnce`).
+    """One client's cached results, used to deduplicate retries (`ApplyOnce`).
 
-    `last_used_entry` counts log entries, not time: it is what expiry is measured by. `forgotten_below` is the
-    lowest sequence number whose answer is still kept; a lower one is refused as a stale repetition.
+    Attributes:
+        last_used_entry: The entry count at its last use. Expiry is measured in log entries, not time.
+        forgotten_below: Results below this sequence number were discarded, and their retries are rejected as stale.
     """
 
     last_used_entry: int
@@ -57,14 +58,13 @@ class CommandResult:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the command had its effect, now or (for a repetition) before."""
+        """Whether the command took effect, either now or on an earlier attempt."""
         return self.code in {ResultCode.OK, ResultCode.UNCHANGED}
 
 
 @frozen
 class OperatorResult:
-    """The answer that the first request with an operator's id got, at which position of the log, and a digest of what
-    was asked."""
+    """The cached result of an operator request, with the request's digest and log position."""
 
     request_id: str
     digest: bytes
@@ -74,7 +74,7 @@ class OperatorResult:
 
 @frozen
 class LeaderService:
-    """Where a leader serves hosts and other replicas: "host:port" of its gRPC services, as others dial it."""
+    """The leader's advertised gRPC address ("host:port") for hosts and other replicas."""
 
     replica_id: str
     address: str
@@ -82,7 +82,7 @@ class LeaderService:
 
 @frozen
 class Successor:
-    """The group of replicas that continues the state of this one: its random name, and where it serves."""
+    """The random name and the addresses of the replica group that takes over from this one."""
 
     group: str
     addresses: tuple[str, ...]
@@ -90,17 +90,24 @@ class Successor:
 
 @frozen
 class ReplicatedState:
-    """The replicated state: all that the log decides. `apply` maps it and a command to the next one.
+    """The complete state derived from the log.
 
-    `entries_applied` counts commands (log positions may skip numbers). `namespaces` holds the namespaces of sidecars,
-    `native` those of native hosts; no name is in both. `deleted` and `deleted_floor` keep the highest numbers of
-    deleted namespaces, so that a namespace created again starts above them. `restored_from` is the digest of the
-    backup that this state continues, if any; `restoring` says that not all of it is there yet. `operator_answers` are
-    in the order of the log. `leader_service` is that of the newest leader that announced one. Of a move into another
-    group: `awaiting` is the name under which a new group awaits a state, `arrived` are the first parts of it, and
-    `successor` is set where a group has ended. `last_backup_ms` says when the last backup was made, in milliseconds
-    since 1970, and so in a backup when that was made; 0 if none was. `cluster_id` identifies the cluster to hosts,
-    routers and state stores: the first epoch sets it, a resize keeps it, and a restore replaces it.
+    Attributes:
+        entries_applied: The number of commands applied. Unlike log positions, it has no gaps.
+        restored_from: The digest of the backup that this state was restored from, if any.
+        restoring: Whether that restore is still in progress.
+        last_backup_ms: The Unix time of the last backup, or 0. Inside a backup, this is its own creation time.
+        namespaces: The namespaces of Dapr sidecars.
+        native: The namespaces of Python hosts. No name is in both mappings.
+        deleted: High-water marks of deleted namespaces, so that a recreated namespace starts above them.
+        deleted_floor: The merged marks evicted from `deleted`.
+        operator_answers: Cached operator results, in log order.
+        leader_service: The most recently announced leader address.
+        awaiting: The name under which this new group is waiting to import a state.
+        arrived: The chunks of that state received so far.
+        successor: Set once this group has retired.
+        cluster_id: Identifies the cluster to hosts, routers and state stores. The first epoch sets it, a resize keeps
+            it, and a restore replaces it.
     """
 
     feature_level: int = 1
@@ -128,9 +135,9 @@ class ReplicatedState:
 
     @property
     def is_new(self) -> bool:
-        """Whether nobody has used this cluster yet, and no backup was restored."""
+        """Whether the cluster has never had a namespace or restored a backup."""
         return not (self.restored_from or self.namespaces or self.native or self.deleted)
 
     def advance_to(self, index: int) -> ReplicatedState:
-        """The same state after log position `index`."""
+        """Return a copy with the entry at `index` counted as applied."""
         return evolve(self, applied_index=index, entries_applied=self.entries_applied + 1)

@@ -1,7 +1,6 @@
-"""Apply for namespaces of sidecars: their members, and the version of their tables.
+"""Applies commands to sidecar namespaces.
 
-Every function takes a state and returns the next one with an answer, like `apply` in `callboard.core.state.membership`,
-which calls them. A command that is refused changes nothing.
+`membership.apply` calls these handlers. Each returns the new state and a result. A rejected command changes nothing.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def create(state: ReplicatedState, command: CreateNamespace) -> tuple[Replicated
 
 
 def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
-    """Delete a namespace without members. The floor of its versions is kept."""
+    """Delete a namespace that has no members, keeping its high-water mark."""
     namespace = state.namespaces[name]
     if namespace.members:
         return state, CommandResult(
@@ -74,14 +73,14 @@ def commit_batch(state: ReplicatedState, command: CommitBatch) -> tuple[Replicat
 
 
 def _tables_differ(before: dict[str, SidecarMember], after: dict[str, SidecarMember]) -> bool:
-    """Whether sidecars would compute other rings. Incarnations do not count."""
+    """Return whether sidecars would compute different rings. Incarnations are ignored."""
     return {name: member.host for name, member in before.items()} != {
         name: member.host for name, member in after.items()
     }
 
 
 def find_sidecar_problem(host: SidecarRecord) -> str | None:
-    """Why `host` cannot be a member, as one line naming field and value, or None if it can."""
+    """Return a one-line error if `host` is not a valid member record, otherwise None."""
     if not 0 < len(host.name) <= NAME_LENGTH_MAX:
         return f"host name must have 1 to {NAME_LENGTH_MAX} characters, not {len(host.name)}"
     if len(host.app_id) > NAME_LENGTH_MAX:

@@ -1,4 +1,4 @@
-"""Records of sidecars in the replicated state, with the version of their tables."""
+"""Replicated records for Dapr sidecars and their namespaces."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class SidecarMember:
 
     @property
     def name(self) -> str:
+        """The sidecar's host name."""
         return self.host.name
 
 
@@ -41,5 +42,5 @@ class SidecarNamespace:
 
     @property
     def policy(self) -> Policy:
-        """Namespaces of sidecars have no other one."""
+        """The policy, which is always `barrier` for sidecars."""
         return Policy.BARRIER

@@ -1,16 +1,16 @@
-"""Assigns slots to hosts: sticky, weighted, under a cap; decided inside apply, integers only.
+"""Sticky, weighted slot assignment. It runs inside `apply`, so it uses only integer arithmetic.
 
-A slot keeps its owner unless the owner left, drains, or owns more than its cap, which is its share by weight rounded
-up. Slots that need an owner go, one by one, to the host that would be the least loaded by weight with it.
+A slot keeps its owner unless the owner has left, is draining, or exceeds its cap (its weighted share, rounded up). Each
+free slot goes to the host that would have the lowest weighted load after receiving it.
 
 Bounds, for hosts that are neither cordoned nor draining (share = slots x weight / sum of weights):
 
-- `Balance`: no host owns more than its share rounded up, so max/mean is at most 1 + 1/share: below 1.04 from 32 slots
-  per host on.
-- `MinimalMovement`: when a host leaves, only its slots move. A join moves what the newcomer gets, at most its share
-  rounded up; with unequal weights, rounding moves at most as many further slots as there are other hosts.
+* `Balance`: no host owns more than its share rounded up, so max/mean is at most 1 + 1/share. That is below 1.04 with 32
+  or more slots per host.
+* `MinimalMovement`: when a host leaves, only its slots move. A join moves at most the newcomer's share, rounded up.
+  With unequal weights, rounding may move additional slots, at most as many as there are other hosts.
 
-Labels do not steer the assignment; they travel with the table for those who route.
+Labels do not affect the assignment. They are only published in the table for routers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SCALE = 1 << 40
 
 @frozen
 class Candidate:
-    """The facts about a host of the actor type by which the assignment decides."""
+    """The assignment inputs for one host of an actor type."""
 
     incarnation: int
     weight: int
@@ -46,14 +46,14 @@ class Candidate:
 def assign(
     before: SlotTable, candidates: Sequence[Candidate], version: int, successors: Mapping[int, int], *, joined: bool
 ) -> SlotTable:
-    """The table after a batch, which is `before` itself if nothing changes.
+    """Return the table after a membership batch, or `before` itself if nothing changes.
 
     Args:
-        before: owners may be incarnations that are no candidates any more.
-        candidates: hosts of the type, ascending by incarnation.
-        version: wire version of the batch, the `since` of every slot whose owner changes.
-        successors: removed incarnation -> incarnation that took its name in this batch, and so its slots.
-        joined: whether hosts came or became stronger: only then does the least loaded take from others.
+        before: The previous table. Its owners need not be candidates.
+        candidates: The hosts of the actor type, sorted by incarnation.
+        version: The batch's wire version, which becomes the `since` of every reassigned slot.
+        successors: Maps each replaced incarnation to the one that inherits its name and slots.
+        joined: Whether capacity was added. Only then do underloaded hosts take slots from hosts within their caps.
     """
     owners = list(before.owners)
     if successors:
@@ -72,9 +72,8 @@ def assign(
 def _compute_caps(
     candidates: Sequence[Candidate], receivers: Sequence[Candidate], counts: Mapping[int, int], slots: int
 ) -> dict[int, int]:
-    """Return how many slots each candidate may own. The caps of receivers leave room for all that the others do not
-    keep."""
-    if not receivers:  # nobody could take anything
+    """Return each candidate's slot limit. The receivers' limits cover all slots that other hosts do not keep."""
+    if not receivers:  # no host can receive slots
         return {candidate.incarnation: counts[candidate.incarnation] for candidate in candidates}
     whole = sum(candidate.weight for candidate in candidates if not candidate.draining)
     caps: dict[int, int] = {}
@@ -92,9 +91,9 @@ def _compute_caps(
 
 
 def _make_room(receivers: Sequence[Candidate], keeps: dict[int, int], slots: int) -> None:
-    """Let receivers above their share rounded down give, until every receiver can have its share rounded down.
+    """Reduce `keeps` until every receiver can get its share, rounded down.
 
-    Nobody keeps more than its share rounded up, so each gives one slot at most, and they are enough.
+    No host keeps more than its share rounded up, so taking at most one slot from each is enough.
     """
     others = sum(keeps.values()) - sum(keeps[host.incarnation] for host in receivers)
     left = slots - others
@@ -112,7 +111,7 @@ def _make_room(receivers: Sequence[Candidate], keeps: dict[int, int], slots: int
 
 
 def _give_up(owners: Sequence[int], keeps: Mapping[int, int], counts: Mapping[int, int]) -> list[int]:
-    """The slots that their owners do not keep, the highest ones of each, ascending."""
+    """Return the slots to reassign, sorted. Each owner gives up its highest-numbered slots."""
     content = {incarnation for incarnation, kept in keeps.items() if kept == counts[incarnation]}
     left = dict(keeps)
     free = []
@@ -132,7 +131,7 @@ def _assign_free_slots(
     caps: Mapping[int, int],
     keeps: Mapping[int, int],
 ) -> None:
-    """Each free slot goes to the receiver below its cap that is the least loaded with it; to nobody if all are full."""
+    """Assign each free slot to the least loaded receiver below its cap, or leave it unowned if all are full."""
     counts = {host.incarnation: keeps[host.incarnation] for host in receivers}
     queue = [
         ((counts[host.incarnation] + 1) * _SCALE // host.weight, host.incarnation, host.weight)
@@ -165,5 +164,5 @@ def _build_table(before: SlotTable, owners: list[int], version: int) -> SlotTabl
 
 
 def empty_table(slots: int) -> SlotTable:
-    """A table in which no slot has an owner."""
+    """Return a table in which no slot has an owner."""
     return SlotTable((NOBODY,) * slots, (0,) * slots)

@@ -1,7 +1,7 @@
-"""Apply for native namespaces: members, marks, slots, rights, tombstones (rules S1 to S6 of ExclusiveHandoff).
+"""Applies commands to host namespaces (rules S1 to S6 of ExclusiveHandoff).
 
-Every function takes a namespace, or a state, and returns the next one with an answer, like `membership.apply`, which
-calls them. A command that is refused changes nothing.
+`membership.apply` calls these handlers. Each returns the new namespace or state, and a result. A rejected command
+changes nothing.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ TOMBSTONES_MAX = 5_000
 ACTOR_TYPES_PER_NAMESPACE_MAX = 1_000
 MARKS_MAX = 5_000
 SPANS_MAX = 20_000
-"""The spans in one command."""
+"""Maximum number of spans in one command."""
 LABELS_MAX = 32
 REASON_LENGTH_MAX = 200
 
 
 def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[ReplicatedState, CommandResult]:
-    """A native namespace under a name that no namespace has. Limits of names and numbers were checked before."""
+    """Create a host namespace. The caller has checked its name and the namespace limit."""
     problem = command.settings.find_problem(command.policy)
     if problem is None and not SLOT_BITS_MIN <= command.slot_bits <= SLOT_BITS_MAX:
         problem = f"slot bits {command.slot_bits} are not between {SLOT_BITS_MIN} and {SLOT_BITS_MAX}"
@@ -86,7 +86,8 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
         may_take_store=command.may_take_store,
     )
     incarnation = state.next_incarnation
-    # Hosts of a former life may have longer leases. Then the first host of this one finds them in its store's floor.
+    # Hosts of an earlier cluster may hold longer leases. The first host to join reports that from the store's ownership
+    # record.
     if state.generation > 0 and command.policy is Policy.EXCLUSIVE:
         namespace = evolve(namespace, tombstones={incarnation: Tombstone(FORMER_LIFE)})
         incarnation += 1
@@ -96,14 +97,14 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
 
 
 def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
-    """Delete a native namespace that nobody is in any more; version and fence floors are kept."""
+    """Delete a host namespace that has no members or tombstones, keeping its high-water mark."""
     namespace = state.native[name]
     if namespace.members:
         return state, CommandResult(
             ResultCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members"
         )
     if namespace.tombstones:
-        text = f"namespace {name} waits for the leases of hosts that have left: try again in a few minutes"
+        text = f"namespace {name} is waiting for removed hosts' leases to expire: try again in a few minutes"
         return state, CommandResult(ResultCode.CONFLICT, detail=text)
     host_namespaces = {key: kept for key, kept in state.native.items() if key != name}
     state = record_deletion(state, name, HighWaterMark(namespace.version, namespace.fence))
@@ -114,7 +115,7 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
 
 
 def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[ReplicatedState, CommandResult]:
-    """Marks, removals, upserts; then every table that is concerned (rules S2 and S3)."""
+    """Apply marks, removals and upserts, then update the affected tables (rules S2 and S3)."""
     namespace = state.native[command.namespace]
     problem = _find_batch_problem(command)
     if problem is not None:
@@ -133,7 +134,7 @@ def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[Repl
     if isinstance(before, CommandResult):
         return state, before
     reason = command.reason
-    if incarnation in before.tombstones:  # the namespace begins anew
+    if incarnation in before.tombstones:  # a store takeover reset the namespace
         reason = reason or before.tombstones[incarnation].reason
         left |= {member.incarnation: member for member in members.values()}
         members.clear()
@@ -173,7 +174,7 @@ def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[Repl
 
 
 def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedState, CommandResult]:
-    """Let the namespace take the store of the next host that joins, whoever owns it. Its members have to rejoin."""
+    """Allow the namespace to take over the next joining host's store, and force all members to rejoin."""
     name = command.namespace
     namespace = evolve(state.native[name], stores=(), restored_store_id="", may_take_store=True)
     if namespace.policy is not Policy.EXCLUSIVE:
@@ -181,16 +182,16 @@ def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedSt
             ResultCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
         )
     removals = tuple(Removal(member.name, member.incarnation) for member in namespace.members.values())
-    batch = CommitHostBatch(state.epoch, name, removals=removals, reason="an operator takes the store back")
+    batch = CommitHostBatch(state.epoch, name, removals=removals, reason="an operator ran take-store")
     after, result = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)
     return (after, evolve(result, code=ResultCode.OK)) if result.succeeded else (state, result)
 
 
 def _prune_unused_types(before: HostNamespace, after: HostNamespace) -> HostNamespace:
-    """`after` without its unused actor types, if it would have too many types with them.
+    """Return `after`, dropping its unused actor types if it exceeds the type limit.
 
-    A type is unused if no member hosts it, before or after the batch, and no earlier owner may still serve one of its
-    slots. If a host brings the type again, its slots get fences above all earlier ones, as each change of owner does.
+    A type is unused if no member hosts it before or after the batch, and none of its slots is pending. If the type
+    returns, its slots get higher fencing tokens than before, as with any change of owner.
     """
     if len(_list_hosted_types(after) | after.tables.keys()) <= ACTOR_TYPES_PER_NAMESPACE_MAX:
         return after
@@ -199,7 +200,7 @@ def _prune_unused_types(before: HostNamespace, after: HostNamespace) -> HostName
         | _list_hosted_types(after)
         | {kind for kind, grants in after.grants.items() if grants.pending}
     )
-    # `_update_tables` drops the rights of types that have no table.
+    # `_update_tables` drops the grants of types that have no table.
     return evolve(after, tables={kind: table for kind, table in after.tables.items() if kind in used})
 
 
@@ -227,17 +228,16 @@ def _tables_differ(before: Mapping[str, SlotTable], after: Mapping[str, SlotTabl
 def _update_tables(
     before: HostNamespace, after: HostNamespace, version: int, successors: Mapping[int, int]
 ) -> HostNamespace:
-    """`after` with the tables that its members and marks call for.
+    """Return `after` with its tables recomputed for its members and marks.
 
-    Types that share a table, and are hosted alike before and after, are worked out once and go on sharing it; also if
-    their rights differ, as they do when a handoff takes several commands. Types are never joined because they became
-    equal by chance.
+    Types that share a table and have the same hosts are computed once and keep sharing it, even if their grants differ
+    during a handoff. Tables that merely happen to become equal are not merged.
     """
     candidates, earlier = _list_candidates(after), _list_candidates(before)
     nothing = empty_table(after.slots)
     no_grants = SlotGrants((0,) * after.slots)
     fence = _next_fence(after)
-    # Equal candidates of one side are one object, so that identities do for comparing them.
+    # Candidate tuples are interned, so their identities can serve as cache keys.
     alike: dict[tuple[int, int], bool] = {}
     assigned: dict[tuple[int, ...], SlotTable] = {}
     moved: dict[tuple[int, ...], SlotGrants] = {}
@@ -266,7 +266,7 @@ def _update_tables(
 
 
 def _list_candidates(namespace: HostNamespace) -> dict[str, tuple[Candidate, ...]]:
-    """Hosts of each actor type, ascending by incarnation."""
+    """Return the hosts of each actor type, sorted by incarnation."""
     found: dict[str, list[Candidate]] = {}
     for member in sorted(namespace.members.values(), key=lambda member: member.incarnation):
         mark = namespace.marks.get(member.name, HostMark(member.name))
@@ -280,8 +280,7 @@ def _list_candidates(namespace: HostNamespace) -> dict[str, tuple[Candidate, ...
 
 
 def _has_new_capacity(then: Iterable[Candidate], now: Iterable[Candidate]) -> bool:
-    """Whether a host joined, may receive slots again, or has another weight, which makes some host relatively
-    stronger."""
+    """Return whether any host joined, changed weight, or became eligible for slots again."""
     earlier = {candidate.incarnation: candidate for candidate in then}
     for candidate in now:
         old = earlier.get(candidate.incarnation)
@@ -293,7 +292,7 @@ def _has_new_capacity(then: Iterable[Candidate], now: Iterable[Candidate]) -> bo
 def _record_moves(
     namespace: HostNamespace, before: SlotTable, after: SlotTable, grants: SlotGrants, fence: int
 ) -> SlotGrants:
-    """Rule S2: where the owner changes, the old one is added to `pending` and the fence rises."""
+    """Add each reassigned slot's previous owner to `pending`, and raise its fencing token (rule S2)."""
     if namespace.policy is not Policy.EXCLUSIVE or after is before:
         return grants
     former_lives = tuple(key for key, tombstone in namespace.tombstones.items() if tombstone.name == FORMER_LIFE)
@@ -318,7 +317,7 @@ def _next_fence(namespace: HostNamespace) -> int:
 
 
 def confirm_clear(namespace: HostNamespace, command: ConfirmClear) -> tuple[HostNamespace, CommandResult]:
-    """Rule S4: `pending` of these slots becomes empty where `since` is still the one that was meant."""
+    """Clear `pending` for the given slots whose `since` still matches (rule S4)."""
 
     def cleared(table: SlotTable, grants: SlotGrants, spans: tuple[SlotSpan, ...]) -> SlotGrants:
         slots = {
@@ -338,7 +337,7 @@ def confirm_clear(namespace: HostNamespace, command: ConfirmClear) -> tuple[Host
 
 
 def remove_tombstones(namespace: HostNamespace, command: RemoveTombstones) -> tuple[HostNamespace, CommandResult]:
-    """Rule S5: these tombstones go, and no slot waits for them any more. Members and strangers are left alone."""
+    """Remove tombstones and stop waiting for them (rule S5). Incarnations without a tombstone are ignored."""
     gone = namespace.tombstones.keys() & set(command.incarnations)
     if not gone:
         return _attach_result(namespace, namespace)
@@ -358,7 +357,7 @@ def remove_tombstones(namespace: HostNamespace, command: RemoveTombstones) -> tu
 
 
 def raise_fences(namespace: HostNamespace, command: RaiseFences) -> tuple[HostNamespace, CommandResult]:
-    """Rule S6: a new fence for slots whose `since` and fence are still the ones that were named."""
+    """Issue a new fencing token for the slots whose `since` and token still match (rule S6)."""
     fence = _next_fence(namespace)
 
     def raised(table: SlotTable, grants: SlotGrants, spans: tuple[FenceSpan, ...]) -> SlotGrants:
@@ -383,7 +382,7 @@ def _update_each_type(
     spans: Iterable[_Span],
     change: Callable[[SlotTable, SlotGrants, tuple[_Span, ...]], SlotGrants],
 ) -> HostNamespace:
-    """Apply `change` to the rights of each type that `spans` name; types that shared and change alike go on sharing."""
+    """Apply `change` to the grants of each type in `spans`, preserving sharing where the changes are identical."""
     by_type: dict[str, list[_Span]] = {}
     for span in spans:
         by_type.setdefault(span.actor_type, []).append(span)
@@ -437,7 +436,7 @@ def _find_batch_problem(command: CommitHostBatch) -> str | None:
 
 
 def find_host_problem(host: HostRecord) -> str | None:
-    """Return why `host` cannot be a member, as one line naming field and value, or None if it can."""
+    """Return a one-line error if `host` is not a valid member record, otherwise None."""
     for what, text in (("name", host.name), ("address", host.address), ("process token", host.process)):
         if not 0 < len(text) <= NAME_LENGTH_MAX:
             return f"host {what} must have 1 to {NAME_LENGTH_MAX} characters, not {len(text)}"
@@ -446,7 +445,7 @@ def find_host_problem(host: HostRecord) -> str | None:
     if host.name == FORMER_LIFE:
         return f"host name {host.name} is reserved"
     if not host.actor_types:
-        return f"host {host.name} has no actor types; a program that hosts nothing is no member"
+        return f"host {host.name} has no actor types; register at least one, or use a Router to only make calls"
     if len(host.actor_types) > ACTOR_TYPES_PER_HOST_MAX:
         return f"host {host.name} has {len(host.actor_types)} actor types; the limit is {ACTOR_TYPES_PER_HOST_MAX}"
     for kind in host.actor_types:

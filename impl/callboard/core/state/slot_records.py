@@ -1,7 +1,7 @@
-"""Records of native namespaces (policies `eventual` and `exclusive`): hosts, slots, rights, tombstones, settings.
+"""Replicated records for host namespaces (policies `eventual` and `exclusive`).
 
-Rules S1 to S6 of the module ExclusiveHandoff in tla/ say what happens to them; `slot_membership` implements those.
-All records are immutable values. Equal tables of several actor types are one object.
+`slot_membership` updates them according to rules S1 to S6 of ExclusiveHandoff in tla/. All records are immutable, and
+actor types may share a table object.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from attrs.validators import ge, le
 from callboard.core.state.versions import Policy, Version
 
 NOBODY = 0
-"""Owner of a slot that no host may have: incarnation numbers begin at 1."""
+"""The owner of an unassigned slot. Incarnation numbers start at 1."""
 
 SLOT_BITS_MIN = 4
 SLOT_BITS_MAX = 16
@@ -27,7 +27,7 @@ WEIGHT_DEFAULT = 100
 WEIGHT_MAX = 10_000
 
 LEASE_MS_MAX = 86_400_000
-"""The longest lease of a host. A cluster that takes over the state store of another one waits for so long at most."""
+"""The maximum lease, which also bounds the wait after taking over another cluster's state store."""
 
 PARTS_PER_MILLION = 1_000_000
 _HASH_BYTES = 8
@@ -37,18 +37,17 @@ _number: Final = int.from_bytes
 
 
 def slot_of(actor_type: str, actor_id: str, slot_bits: int) -> int:
-    """The slot of an actor among 2^slot_bits: the same everywhere, for ever (BLAKE2b, keyed by the type)."""
+    """Return an actor's slot out of 2^slot_bits. The hash (BLAKE2b, keyed by actor type) must never change."""
     hashed = _KEYED[actor_type]()
     try:
         hashed.update(actor_id.encode())
-    except UnicodeEncodeError:  # half a surrogate pair: no text, but an id like any other
+    except UnicodeEncodeError:  # an ID may contain a lone surrogate
         hashed.update(actor_id.encode("utf-8", "surrogatepass"))
     return _number(hashed.digest()) >> (8 * _HASH_BYTES - slot_bits)
 
 
 class _KeyedHashes(dict[str, Callable[[], "hashlib.blake2b"]]):
-    """Hash functions that have read an actor type already. They are kept, because making one takes longer than a
-    hash."""
+    """Caches a keyed hasher for each actor type, because creating one costs more than hashing an ID."""
 
     def __missing__(self, actor_type: str) -> Callable[[], hashlib.blake2b]:
         if len(self) >= _KEPT_TYPES_MAX:
@@ -63,10 +62,13 @@ _KEYED = _KeyedHashes()
 
 @frozen
 class StoreOwnership:
-    """A state store accepts only fences of one generation, that of `fence`, for the actors of one namespace.
+    """Records which cluster owns a namespace's data in a state store.
 
-    `owner`: token of the placement cluster's life that took the store; empty if none has yet, then `fence` is the
-    highest that any actor there has. `lease_ms`: the longest lease that hosts of the owner may hold, 0 if not known.
+    Attributes:
+        owner: The token of the cluster that claimed the store. Empty if unclaimed.
+        fence: The store accepts only fencing tokens from the same generation as this one. In an unclaimed store, this
+            is the highest token of any actor.
+        lease_ms: The longest lease that the owner's hosts may hold, or 0 if unknown.
     """
 
     owner: str = ""
@@ -76,7 +78,7 @@ class StoreOwnership:
 
 @frozen
 class OwnedStore:
-    """A state store that a namespace has taken. Hosts set `floor` there in place of the one of `former_owner`."""
+    """A state store claimed by a namespace. Hosts replace the ownership record of `former_owner` with `floor`."""
 
     store_id: str
     floor: StoreOwnership
@@ -85,17 +87,20 @@ class OwnedStore:
 
 @frozen
 class HostRecord:
-    """A native host's description of itself, as it stands in the log.
+    """A Python host's description of itself, as stored in the log.
 
-    `address` is "host:port" where it answers calls. `actor_types` and `labels` are sorted and distinct. `weight` is
-    its share relative to other hosts. `process` is a random token that the process draws for each incarnation: another
-    one under the same name is another incarnation. The token is a secret of that process and the replicas, and proves
-    that a message comes from the incarnation: tables, answers to others and logs never have it. `store_id` is the
-    identity of the store that keeps its actors' state, empty if it has none. `store_floor` is what the host found there
-    before it joined. `leaving`: the host stops once others have its actors.
-
-    `carried`: all other fields of `HostDescription` (spec/protos/host.proto), encoded. The core does not read them. So
-    replicas of different versions have the same state, and a new field for operators changes nothing here.
+    Attributes:
+        address: The "host:port" at which it serves calls.
+        actor_types: Sorted and unique.
+        process: A random token that identifies and authenticates one incarnation. Only the process and the replicas
+            know it. It never appears in tables, responses to others or log output.
+        labels: Sorted and unique.
+        weight: Its share of slots relative to other hosts.
+        store_id: The ID of its state store. Empty if it has none.
+        store_floor: The ownership record that it found in that store before joining.
+        leaving: Whether it will stop once its actors are handed off.
+        carried: The remaining fields of `HostDescription` (spec/protos/host.proto). They are opaque to the core, so
+            adding a field cannot make replicas of different releases diverge.
     """
 
     name: str
@@ -112,22 +117,25 @@ class HostRecord:
 
 @frozen
 class HostMember:
-    """A native host in the replicated state. `incarnation` is issued by the state machine and never used twice."""
+    """A Python host in the replicated state. `incarnation` is issued by the state machine and never used twice."""
 
     host: HostRecord
     incarnation: int
 
     @property
     def name(self) -> str:
+        """The host's name."""
         return self.host.name
 
 
 @frozen
 class HostMark:
-    """An operator's orders for a host name; they outlive the host's incarnations.
+    """An operator's overrides for a host name. They persist across incarnations.
 
-    `cordoned`: gets no slots that it does not have. `draining`: gives up all slots that others can take. `weight`
-    replaces the host's own.
+    Attributes:
+        cordoned: The host receives no new slots.
+        draining: The host gives up every slot that another host can take.
+        weight: Overrides the host's own weight.
     """
 
     name: str
@@ -137,12 +145,12 @@ class HostMark:
 
     @property
     def is_default(self) -> bool:
-        """Whether the mark orders nothing, so that the state can forget it."""
+        """Whether the mark overrides nothing and can be discarded."""
         return not self.cordoned and not self.draining and self.weight is None
 
 
 class HostFault(StrEnum):
-    """Why a running host cannot serve. A fault may cause those after it."""
+    """Why a running host cannot serve. A fault may cause those listed after it."""
 
     CPU = "cpu"
     LEASE = "lease"
@@ -151,7 +159,7 @@ class HostFault(StrEnum):
 
 
 def describe_fault(fault: str) -> str:
-    """Return a clause about a host with this `HostFault`, which may be one of a newer release."""
+    """Describe a `HostFault` in a clause, tolerating unknown values from newer releases."""
     descriptions: dict[str, str] = {
         HostFault.CPU: "its event loop is starved of CPU",
         HostFault.LEASE: "it cannot renew its lease in time",
@@ -166,7 +174,7 @@ class AutoDrain:
     """The leader's drain of a host name. It is independent of the operator's `HostMark`.
 
     Attributes:
-        count: The host's drains in a row, which set the backoff. In a command, 0 deletes the record.
+        count: The number of consecutive drains, which sets the backoff. In a command, 0 deletes the record.
         is_active: False once the host is readmitted.
     """
 
@@ -177,17 +185,17 @@ class AutoDrain:
 
 
 FORMER_LIFE = "(earlier hosts)"
-"""Name of the tombstone that stands for all hosts of a former life of a namespace: of a restored backup, of a memory
-engine that was started again, of another cluster that used the state store. They may still hold leases, so that every
-slot waits for them once."""
+"""The name of the tombstone that represents all hosts from before a restore, a memory engine restart or a store
+takeover. They may still hold leases, so every slot waits for this tombstone once."""
 
 
 @frozen
 class Tombstone:
-    """A removed incarnation that is not yet known to be gone.
+    """A removed incarnation that may still hold a lease.
 
-    `lease_ms`: only of the tombstone that stands for hosts of another cluster, the longest lease that they may hold.
-    `process`: the incarnation's token, by which a leader knows its farewell; empty for `FORMER_LIFE`.
+    Attributes:
+        lease_ms: For a tombstone that represents another cluster's hosts, the longest lease that they may hold.
+        process: The token that authenticates the incarnation's deregistration. Empty for `FORMER_LIFE`.
     """
 
     name: str
@@ -197,22 +205,22 @@ class Tombstone:
 
 
 class Cause(StrEnum):
-    """Why a host is no member any more."""
+    """Why a host was removed."""
 
     LEFT = "left"
     REMOVED = "removed"
-    """By an operator's command."""
+    """An operator removed the host."""
     SILENT = "silent"
     OVERDUE = "overdue"
     CRASHED = "crashed"
-    """`callboard run` or `callboard dev` sent the farewell of the dead process."""
+    """`callboard run` or `callboard dev` deregistered the dead process."""
     REPLACED = "replaced"
     """Another process joined under the host's name."""
 
 
 @frozen
 class Departure:
-    """The removal of one incarnation. `at_s`: seconds since 1970."""
+    """The removal of one incarnation at Unix time `at_s`."""
 
     at_s: int
     incarnation: int
@@ -221,8 +229,7 @@ class Departure:
 
 @frozen
 class HostHistory:
-    """When a host of one name joined last, in seconds since 1970, at which address, and its departures, the oldest
-    first (see `host_history`)."""
+    """A host name's latest address and join time (Unix time), and its departures, oldest first."""
 
     address: str
     joined_s: int
@@ -231,7 +238,7 @@ class HostHistory:
 
 @frozen
 class SlotTable:
-    """Owners of the slots of one actor type: incarnations, and the wire version of each slot's last change of owner."""
+    """For each slot of an actor type, the owning incarnation and the wire version at which it was assigned."""
 
     owners: tuple[int, ...]
     since: tuple[int, ...]
@@ -239,10 +246,11 @@ class SlotTable:
 
 @frozen
 class SlotGrants:
-    """Fences and earlier owners of one actor type's slots. Only policy `exclusive` has them.
+    """The handoff state of one actor type's slots under policy `exclusive`.
 
-    `fences`: of the right that the present owner may get. `pending`: by slot, earlier owners not yet confirmed clear,
-    ascending; slots without any are left out.
+    Attributes:
+        fences: The fencing token for each slot's current owner.
+        pending: By slot, the sorted previous owners whose release is unconfirmed. Clear slots are omitted.
     """
 
     fences: tuple[int, ...]
@@ -251,18 +259,19 @@ class SlotGrants:
 
 @frozen
 class HandoffSettings:
-    """Times of one namespace, in milliseconds of a host's or a leader's clock. They are fixed when it is created.
+    """A namespace's timing settings, fixed at creation.
 
-    They are part of the replicated state, because a leader must wait for leases that its predecessor gave.
+    They are replicated because a new leader must wait out the leases that its predecessor granted.
 
-    `lease_ms`: how long after sending a renewal that was answered a host may serve.
-    `drain_ms`: how long running turns may take before the end of a lease until they are cancelled. Turns of moved slots
-    have this time too under policy `eventual`, where no host retains actors.
-    `margin_ms`: from the cancellation to the shut gate.
-    `tick_ms`: how long the leader collects renewals before it confirms its leadership and answers them.
-    `rate_error_ppm`: bound of each clock's rate error against real time (rho), in parts per million.
-    `failure_timeout_ms`: a member not heard of for so long is removed.
-    `max_isolation_ms`: under policy `eventual`, a host without contact for so long stops serving; 0 for never.
+    Attributes:
+        lease_ms: How long a host may serve after sending a renewal that the leader acknowledged.
+        drain_ms: How long running turns get to finish before they are cancelled, when a lease is about to expire. Under
+            policy `eventual`, where hosts retain no actors, this also applies when a slot moves.
+        margin_ms: The time between cancelling a turn and blocking its effects.
+        tick_ms: How long the leader collects renewals before it confirms its leadership and replies.
+        rate_error_ppm: The maximum drift of any clock from real time (rho), in parts per million.
+        failure_timeout_ms: How long a member may be silent before it is removed.
+        max_isolation_ms: Under policy `eventual`, how long a host keeps serving without contact. 0 means forever.
     """
 
     lease_ms: int = field(default=6000, validator=ge(1))
@@ -275,20 +284,22 @@ class HandoffSettings:
 
     @property
     def leave_ms(self) -> int:
-        """The longest time for which turns of lost slots go on, also in a host that leaves."""
+        """The maximum time that turns keep running in a draining slot, including during shutdown."""
         return self.drain_ms + self.margin_ms
 
     def wait_ms(self, lease_ms: int = 0) -> int:
-        """Return how long a leader waits, on its own clock, until the last lease of a silent incarnation has run out.
-        `lease_ms`: of that incarnation, if it is longer than the namespace's.
+        """Return how long a leader must wait, on its own clock, for a silent incarnation's lease to expire.
 
-        The rule of module Leases: lease x (1 + rho) / (1 - rho), rounded up, and one unit of the clock reading.
+        The formula is from Leases in tla/: lease x (1 + rho) / (1 - rho), rounded up, plus 1 ms for clock resolution.
+
+        Args:
+            lease_ms: The incarnation's lease, if it is longer than the namespace's.
         """
         fast, slow = PARTS_PER_MILLION + self.rate_error_ppm, PARTS_PER_MILLION - self.rate_error_ppm
         return -(-max(self.lease_ms, lease_ms) * fast // slow) + 1
 
     def find_problem(self, policy: Policy = Policy.EXCLUSIVE) -> str | None:
-        """Return why these times cannot work together, with the arithmetic, or None."""
+        """Return an error that shows the arithmetic if the settings are inconsistent, otherwise None."""
         needed = self.drain_ms + self.margin_ms + 2 * self.tick_ms
         if policy is not Policy.EXCLUSIVE:
             if 0 < self.max_isolation_ms <= needed:
@@ -304,7 +315,7 @@ class HandoffSettings:
                 )
             return None
         if self.lease_ms > LEASE_MS_MAX:
-            return f"lease {self.lease_ms} ms is above the longest, {LEASE_MS_MAX} ms"
+            return f"lease {self.lease_ms} ms exceeds the maximum of {LEASE_MS_MAX} ms"
         if self.lease_ms <= needed:
             return (
                 f"lease {self.lease_ms} ms is not above drain {self.drain_ms} + margin {self.margin_ms} "
@@ -320,15 +331,19 @@ class HandoffSettings:
 
 @frozen
 class HostNamespace:
-    """One namespace of native hosts.
+    """A namespace of Python hosts. All mappings are sorted by key.
 
-    `fence` is the newest fence given: every command that raises fences takes the next number for all slots that it
-    raises, in the same form as versions (generation in the high 32 bits). `members`, `marks` and `history` are
-    by host name, `tombstones` by incarnation, `tables` and `grants` by actor type; all sorted by key. A type's table
-    stays when its last host leaves, because its fences must go on rising. `stores`: those that the namespace has taken,
-    at the end the one that its hosts use. `restored_store_id`: its store in the backup that it was restored from.
-    `cluster_id`: that of the replicated state, which cannot change while it has a namespace. `may_take_store`: an
-    operator has allowed the namespace to take its next store from another cluster.
+    Attributes:
+        fence: The latest fencing token issued. A command uses the next number for all slots that it raises. As in
+            versions, the high 32 bits hold the generation.
+        members: Keyed by host name, as are `marks`, `history` and `drains`.
+        tombstones: Keyed by incarnation.
+        tables: Keyed by actor type, as is `grants`. A table outlives its last host, because its tokens must keep
+            increasing.
+        stores: The stores that the namespace has claimed. The last one is in use.
+        restored_store_id: The store recorded in the backup that the namespace was restored from.
+        cluster_id: A copy of the cluster ID, which cannot change while any namespace exists.
+        may_take_store: Whether an operator has allowed taking over the next store from another cluster.
     """
 
     policy: Policy
@@ -350,12 +365,12 @@ class HostNamespace:
 
     @property
     def store_id(self) -> str:
-        """The store in which the namespace has its state; empty if it has none."""
+        """The ID of the namespace's state store. Empty if it has none."""
         return self.stores[-1].store_id if self.stores else self.restored_store_id
 
     @property
     def slots(self) -> int:
-        """Slots of each actor type."""
+        """The number of slots per actor type."""
         return 1 << self.slot_bits
 
     def get_drain_fault(self, name: str) -> HostFault | None:
@@ -364,7 +379,7 @@ class HostNamespace:
         return drain.fault if drain is not None and drain.is_active else None
 
     def find_member(self, incarnation: int) -> HostMember | None:
-        """The member that is this incarnation, if it is one."""
+        """Return the member with this incarnation, or None."""
         for member in self.members.values():
             if member.incarnation == incarnation:
                 return member
@@ -373,7 +388,7 @@ class HostNamespace:
 
 @frozen
 class HighWaterMark:
-    """The highest numbers of a deleted namespace: one created again under the name starts above them."""
+    """A deleted namespace's last version and fencing token. A recreated namespace continues from them."""
 
     version: Version = Factory(Version)
     fence: int = 0

@@ -32,12 +32,12 @@ from callboard.core.state.slot_records import (
 from callboard.core.state.versions import Policy, Version
 
 Runs = list[tuple[int, int]]
-"""(how often, number), in order."""
+"""Run-length encoding as (count, value) pairs."""
 
 
 @frozen
 class StoredTable:
-    """A `SlotTable`, and its rights under policy `exclusive`."""
+    """A `SlotTable`, and its grants under policy `exclusive`."""
 
     owners: Runs
     since: Runs
@@ -68,11 +68,11 @@ class StoredNamespace:
 
 
 VERBATIM_FIELDS = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})
-"""The fields of a namespace that a snapshot has in the same form."""
+"""The namespace fields that snapshots store without conversion."""
 
 
 def to_stored(namespace: HostNamespace) -> StoredNamespace:
-    """Equal namespaces give equal records, whether or not their equal tables are one object in memory."""
+    """Convert a namespace to its canonical stored form, which is independent of how tables are shared in memory."""
     tables: list[StoredTable] = []
     by_identity: dict[tuple[int, int], int] = {}
     actor_types: dict[str, int] = {}
@@ -91,7 +91,12 @@ def to_stored(namespace: HostNamespace) -> StoredNamespace:
 
 
 def from_stored(content: StoredNamespace) -> HostNamespace:
-    """The inverse of `to_stored`; equal tables are one object. Raises ValueError or IndexError for nonsense."""
+    """Return the namespace for a stored record, with equal tables shared.
+
+    Raises:
+        ValueError: The slot counts are invalid.
+        IndexError: An actor type refers to a missing table.
+    """
     if content.slot_bits > SLOT_BITS_MAX:
         raise ValueError(f"slot_bits {content.slot_bits} is above {SLOT_BITS_MAX}")
     slots = 1 << content.slot_bits
@@ -121,7 +126,7 @@ def _encode_runs(numbers: Sequence[int]) -> Runs:
 def _decode_runs(runs: Runs, slots: int) -> tuple[int, ...]:
     counts = [count for count, _ in runs]
     empty = next((count for count in counts if count < 1), None)
-    if empty is not None:  # others could make up for it, and be of any length
+    if empty is not None:  # a negative count could hide an arbitrarily long run from the sum check
         raise ValueError(f"a run of {empty} slots")
     if sum(counts) != slots:
         raise ValueError(f"a table of {sum(counts)} slots in a namespace of {slots}")
@@ -138,27 +143,28 @@ CHECKSUM_BYTES = 16
 
 
 class SnapshotError(ValueError):
-    """The bytes are no snapshot of a state that this callboard can read; the message is one line."""
+    """The bytes are not a snapshot that this release can read."""
 
 
 def encode_state(state: ReplicatedState) -> bytes:
+    """Encode the state as a checksummed snapshot."""
     body = _canonical_bytes(state)
     return MAGIC + bytes([FORMAT_VERSION]) + _compute_checksum(body) + body
 
 
 def decode_state(snapshot: bytes) -> ReplicatedState:
-    """The state of a snapshot.
+    """Return the state encoded in a snapshot.
 
     Raises:
-        SnapshotError: not a snapshot, damaged, or of an unknown format version.
-        UnknownFeatureLevelError: written at a feature level that this callboard does not know.
+        SnapshotError: The data is not a snapshot, is corrupt, or has an unsupported format version.
+        UnknownFeatureLevelError: The snapshot requires an unsupported feature level.
     """
     header_bytes = len(MAGIC) + 1 + CHECKSUM_BYTES
     if not snapshot.startswith(MAGIC) or len(snapshot) < header_bytes:
         raise SnapshotError("not a callboard snapshot: it does not start with the magic line")
     version = snapshot[len(MAGIC)]
     if version != FORMAT_VERSION:
-        raise SnapshotError(f"snapshot has format version {version}; this callboard knows {FORMAT_VERSION}")
+        raise SnapshotError(f"snapshot has format version {version}; this callboard supports {FORMAT_VERSION}")
     checksum, body = snapshot[len(MAGIC) + 1 : header_bytes], snapshot[header_bytes:]
     if _compute_checksum(body) != checksum:
         raise SnapshotError(f"snapshot of {len(snapshot)} bytes is damaged: its checksum does not match")
@@ -171,16 +177,16 @@ def decode_state(snapshot: bytes) -> ReplicatedState:
         state = msgspec.msgpack.decode(msgspec.msgpack.encode(rest), type=ReplicatedState)
         return evolve(state, native={name: from_stored(kept) for name, kept in host_namespaces.items()})
     except (msgspec.DecodeError, ValueError, IndexError) as error:
-        raise SnapshotError(f"snapshot holds no state: {error}") from None
+        raise SnapshotError(f"cannot decode the snapshot: {error}") from None
 
 
 def digest(state: ReplicatedState) -> str:
-    """A hexadecimal name of the state's content: equal exactly for equal states."""
+    """Return a hexadecimal hash of the state's content."""
     return _compute_checksum(_canonical_bytes(state)).hex()
 
 
 def _canonical_bytes(state: ReplicatedState) -> bytes:
-    """Every map sorted by key, every record's fields in the order of their definition."""
+    """Encode the state deterministically, with maps sorted by key."""
     sessions = {
         number: evolve(session, answers=dict(sorted(session.answers.items())))
         for number, session in sorted(state.sessions.items())
@@ -202,7 +208,7 @@ def _canonical_bytes(state: ReplicatedState) -> bytes:
 
 @frozen
 class _HostNamespaces:
-    """The part of a snapshot that is stored in another form than it has in memory."""
+    """The part of a snapshot whose stored form differs from its in-memory form."""
 
     native: dict[str, StoredNamespace] = Factory(dict)
 
@@ -216,4 +222,4 @@ def _read_feature_level(body: bytes) -> int:
         content = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
         return msgspec.msgpack.decode(content.get("feature_level", b"\x01"), type=int)
     except msgspec.DecodeError as error:
-        raise SnapshotError(f"snapshot holds no state: {error}") from None
+        raise SnapshotError(f"cannot decode the snapshot: {error}") from None

@@ -1,15 +1,14 @@
-"""The log decides which placement cluster a state store belongs to (`StoreHasOneCluster`).
+"""Ensures that a state store belongs to one placement cluster at a time (`StoreHasOneCluster`).
 
-A new or restored cluster does not know which fences a store has seen, nor which hosts still hold leases.
-So a host that joins says which floor it found in its store, and a namespace takes each store once: it begins above all
-fences of the other cluster, and grants nothing before the leases of that cluster's hosts are over. Its hosts raise the
-floor of the store before they serve. A namespace may use another store and come back: nobody waits then, unless another
-cluster has taken the store. Only an operator lets a cluster take the store of another one, which may still be running.
-A cluster takes its own store again by itself: after a failover of the database, in which the store may have forgotten
-fences, and when a namespace is recreated.
+A new or restored cluster does not know which fencing tokens a store has seen, or which hosts still hold leases. Each
+joining host therefore reports its store's ownership record. When a namespace takes over a store, it starts above the
+previous cluster's tokens and grants nothing until that cluster's leases have expired. Hosts write the new record before
+they serve. Switching back to an earlier store needs no wait, unless another cluster has claimed it meanwhile.
 
-No number in a store keeps it from being taken: fences have no last generation (`generation_after`), and leases have a
-longest one.
+Taking over another cluster's store requires an operator, because that cluster may still be running. A cluster reclaims
+its own store automatically when a namespace is recreated, and after a database failover, which may lose tokens.
+
+No stored value can block a takeover: `generation_after` always finds a generation, and leases are bounded.
 """
 
 from __future__ import annotations
@@ -34,73 +33,82 @@ from callboard.core.state.slot_records import (
 from callboard.core.state.versions import COUNTER_BITS, MAX_NEW_GENERATION, Policy
 
 STORES_KEPT = 16
-"""Stores that a namespace remembers to have taken, the newest."""
+"""The number of recently claimed stores that a namespace remembers."""
 OWNER_LENGTH_MAX = 255
 FENCE_MAX = (1 << 63) - 1
-"""The highest fence that a store can keep."""
+"""The highest fencing token that a store can hold."""
 RANDOM_GENERATIONS = range(1 << 29, 1 << 30)
-"""No generation that is counted from 0, or is a time in seconds since 1970, lies here."""
+"""A range that neither counted nor timestamp-based generations use."""
 FAILOVER_STEPS = range(1 << 10, 1 << 14)
 """After a failover of the database, a namespace raises its generation by one of these numbers."""
 FAILOVER = " before failover "
-"""A store whose database has failed over adds this, and a name of the failover, to the owner in its floors. It accepts
-no fence until a host sets another floor."""
+"""After a database failover, the store appends this and a failover ID to each ownership record's owner. It then rejects
+all fencing tokens until a host writes a new record."""
 IN_MEMORY = "memory-"
-"""The ids of stores that end with their process begin so."""
+"""The ID prefix of in-memory stores."""
 
 
 def find_store_problem(policy: Policy, members: Mapping[str, HostMember], host: HostRecord) -> str | None:
-    """Return why the store of `host` keeps it from joining these members, or None. Fences protect state only if all
-    hosts keep it in one store: the first that a member committed counts, as long as somebody with it is a member."""
+    """Return an error if `host` uses a different store from the current members, otherwise None.
+
+    Fencing tokens protect state only if all hosts share one store.
+    """
     if policy is not Policy.EXCLUSIVE or not host.store_id:
         return None
     others = (each.host for each in members.values() if each.host.store_id and each.name != host.name)
-    other = next(others, None)  # all have the same
+    other = next(others, None)  # all members use the same store
     if other is None or other.store_id == host.store_id:
         return None
     return (
         f"host {host.name} keeps state in store {host.store_id}, but host {other.name} in store {other.store_id}: "
-        "hosts of one namespace need the same store (by default a file in their directory). Give this one the store of "
-        "the others, or a namespace of its own"
+        "hosts of one namespace need the same store (by default a file in their directory). Configure the same store, "
+        "or use a separate namespace"
     )
 
 
 def find_changed_store_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
-    """One line if the namespace has left its state in another store than the host's, else None. Also when no host runs:
-    actors would silently begin anew."""
+    """Return an error if the namespace's state is in a different store from the host's, otherwise None.
+
+    This applies even if there are no members, because actors would silently restart with empty state.
+    """
     last = namespace.store_id
     if not last or last.startswith(IN_MEMORY) or host.store_id in {"", last}:
         return None
     return (
         f"host {host.name} keeps state in store {host.store_id}, but namespace {name} has its state in store {last}. "
-        "Check the host's database address (by default a file in its directory). If the change is meant, stop all "
-        f"hosts with the former store, and run: callboard namespace take-store {name}"
+        "Check the host's database address (by default a file in its directory). If the change is intended, stop all "
+        f"hosts that use the old store, and run: callboard namespace take-store {name}"
     )
 
 
 def find_ownership_problem(ownership: StoreOwnership | None) -> str | None:
-    """Return why no store can have such a floor, as one line naming field and value, or None."""
+    """Return a one-line error if the ownership record is invalid, otherwise None."""
     if ownership is None:
         return None
     if len(ownership.owner) > OWNER_LENGTH_MAX:
-        return f"the owner in a store's floor has {len(ownership.owner)} characters; the limit is {OWNER_LENGTH_MAX}"
+        return f"the store's owner token has {len(ownership.owner)} characters; the limit is {OWNER_LENGTH_MAX}"
     for what, number, limit in (("fence", ownership.fence, FENCE_MAX), ("lease_ms", ownership.lease_ms, LEASE_MS_MAX)):
         if not 0 <= number <= limit:
-            return f"{what} {number} in a store's floor is not between 0 and {limit}"
+            return f"{what} {number} in the store's ownership record is not between 0 and {limit}"
     return None
 
 
 def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool = False) -> int:
-    """The generation in which a namespace takes a store that it found in generation `found`, so that the store refuses
-    all hosts of before. `own`: the generation of the namespace's fences; `owner`: the token that the store gets.
+    """Return the generation in which to claim a store, so that it rejects all earlier hosts.
 
-    A database that has failed over may have forgotten that another cluster took the store in the next generation.
-    So the namespace then skips generations. A hash of `owner` decides how many, because the other cluster may have
-    skipped some too. The two clusters can still reach the same generation by chance.
+    A database failover may have lost another cluster's claim on the next generation, so some generations are skipped.
+    Their number is a hash of `owner`, because the other cluster may have skipped some too. A chance collision remains
+    possible.
 
-    Nothing follows the last generation. So a namespace then draws one from its token, and so does each later owner of
-    the store: nobody knows any more which generations the store has seen. Only if somebody then writes one of them into
-    the store by hand, its hosts may get in again."""
+    Once generations are exhausted, this and every later owner picks one from `RANDOM_GENERATIONS`, because the store's
+    history is no longer known. Manually writing an old generation to the store could then readmit its hosts.
+
+    Args:
+        found: The generation found in the store.
+        own: The generation of the namespace's fencing tokens.
+        owner: The new owner token.
+        has_failed_over: Whether the database has failed over.
+    """
     generated = int.from_bytes(hashlib.blake2b(owner.encode(), digest_size=8).digest())
     following = max(found, own) + (FAILOVER_STEPS[generated % len(FAILOVER_STEPS)] if has_failed_over else 1)
     if following <= MAX_NEW_GENERATION and found not in RANDOM_GENERATIONS and own not in RANDOM_GENERATIONS:
@@ -109,9 +117,9 @@ def generation_after(found: int, own: int, owner: str, *, has_failed_over: bool 
 
 
 def find_ownership(namespace: HostNamespace, host: HostRecord) -> StoreOwnership | None:
-    """The floor that a member has to find in its store, or to set there, before it serves; None if there is none.
+    """Return the ownership record that must be in a member's store before it serves, or None.
 
-    `lease_ms` is the longest lease that anybody may still hold, also hosts of the cluster before.
+    Its `lease_ms` is the longest lease that any host may still hold, including the previous cluster's hosts.
     """
     owned = _find_owned_store(namespace, host)
     if owned is None or host.store_floor is None:
@@ -139,7 +147,7 @@ def find_store_owner_problem(name: str, namespace: HostNamespace, host: HostReco
         return None
     store, command = f"store {host.store_id} of host {host.name}", f"callboard namespace take-store {name}"
     if not is_foreign:
-        return f"{store} lacks this cluster's latest claim, as an old dump does. To use it as it is, run: {command}"
+        return f"{store} lacks this cluster's latest claim and may be an old dump. To use it anyway, run: {command}"
     return (
         f"{store} belongs to another placement cluster ({cluster_id!r}; this is {namespace.cluster_id!r}). Check the "
         "host's database and replica addresses. To move the store to this cluster, stop the other cluster's hosts, "
@@ -150,10 +158,16 @@ def find_store_owner_problem(name: str, namespace: HostNamespace, host: HostReco
 def claim_stores(
     state: ReplicatedState, command: CommitHostBatch, members: Mapping[str, HostMember]
 ) -> HostNamespace | CommandResult:
-    """The namespace of a batch after it has taken the stores of the hosts that come, or why it may not.
+    """Claim the stores of a batch's joining hosts.
 
-    If the namespace has to begin anew, it has no tables, and a tombstone `state.next_incarnation` that stands for the
-    hosts of the other cluster: the caller removes all members. `members`: those that stay, by the batch.
+    Args:
+        state: The state before the batch.
+        command: The batch.
+        members: The members left after the batch's removals.
+
+    Returns:
+        The updated namespace, or a rejection. If a takeover reset the namespace, it has no tables, and tombstone
+        `state.next_incarnation` represents the previous cluster's hosts. The caller must then remove all members.
     """
     namespace = state.native[command.namespace]
     if namespace.policy is not Policy.EXCLUSIVE:
@@ -180,8 +194,7 @@ def claim_stores(
 def _claim_store(
     namespace: HostNamespace, store_id: str, found: StoreOwnership, owner: str, incarnation: int
 ) -> HostNamespace:
-    """The namespace as the owner of a store. It begins anew if the store was another cluster's, or has seen higher
-    fences than the namespace gave."""
+    """Claim a store, resetting the namespace if the store had another owner or has seen higher fencing tokens."""
     settings, present = namespace.settings, (store_id, found.owner)
     owned = next((each for each in namespace.stores if (each.store_id, each.floor.owner) == present), None)
     if owned is None and (found.owner or found.fence > namespace.fence):
@@ -207,7 +220,7 @@ def _claim_store(
 
 
 def _parse_token(owner: str) -> str:
-    """The cluster's token in the owner of a floor."""
+    """Return the owner token without any failover suffix."""
     return owner.partition(FAILOVER)[0]
 
 

@@ -1,4 +1,4 @@
-"""A namespace as its hosts see it: the tables of one version with their digest, and how two tables differ."""
+"""The versioned, checksummed view of a namespace's tables that hosts install."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _PIECE = 256
 
 
 class TableError(ValueError):
-    """The delta cannot be applied: another version is installed, or the result is not what its digest says."""
+    """A delta does not match the installed version, or its result has the wrong digest."""
 
 
 @frozen
 class HostEntry:
-    """A member as all hosts see it: the address where it answers calls, and its labels, sorted."""
+    """A member's entry in the tables that all hosts receive. `labels` is sorted."""
 
     incarnation: int
     name: str
@@ -33,9 +33,12 @@ class HostEntry:
 
 @frozen
 class TableView:
-    """The tables of one version: members by incarnation (ascending), tables by actor type (sorted).
+    """A namespace's tables at one version.
 
-    Equal tables of several types may be one object; that saves work everywhere. `digest` is of all the rest.
+    Attributes:
+        hosts: The members, sorted by incarnation.
+        tables: The slot tables, sorted by actor type. Types may share a table object to save work.
+        digest: A hash of all other fields.
     """
 
     version: int
@@ -46,7 +49,7 @@ class TableView:
 
 
 def make_view(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> TableView:
-    """A view with its digest. Both mappings are taken over, sorted by key."""
+    """Build a view from sorted copies of the mappings, and compute its digest."""
     hosts, tables = dict(sorted(hosts.items())), dict(sorted(tables.items()))
     return TableView(version, slot_bits, hosts, tables, _compute_digest(version, slot_bits, hosts, tables))
 
@@ -61,12 +64,12 @@ def build_view(namespace: HostNamespace) -> TableView:
 
 
 def empty_view(slot_bits: int) -> TableView:
-    """The view before the first snapshot: version 0, nobody."""
+    """Return the view before the first snapshot: version 0, with no hosts or tables."""
     return make_view(0, slot_bits, {}, {})
 
 
 def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
-    """Ascending positions at which two equally long sequences differ; quick where they are mostly equal."""
+    """Return the indices at which two equal-length sequences differ. Fast if they are mostly equal."""
     if before is after or before == after:
         return []
     changed: list[int] = []
@@ -78,7 +81,7 @@ def changed_slots(before: Sequence[int], after: Sequence[int]) -> list[int]:
 
 
 def diff_slots(before: SlotTable, after: SlotTable) -> list[int]:
-    """Ascending slots whose owner or `since` differ."""
+    """Return the slots whose owner or `since` differs, sorted."""
     if before is after:
         return []
     moved = changed_slots(before.since, after.since)
@@ -87,7 +90,7 @@ def diff_slots(before: SlotTable, after: SlotTable) -> list[int]:
 
 
 def _compute_digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], tables: dict[str, SlotTable]) -> bytes:
-    """BLAKE2b over version, hosts and each type's table, every part with its length or in a self-delimiting form."""
+    """Hash an unambiguous encoding of the version, hosts and tables with BLAKE2b."""
     entries = [(entry.incarnation, entry.name, entry.address, entry.labels) for entry in hosts.values()]
     of_table: dict[int, bytes] = {}
     named: list[tuple[str, bytes]] = []
@@ -98,7 +101,7 @@ def _compute_digest(version: int, slot_bits: int, hosts: dict[int, HostEntry], t
             named.append((kind, of_table[id(table)]))
         content = msgspec.msgpack.encode((version, slot_bits, entries, named))
     except (OverflowError, UnicodeEncodeError) as error:
-        raise TableError(f"tables of version {version} hold what no table may hold: {error}") from None
+        raise TableError(f"tables of version {version} contain a value that cannot be encoded: {error}") from None
     return hashlib.blake2b(content, digest_size=DIGEST_BYTES).digest()
 
 

@@ -1,13 +1,11 @@
-"""Trace events: what the protocols and the replicated state do, named after the actions of the specification in tla/.
+"""Trace events for conformance checking, named after the actions in the TLA+ specification.
 
-A protocol that was given a sink calls it once for each action that it takes, with the action's name and the fields that
-make the step of the specification a definite one: who acts, arguments, and what is so afterwards. It does so at the end
-of `handle`. Most actions are effects, and are translated from these; the protocol notes the others (`_trace_step`).
-The package `harness.conformance` collects the events, projects them to single slots and has TLC decide whether the
-specification allows them. Its README.md has the table of events.
+At the end of `handle`, a protocol calls its sink once per action, with the fields that identify the step: who acted,
+the arguments and the resulting state. Most actions are derived from effects; `_trace_step` records the rest.
+`harness.conformance` projects the events onto single slots and checks them with TLC. Its README lists all events.
 
-Fields are numbers, strings and lists, so that an event is a line of JSON. Events of hosts have `incarnation`, those of
-leaders `namespace` and `epoch`; where time matters, `now_ms` is the reading of its own clock on which it acted.
+Fields are JSON-serializable. Host events include `incarnation`, and leader events include `namespace` and `epoch`.
+Where time matters, `now_ms` is the emitter's own clock reading.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ Fields = dict[str, object]
 
 
 TraceSink = Callable[[str, Fields], None]
-"""Takes the name of an action and its fields. It must not raise, and must not call the protocol."""
+"""Receives an action's name and fields. It must not raise or call back into the protocol."""
 
 Step = tuple[str, Fields]
 Effect = TypeVar("Effect")
@@ -34,10 +32,13 @@ Effect = TypeVar("Effect")
 def iter_steps(
     noted: Sequence[tuple[int, Step]], effects: Sequence[Effect], step_of: Callable[[Effect], Step | None]
 ) -> Iterator[Step]:
-    """Yield the steps of a protocol in one `handle`, in order: the steps that it noted, each after so many effects, and
-    the steps that its effects are.
+    """Yield the specification steps of one `handle` call, in order.
 
-    Fields that are iterators become lists: a protocol can note large ones at no cost if nobody traces it.
+    Args:
+        noted: Explicitly recorded steps, each with the number of effects that preceded it. Iterator fields are expanded
+            here, so large fields cost nothing when tracing is off.
+        effects: The effects of the call.
+        step_of: Maps an effect to its step, or to None.
     """
     after = 0
     for count, effect in enumerate([*effects, None]):
@@ -51,7 +52,7 @@ def iter_steps(
 
 
 def table_fields(tables: Mapping[str, SlotTable]) -> Iterator[list[object]]:
-    """Whole tables as [actor type, first slot, count, owner, since]."""
+    """Yield the tables as runs of [actor type, first slot, count, owner, since]."""
     for kind, table in tables.items():
         first = 0
         for slot in range(1, len(table.owners) + 1):
@@ -64,13 +65,12 @@ def table_fields(tables: Mapping[str, SlotTable]) -> Iterator[list[object]]:
 def trace_applied(
     sink: TraceSink, request: Request, before: ReplicatedState, after: ReplicatedState, result: CommandResult
 ) -> None:
-    """Tell the sink what one entry of the log did: called by whoever applies, on every replica alike.
+    """Emit the trace events for one applied log entry. Every replica emits the same events.
 
-    Native namespaces are compared, so their events do not depend on which command it was: `Commit` (new version;
-    Upsert, Remove and Rebalance of ExclusiveHandoff), `ApplyConfirm`, `RaiseFence` and `RemoveTombstone` with the slots
-    that changed. `StartEpoch` is a new epoch, `ConfirmRound` the confirmation of one. Of Membership are `Apply` for a
-    batch of sidecars that has not been applied before, `Expire` for a session that ended, and `Restore` for a new
-    generation.
+    Host namespace events come from comparing the states, whatever the command was: `Commit` (Upsert, Remove and
+    Rebalance in ExclusiveHandoff), `ApplyConfirm`, `RaiseFence` and `RemoveTombstone`. `StartEpoch` and `ConfirmRound`
+    trace epochs. The Membership specification uses `Apply` for a new sidecar batch, `Expire` for an expired session,
+    and `Restore` for a new generation.
     """
     common: Fields = {"index": after.applied_index, "epoch": after.epoch}
     _trace_sessions(sink, common, before, after)
@@ -101,7 +101,7 @@ def _trace_batch(
     if not isinstance(command, CommitBatch) or command.namespace not in after.namespaces:
         return
     if after.sessions.get(identity.session) is before.sessions.get(identity.session):
-        return  # a repetition, or of a session that has expired
+        return  # a duplicate request or an expired session
     asked: Fields = {
         "of_epoch": command.epoch,
         "joins": [host.name for host in command.upserts],
@@ -112,7 +112,7 @@ def _trace_batch(
 
 
 def describe_sidecar_table(namespace: SidecarNamespace) -> Fields:
-    """Version and members of a namespace of policy `barrier`."""
+    """Return a sidecar namespace's version and members as trace fields."""
     members = [[member.name, member.incarnation] for member in namespace.members.values()]
     return {"version": namespace.version.wire, "members": members}
 
@@ -153,7 +153,7 @@ def _trace_host_namespace(sink: TraceSink, common: Fields, before: HostNamespace
 
 
 def _changed_slots(before: HostNamespace, after: HostNamespace) -> list[list[object]]:
-    """As [actor type, slot, owner, since, fence, pending incarnations], for slots of which anything changed."""
+    """Return [actor type, slot, owner, since, fence, pending incarnations] for each changed slot."""
     found: list[list[object]] = []
     for kind, table in after.tables.items():
         grants, old = after.grants.get(kind), before.tables.get(kind)

@@ -1,4 +1,4 @@
-"""Versions of tables, and policies of namespaces."""
+"""Table versions and namespace policies."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ COUNTER_BITS = 32
 MAX_COUNTER = (1 << COUNTER_BITS) - 1
 MAX_GENERATION = (1 << COUNTER_BITS) - 1
 MAX_NEW_GENERATION = (1 << (COUNTER_BITS - 1)) - 1
-"""The largest generation that is begun: fences of later ones do not fit the signed 64-bit numbers of SQL."""
+"""The highest generation that may be started. Later fencing tokens would overflow a signed 64-bit SQL integer."""
 
 SLOWDOWN_AT_S = 1_900_000_000
 """March 2030. Until then a generation is the time in seconds, which would pass `MAX_NEW_GENERATION` in 2038."""
@@ -24,21 +24,22 @@ _AHEAD_MS = 10 * 365 * 24 * 3600 * 1000
 
 
 def generation_at(wall_ms: int) -> int:
-    """Return the generation of a cluster that begins at `wall_ms`, in milliseconds since 1970."""
+    """Return the generation of a cluster that starts at Unix time `wall_ms`."""
     return min(wall_ms // 1000, SLOWDOWN_AT_S + (wall_ms - SLOWDOWN_AT_S * 1000) // SLOW_GENERATION_MS)
 
 
 def generation_remaining_ms(wall_ms: int) -> int:
-    """Return the time until `generation_at` rises. A new cluster waits so long, so that its successor's is higher."""
+    """Return the time until `generation_at` increases. A new cluster waits this long so that none reuses its value."""
     length_ms = 1000 if wall_ms < SLOWDOWN_AT_S * 1000 else SLOW_GENERATION_MS
     return length_ms - wall_ms % length_ms
 
 
 def latest_generation(wall_ms: int) -> int:
-    """The latest generation that a placement cluster can be in at `wall_ms`, in milliseconds since 1970.
+    """Return the highest plausible generation at Unix time `wall_ms`.
 
-    Generations count up from 0, or from the time at which a cluster began. One that lies ten years ahead comes from
-    a wrong clock, a damaged number or an attacker: a cluster that followed it would come near the last generation."""
+    Generations count up from 0 or from a cluster's start time. One that is ten years ahead indicates a wrong clock,
+    corruption or an attack, and adopting it could exhaust the generations.
+    """
     return min(generation_at(wall_ms + _AHEAD_MS), MAX_NEW_GENERATION)
 
 
@@ -56,16 +57,20 @@ class Version:
 
     @property
     def wire(self) -> int:
-        """As one number: generation in the high 32 bits, counter in the low 32 bits."""
+        """The version as one integer, with the generation in the high 32 bits and the counter in the low 32."""
         return (self.generation << COUNTER_BITS) | self.counter
 
     @classmethod
     def from_wire(cls, number: int) -> Version:
-        """The inverse of `wire`. Raises ValueError outside 0 .. 2^64 - 1."""
+        """Return the version encoded by `wire`.
+
+        Raises:
+            ValueError: `number` is not an unsigned 64-bit integer.
+        """
         return cls(number >> COUNTER_BITS, number & MAX_COUNTER)
 
     def next(self) -> Version:
-        """The version after this one, in the same generation."""
+        """Return the version after this one, in the same generation."""
         return Version(self.generation, self.counter + 1)
 
     def __str__(self) -> str:
@@ -73,8 +78,13 @@ class Version:
 
 
 class Policy(StrEnum):
-    """How a namespace hands actors from host to host. EXCLUSIVE: two hosts never serve one actor at once. EVENTUAL:
-    hosts serve also while they reach no replica, so an actor may be active twice. BARRIER: for Dapr's sidecars."""
+    """How a namespace hands off actors between hosts.
+
+    Attributes:
+        BARRIER: Dapr's lock, update and unlock protocol, for sidecars.
+        EVENTUAL: Hosts keep serving while they cannot reach a replica, so an actor may be active on two hosts.
+        EXCLUSIVE: An actor is never served by two hosts at the same time.
+    """
 
     BARRIER = "barrier"
     EVENTUAL = "eventual"
