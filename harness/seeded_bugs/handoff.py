@@ -95,41 +95,41 @@ def one_release_is_enough(patched: pytest.MonkeyPatch) -> None:
 @bug(SINGLE)
 def change_of_holding_applied_to_any_base(patched: pytest.MonkeyPatch) -> None:
     """What a host says that it holds is applied to whatever was known before."""
-    original = KnownHost.take_in
+    original = KnownHost.apply_report
 
-    def take_in(self: KnownHost, renewal: Renewal) -> bool:
+    def apply_report(self: KnownHost, renewal: Renewal) -> bool:
         base = renewal.base_number and self.holding_number
         self.holding_number = self.holding_number or 1
         return original(self, evolve(renewal, base_number=base and self.holding_number))
 
-    patched.setattr(KnownHost, "take_in", take_in)
+    patched.setattr(KnownHost, "apply_report", apply_report)
 
 
 @bug(SHUT, SINGLE, origin="etcd #11456: a lock is granted on a dead lease")
 def tombstone_removed_immediately(patched: pytest.MonkeyPatch) -> None:
     """A removed incarnation is taken for gone at once."""
-    patched.setattr(Liveness, "wait_over_ms", lambda self, incarnation: 0)
+    patched.setattr(Liveness, "compute_lease_expiry_ms", lambda self, incarnation: 0)
 
 
 @bug(SHUT, SINGLE, origin="StarRocks #12136: fencing fails on a new leader")
 def new_leader_does_not_wait(patched: pytest.MonkeyPatch) -> None:
     """A new leader does not wait for leases that its predecessor gave."""
 
-    def wait_over_ms(self: Liveness, incarnation: int) -> int:
+    def compute_lease_expiry_ms(self: Liveness, incarnation: int) -> int:
         answered_ms = self.hosts[incarnation].answered_ms
         return 0 if answered_ms is None else answered_ms + self.namespace.settings.wait_ms()
 
-    patched.setattr(Liveness, "wait_over_ms", wait_over_ms)
+    patched.setattr(Liveness, "compute_lease_expiry_ms", compute_lease_expiry_ms)
 
 
 @bug(SHUT, SINGLE)
 def reply_not_stamped(patched: pytest.MonkeyPatch) -> None:
     """The wait is counted from the beginning of the epoch, not from the last answer."""
 
-    def wait_over_ms(self: Liveness, incarnation: int) -> int:
+    def compute_lease_expiry_ms(self: Liveness, incarnation: int) -> int:
         return self.started_ms + self.namespace.settings.wait_ms()
 
-    patched.setattr(Liveness, "wait_over_ms", wait_over_ms)
+    patched.setattr(Liveness, "compute_lease_expiry_ms", compute_lease_expiry_ms)
 
 
 @bug(SHUT, SINGLE)
@@ -171,7 +171,7 @@ def removed_host_answered(patched: pytest.MonkeyPatch) -> None:
         reply(self, check_id)
         self.namespace = namespace
 
-    def wait_over_ms(self: Liveness, incarnation: int) -> int:
+    def compute_lease_expiry_ms(self: Liveness, incarnation: int) -> int:
         alive.append(self)
         return stamped.setdefault((id(self), incarnation), wait(self, incarnation))
 
@@ -179,13 +179,13 @@ def removed_host_answered(patched: pytest.MonkeyPatch) -> None:
         if self._liveness.is_member(known.incarnation):
             send(self, known, stream_id, path)
 
-    original, wait, send = LeaderProtocol._follow_members, Liveness.wait_over_ms, LeaderProtocol._send_tables
+    original, wait, send = LeaderProtocol._follow_members, Liveness.compute_lease_expiry_ms, LeaderProtocol._send_tables
     reply = LeaderProtocol._on_quorum_confirmed
     members: dict[str, HostMember] = {}  # also those that were removed
     stamped: dict[tuple[int, int], int] = {}
     alive: list[Liveness] = []  # so that no id is used twice
     patched.setattr(LeaderProtocol, "_follow_members", follow_members)
-    patched.setattr(Liveness, "wait_over_ms", wait_over_ms)
+    patched.setattr(Liveness, "compute_lease_expiry_ms", compute_lease_expiry_ms)
     patched.setattr(LeaderProtocol, "_send_tables", send_tables)
     patched.setattr(LeaderProtocol, "_on_quorum_confirmed", on_quorum_confirmed)
 
@@ -491,14 +491,14 @@ def leases_have_no_end(patched: pytest.MonkeyPatch) -> None:
 @bug(needs=Scope.PROCESSES)
 def hosts_end_when_removed(patched: pytest.MonkeyPatch) -> None:
     """A host that learns of its removal ends its process, in order and without a log line."""
-    original = HostProtocol._take_in
+    original = HostProtocol._on_event
 
-    def take_in(self: HostProtocol, event: Any, now_ms: int) -> None:
+    def on_event(self: HostProtocol, event: Any, now_ms: int) -> None:
         original(self, event, now_ms)
         if isinstance(event, GoneReceived):
             os.kill(os.getpid(), signal.SIGTERM)
 
-    patched.setattr(HostProtocol, "_take_in", take_in)
+    patched.setattr(HostProtocol, "_on_event", on_event)
 
 
 @bug(
@@ -508,7 +508,7 @@ def hosts_end_when_removed(patched: pytest.MonkeyPatch) -> None:
 )
 def leaving_is_said_once(patched: pytest.MonkeyPatch) -> None:
     """A new leader does not learn from relays that a host leaves."""
-    patched.setattr(leader, "only_adds", lambda _known, _said: False)
+    patched.setattr(leader, "only_sets_leaving", lambda _known, _said: False)
 
 
 @bug("Convergence", needs=Scope.CLUSTER)

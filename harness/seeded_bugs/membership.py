@@ -62,7 +62,7 @@ def operators_are_forgotten(patch: pytest.MonkeyPatch) -> None:
 @bug("ApplyOnce")
 def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
     """Another request under the id of an earlier one gets that one's answer, although nothing was done for it."""
-    original = membership._execute_asked
+    original = membership._execute_deduplicated
 
     def execute_asked(state: ReplicatedState, request: Any) -> tuple[ReplicatedState, CommandResult]:
         known = (
@@ -70,7 +70,7 @@ def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
         )
         return original(state, request) if known is None else (state, known.answer)
 
-    patch.setattr(membership, "_execute_asked", execute_asked)
+    patch.setattr(membership, "_execute_deduplicated", execute_asked)
 
 
 @bug("GenerationExact")

@@ -267,7 +267,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "delete", "lamps"), 0, "deleted before", "adopts the state store"),
     (("namespace", "delete", "carts"), 1, "", "namespace carts still has 2 members"),
     (("namespace", "delete", "shpo"), 1, "", "no namespace shpo"),
-    (("namespace", "take-store", "shpo"), 1, "", "no native namespace shpo"),
+    (("namespace", "take-store", "shpo"), 1, "", "no host namespace shpo"),
     (("cordon", "h1", "--namespace=shpo"), 1, "", "NOT_FOUND: no namespace shpo"),
     (("namespace", "create", "n" * 300), 1, "", "name has 300 characters; the limit is 255"),
     (("namespace", "create", "n", "--request-id", "x" * 65), 1, "", "request_id has 65 characters; the limit is 64"),

@@ -68,7 +68,7 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
         reply.health.data_dir = "data"
         for other in sorted(set("12345") - {own}):
             empty = next((each for each in (own, other) if each in lost), None)
-            problem = f"replica r{empty} comes with directory {directory!r}: its disk was lost or exchanged"
+            problem = f"replica r{empty} has directory {directory!r}: its disk was lost or swapped"
             peer = reply.health.peers.add(replica_id=f"r{other}", connected=not empty and other != down)
             if empty:
                 peer.last_error, peer.changed_replica = problem, f"r{empty}"
@@ -98,7 +98,7 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
         reply.non_voting = own == "r3"
         reply.health.data_dir, reply.health.never_met[:] = own, ["r2"] * (own == "r1")
         for other in sorted({"r1", "r2", "r3"} - {own}):
-            problem = "replica r1 comes with directory 'x': its disk was lost or exchanged" * ("r1" in (own, other))
+            problem = "replica r1 has directory 'x': its disk was lost or swapped" * ("r1" in (own, other))
             reply.health.peers.add(
                 replica_id=other,
                 connected=not problem,

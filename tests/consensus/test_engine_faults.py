@@ -541,7 +541,7 @@ async def test_a_leader_that_contradicts_what_is_committed_stops_the_replica() -
         lie = codec.Append(1, term, index, index - 1, view.log[-2][2], [(b"\x00other", index, term)])
         cluster.hear(follower, leader, lie)
         await eventually(lambda: follower in cluster.failures, "the replica stops")
-        assert "lost what it had acknowledged" in str(cluster.failures.pop(follower))
+        assert "lost acknowledged entries" in str(cluster.failures.pop(follower))
         assert cluster.state_machines[follower].commands == [b"x"]
 
 

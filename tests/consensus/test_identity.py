@@ -60,15 +60,15 @@ def test_a_late_replica_cannot_form_a_second_group_with_an_empty_one() -> None:
 @pytest.mark.parametrize(
     ("field", "value", "reason"),
     [
-        ("protocol", "http", "not ours"),
-        ("version", 1, "not ours"),
+        ("protocol", "http", "not supported"),
+        ("version", 1, "not supported"),
         ("replica_id", "d", "not a peer"),
         ("replica_id", "a", "not a peer"),
-        ("replicas", ["a", "b", "d"], "knows the group"),
+        ("replicas", ["a", "b", "d"], "configured with group"),
         ("peer_set", 2, "has peer set 2"),
         ("cluster_id", "0" * 32, "is not"),
         ("membership", "0" * 32, "disagrees"),
-        ("directory_id", "0" * 32, "lost or exchanged"),
+        ("directory_id", "0" * 32, "lost or swapped"),
     ],
 )
 def test_unknown_peers_are_rejected(field: str, value: object, reason: str) -> None:
@@ -112,7 +112,7 @@ def test_an_identity_that_forgot_the_group_is_rejected_next_to_a_used_journal() 
     fresh("a", disk)
     journal.add(b"\x00x", 2, 1)
     journal.sync()
-    with pytest.raises(EngineStartError, match="never met"):
+    with pytest.raises(EngineStartError, match="never formed"):
         fresh("a", disk)
 
 

@@ -219,14 +219,14 @@ async def test_a_silent_link_is_closed(plain: Group) -> None:
     caller = await plain.accepted()
     assert await caller.is_cut_off()
     await eventually(lambda: a.events.down == ["b"], "the link is gone")
-    assert "nothing was heard" in a.links.problems["b"].text
+    assert "no data received" in a.links.problems["b"].text
 
 
 async def test_the_callee_reports_its_rejection_reason(plain: Group) -> None:
     await plain.start("a")
     plain.directories["b"] = Directory.open(SimDisk(), "b", ("a", "c"))
     b = await plain.start("b")
-    await eventually(lambda: "lost or exchanged" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason")
+    await eventually(lambda: "lost or swapped" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason")
     assert b.events.up == []
 
 
@@ -242,7 +242,7 @@ async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> N
     peers = (Peer("a", "127.0.0.1", other.sockets[0].getsockname()[1]), Peer("c", "127.0.0.1", 1))
     b = await plain.start("b", lambda options: evolve(options, peers=peers, reconnect_ms=60_000))
     await eventually(
-        lambda: "another program than callboard" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason"
+        lambda: "not a callboard replica" in b.links.problems.get("a", LinkFailure()).text, "b knows the reason"
     )
     other.close()
 

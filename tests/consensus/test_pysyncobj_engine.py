@@ -27,7 +27,7 @@ def options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
 @pytest.mark.parametrize(
     ("peer_ids", "reason"),
     [
-        (("r2",), "a group has 1, 3 or 5 replicas, not 2"),
+        (("r2",), "a group must have 1, 3 or 5 replicas, not 2"),
         (("r2", "r3", "r4"), "not 4"),
         (("r2", "r1"), "occurs twice"),
         (("r2", "r 3"), "'r 3' must be"),
@@ -62,7 +62,7 @@ async def test_damage_is_reported_with_its_directory_and_frees_the_lock(tmp_path
     good = journal.read_bytes()
     journal.write_bytes(good[:30] + b"!" + good[31:])
     for _ in range(2):
-        with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .* names the remedy .*/r1\]$"):
+        with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .* to recover, see .*/r1\]$"):
             await PysyncobjEngine(options(tmp_path), ListMachine()).start()
     journal.unlink()
     with pytest.raises(EngineStartError, match="the journal is missing"):

@@ -51,7 +51,7 @@ async def test_a_lost_directory_is_replaced_and_nothing_is_lost(live: bool) -> N
         cluster.group.lose_disk(lost)
         await cluster.start(lost)
         await asyncio.sleep(1)
-        assert any("lost or exchanged" in text for name in cluster.replica_ids for text in problems(cluster, name))
+        assert any("lost or swapped" in text for name in cluster.replica_ids for text in problems(cluster, name))
         assert not cluster.engines[lost].status().peers_connected
         await cluster.kill(lost)
 
@@ -166,14 +166,14 @@ async def test_the_others_reject_a_second_directory_of_one_ticket_even_after_the
         await start_empty()
         assert details(cluster, "r3")["role_in_group"] == "full member"
         repeated = replace.decode_ticket(cluster.engine("r1").propose_replacement("r3").present)
-        with pytest.raises(EngineStartError, match="r3 has had a directory of this ticket"):
+        with pytest.raises(EngineStartError, match="already created a directory: start r3"):
             replace.create_directory(tmp_path, repeated)
         for name in cluster.replica_ids:
             await cluster.kill(name)
         for name in ("r1", "r2"):
             await cluster.start(name)
         await start_empty()
-        assert ["lost or exchanged" in text for text in problems(cluster, "r3")] == [True, True]
+        assert ["lost or swapped" in text for text in problems(cluster, "r3")] == [True, True]
         assert not cluster.engines["r3"].status().peers_connected
 
         await cluster.kill("r3")
@@ -212,7 +212,7 @@ async def test_rejections_change_nothing() -> None:
         for wrong, reason in (
             (changed(ticket, cluster_id="0" * 32), "for cluster"),
             (changed(ticket, peer_set=5), "leads to peer set 5"),
-            (changed(ticket, directories={**ticket.directories, "r3": "0" * 32}), "other directories"),
+            (changed(ticket, directories={**ticket.directories, "r3": "0" * 32}), "directories do not match"),
             (changed(ticket, replica_id="r1"), "which the ticket replaces"),
         ):
             with pytest.raises(EngineStartError, match=reason):
@@ -230,7 +230,7 @@ def test_a_directory_in_use_or_elsewhere_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(EngineStartError, match="used by another process"):
         replace.make_ticket(tmp_path / "r1", "r2")
     unlock()
-    with pytest.raises(EngineStartError, match="not the data directory"):
+    with pytest.raises(EngineStartError, match="not a data directory"):
         replace.make_ticket(tmp_path / "nowhere", "r1")
 
 

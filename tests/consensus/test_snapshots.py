@@ -44,7 +44,7 @@ def test_a_missing_damaged_or_wrong_file_stops_the_start() -> None:
     with pytest.raises(OSError, match="snapshot-42-4 is damaged"):
         store.read(BASE)  # as for a follower
     store.save(Base(43, 4), snapshots.encode(SNAPSHOT))
-    with pytest.raises(EngineStartError, match="another snapshot"):
+    with pytest.raises(EngineStartError, match="wrong snapshot"):
         store.load(Base(43, 4))
 
 

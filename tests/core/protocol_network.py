@@ -420,7 +420,7 @@ class ProtocolNetwork:
             case CloseStream(_, status, text):
                 # Walks lose hellos and welcomes, which no stream does. A host that missed the welcome of a later leader
                 # may report that leader's table to a deposed one.
-                missed_hello = text.endswith(" came before the hello")
+                missed_hello = text.endswith(" before the hello")
                 missed_welcome = leader_epoch is not self.leader_epoch and " is above the newest, " in text
                 if status != "ABORTED" and not missed_hello and not missed_welcome:
                     raise PropertyViolation("Convergence", f"{path.process.name} did nothing wrong: {status}: {text}")

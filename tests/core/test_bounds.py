@@ -33,7 +33,7 @@ from callboard.core.state.records import CommandResult, LeaderService, Replicate
 from callboard.core.state.sidecar_membership import find_sidecar_problem
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_membership import find_host_problem
-from callboard.core.state.slot_records import FORMER_LIFE, HostMark, HostRecord
+from callboard.core.state.slot_records import EARLIER_HOSTS, HostMark, HostRecord
 from callboard.core.state.versions import MAX_GENERATION, Policy
 from tests.core.log_driver import Log, python_host, sidecar, two_namespaces
 
@@ -72,7 +72,7 @@ def test_sidecar_host_limits(good: SidecarRecord, bad: SidecarRecord, words: str
         (python_host(address="a"), python_host(address=""), "host address must"),
         (python_host(process="p" * NAME_MAX), python_host(process="p" * (NAME_MAX + 1)), "host process token must"),
         (python_host(process="p"), python_host(process=""), "host process token must"),
-        (python_host(), python_host(name=FORMER_LIFE), "is reserved"),
+        (python_host(), python_host(name=EARLIER_HOSTS), "is reserved"),
         (python_host(), python_host(actor_types=()), "has no actor types"),
         (
             python_host(actor_types=kinds(1000)),
@@ -171,7 +171,7 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
     incarnation = log.state.native["shop"].members["h"].incarnation
     log.add(CommitHostBatch(1, "shop", (), (Removal("h", incarnation),)))
-    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "waits for the leases")
+    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "leases to expire")
     version = log.state.native["shop"].version
     fence = log.state.native["shop"].fence
     assert fence > 0
@@ -262,7 +262,7 @@ def test_only_an_empty_cluster_is_restored() -> None:
 def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup(backup_epoch: int, epoch: int) -> None:
     log = Log()
     log.state = evolve(empty(), awaiting="two", arrived=(b"a part of another group's state",))
-    log.rejected(CompleteRestore("backup"), ResultCode.CONFLICT, "never began: no backup did")
+    log.rejected(CompleteRestore("backup"), ResultCode.CONFLICT, "this cluster has no backup")
     for step in (BeginRestore("backup", 8, backup_epoch, 20), CompleteRestore("backup")):
         assert [log.add(step), log.add(step)] == [
             CommandResult(ResultCode.OK, 8),
@@ -270,7 +270,7 @@ def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup
         ]
         assert (log.state.epoch, log.state.epoch_holder, log.state.awaiting, log.state.arrived) == (epoch, "", "", ())
         log.rejected(BeginRestore("other", 9, 0, 1), ResultCode.CONFLICT, "this one has backup backup")
-        log.rejected(CompleteRestore("other"), ResultCode.CONFLICT, "never began: backup backup did")
+        log.rejected(CompleteRestore("other"), ResultCode.CONFLICT, "this cluster has backup backup")
         epoch = log.add(StartEpoch("r1", "n2")).number + 1
 
 

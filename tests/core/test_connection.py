@@ -392,11 +392,11 @@ def test_a_host_rejected_by_every_replica_stops() -> None:
             driver.dial()
             driver.end("no such namespace", is_rejection=is_rejection)
             assert driver.connection.over is None
-    assert driver.connection.is_unwelcome
+    assert driver.connection.has_tried_all_replicas
     assert driver.connection.is_rejected
     driver.dial()
     driver.end("no such namespace", is_rejection=True)
-    text = "no such namespace (answer of replica r3:1)"
+    text = "no such namespace (response from replica r3:1)"
     assert driver.effects == [Stopped(text)]
     assert driver.connection.has_left
     assert driver.connection.next_deadline_ms() is None
@@ -406,7 +406,7 @@ def test_a_member_continues_even_if_every_replica_rejects_it() -> None:
     driver = Driver()
     driver.join()
     driver.end()
-    assert not driver.connection.is_unwelcome
+    assert not driver.connection.has_tried_all_replicas
     assert not driver.connection.is_rejected
     for _ in range(5):
         driver.dial()

@@ -31,7 +31,7 @@ from callboard.core.hosts.host_events import (
     Stopped,
     TableInstalled,
     TableReceived,
-    TurnsOf,
+    TurnScope,
 )
 from callboard.core.hosts.messages import NO_INCARNATION, Deregistration, HeldSpan, SlotRun, TableRequest
 from callboard.core.hosts.tables import diff
@@ -257,7 +257,7 @@ def test_a_turn_that_resists_its_cancellation_costs_its_host_one_slot() -> None:
     assert not driver.of(CancelTurns)
     assert driver.protocol.next_deadline_ms() == cancel_ms
     driver.run_until(cancel_ms)
-    assert driver.of(CancelTurns) == [CancelTurns((SlotRun("cart", 0, 1),), shuts_ms, TurnsOf.DRAINING)]
+    assert driver.of(CancelTurns) == [CancelTurns((SlotRun("cart", 0, 1),), shuts_ms, TurnScope.DRAINING)]
     driver.run_until(shuts_ms - 1)
     assert not driver.of(CancelTurns)
     assert driver.protocol.passes_lease_check(grant, driver.now_ms)
@@ -437,7 +437,7 @@ def not_in_table(driver: Driver) -> None:
     assert not driver.of(TableInstalled)
 
 
-NOT_IN_TABLE = f"table of version 5 does not have incarnation {ME}"
+NOT_IN_TABLE = f"table version 5 does not include incarnation {ME}"
 
 
 @pytest.mark.parametrize(

@@ -214,7 +214,7 @@ def test_a_host_that_does_not_release_slots_is_removed_as_overdue() -> None:
     (batch,) = driver.proposed(CommitHostBatch)
     assert (batch.removals, batch.reason) == (
         (Removal("a", first, Cause.OVERDUE),),
-        "a is overdue with releasing slots",
+        "a did not release its slots in time",
     )
     checks = len(driver.checks)
     driver.now_ms += TICK_MS
@@ -343,7 +343,7 @@ def test_a_leader_stall_restarts_the_silence_timeout() -> None:
     """Messages that hosts sent meanwhile may still wait to be read."""
     driver, _ = one_host()
     woke_ms = driver.now_ms + 3 * TIMEOUT_MS
-    driver.protocol.was_late(woke_ms)
+    driver.protocol.on_stall(woke_ms)
     driver.at(woke_ms)
     assert driver.protocol.next_deadline_ms() == woke_ms + TIMEOUT_MS
     driver.at(woke_ms + TIMEOUT_MS - 1)
@@ -396,7 +396,7 @@ def test_overdue_hosts_are_removed_oldest_first() -> None:
 def test_a_leader_stall_restarts_the_overdue_timeout() -> None:
     driver, (first, *_) = two_overdue()
     woke_ms = driver.now_ms
-    driver.protocol.was_late(woke_ms)
+    driver.protocol.on_stall(woke_ms)
     driver.at(woke_ms + TIMEOUT_MS - 1)
     assert not driver.proposed(CommitHostBatch)
     driver.at(woke_ms + TIMEOUT_MS)

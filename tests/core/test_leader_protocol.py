@@ -193,7 +193,7 @@ def test_a_leader_stays_silent_if_the_host_knows_a_newer_epoch() -> None:
     for incarnation, version in ((1, 1 << 40), (7, 1)):
         driver, _ = one_host()
         driver.event(RenewalReceived(1, Renewal(1, incarnation, 1, driver.protocol.epoch + 1, version)))
-        assert driver.effects == [CloseStream(1, "ABORTED", "a leader of epoch 2 has followed the one of epoch 1")]
+        assert driver.effects == [CloseStream(1, "ABORTED", "leader epoch 1 was superseded by epoch 2")]
         assert len(driver.protocol._streams) == 0
 
 
@@ -374,9 +374,9 @@ def test_no_renewal_is_answered_after_a_deregistration_or_a_removal(policy: Poli
 def test_the_leader_knows_what_a_host_holds_from_a_full_report_until_a_renewal_is_lost_or_the_stream_changes() -> None:
     known = KnownHost(7, "a", "p1", ("cart",), heard_ms=0)
     for number, base, is_news, is_known in ((1, 0, True, True), (2, 1, False, True), (4, 3, False, False)):
-        assert known.take_in(Renewal(number, 7, 1, 1, version=0, base_number=base)) is is_news
+        assert known.apply_report(Renewal(number, 7, 1, 1, version=0, base_number=base)) is is_news
         assert known.holding_known is is_known
-    known.take_in(Renewal(5, 7, 1, 1, version=0))
+    known.apply_report(Renewal(5, 7, 1, 1, version=0))
     known.on_connected(stream_id=2, connection=2)
     assert not known.holding_known
 

@@ -9,7 +9,7 @@ from attrs import evolve
 from callboard.core.hosts.leader_events import RenewalReceived, StateChanged
 from callboard.core.hosts.leases import overdue_after_ms
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors
-from callboard.core.hosts.views import THE_LEADER, Giver, LeaseState, PendingHandoff
+from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff, PreviousOwner
 from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.slot_records import SlotGrants, SlotTable, StoreOwnership
 from tests.core.leader_driver import NAME, SETTINGS, SLOT_BITS, START_MS, all_held, moved, one_host, record, two_hosts
@@ -28,7 +28,7 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     now_ms = driver.now_ms + 30
     found = driver.protocol.views.list_handoffs(now_ms)
     assert sum(each.count for each in found) == SLOTS // 2
-    giver = Giver(first, "a", "not heard", heard_ms + TIMEOUT_MS - now_ms)
+    giver = PreviousOwner(first, "a", "not heard", heard_ms + TIMEOUT_MS - now_ms)
     assert {each.givers for each in found} == {(giver,)}
     assert {(each.owner, each.since, each.waited_ms) for each in found} == {(second, since, now_ms - waited_from_ms)}
     assert driver.protocol.views.list_handoffs(waited_from_ms - 1)[0].waited_ms == 0
@@ -36,12 +36,12 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     driver.now_ms += 50
     driver.renew(1, first, 2, base=1)
     draining = driver.protocol.views.list_handoffs(driver.now_ms + 10)
-    assert draining[0].givers == (Giver(first, "a", "draining", OVERDUE_MS - 10),)
+    assert draining[0].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS - 10),)
     overdue = driver.protocol.views.list_handoffs(driver.now_ms + OVERDUE_MS)
-    assert overdue[0].givers == (Giver(first, "a", "overdue", None),)
+    assert overdue[0].givers == (PreviousOwner(first, "a", "overdue", None),)
     driver.renew(1, first, 3, taken=all_held(driver, first))
     released = driver.protocol.views.list_handoffs(driver.now_ms)
-    assert released[0].givers == (Giver(first, "a", "released", 0),)
+    assert released[0].givers == (PreviousOwner(first, "a", "released", 0),)
     assert isinstance(released[0], PendingHandoff)
     whole = [slot for each in found for slot in range(each.first, each.first + each.count)]
     assert whole == moved(driver)
@@ -56,7 +56,7 @@ def test_operators_see_how_long_slots_wait_for_the_lease_of_a_removed_host() -> 
     driver.remove(first)
     for now_ms, remaining_ms in ((over_ms - 5, 5), (over_ms + 5, 0)):
         found = driver.protocol.views.list_handoffs(now_ms)
-        assert {each.givers for each in found} == {(Giver(first, "a", "removed", remaining_ms),)}
+        assert {each.givers for each in found} == {(PreviousOwner(first, "a", "removed", remaining_ms),)}
 
 
 def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:
@@ -72,7 +72,7 @@ def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:
     found = driver.protocol.views.list_handoffs(driver.now_ms)
     names = [(each.first, each.count, each.since, [giver.name for giver in each.givers]) for each in found]
     assert names == [(0, 2, 5, ["a"]), (2, 3, 5, ["b"]), (5, 1, 5, ["a", "b"]), (7, 1, 6, [""]), (9, 1, 1, [""])]
-    assert found[-1].givers == (Giver(77, "", "not heard", None),)
+    assert found[-1].givers == (PreviousOwner(77, "", "not heard", None),)
 
 
 def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_released() -> None:
@@ -85,11 +85,11 @@ def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_relea
     renewal = Renewal(number=2, incarnation=first, connection=1, epoch=1, version=version, taken=taken, retained=busy)
     driver.event(RenewalReceived(1, renewal))
     found = {each.first: each for each in driver.protocol.views.list_handoffs(driver.now_ms)}
-    assert found[held].givers == (Giver(first, "a", "draining", OVERDUE_MS),)
+    assert found[held].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS),)
     assert not found[held].is_served
-    assert found[released[0]].givers == (Giver(first, "a", "finishes turns", None, ("ada", "bob")),)
+    assert found[released[0]].givers == (PreviousOwner(first, "a", "finishing turns", None, ("ada", "bob")),)
     served = found[released[0]]
-    for other, is_served in ((Giver(8, "c", "released", 0), True), (found[held].givers[0], False)):
+    for other, is_served in ((PreviousOwner(8, "c", "released", 0), True), (found[held].givers[0], False)):
         assert evolve(served, givers=(*served.givers, other)).is_served is is_served
 
 

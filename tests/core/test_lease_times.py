@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from attrs import evolve
 
-from callboard.core.hosts.leases import renew_every_ms, sign_of_life_ms, watch_timeout_ms
+from callboard.core.hosts.leases import renew_every_ms, watch_heartbeat_ms, watch_timeout_ms
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 
@@ -26,6 +26,6 @@ def test_renewal_interval() -> None:
 def test_router_heartbeats_match_the_renewal_interval_with_a_two_second_minimum() -> None:
     quick = HandoffSettings(lease_ms=2000, drain_ms=200, margin_ms=100, tick_ms=100)
     slow = HandoffSettings(lease_ms=86_400_000, drain_ms=200, margin_ms=100, tick_ms=100, failure_timeout_ms=10**8)
-    assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == sign_of_life_ms(Policy.EXCLUSIVE, quick)
-    assert sign_of_life_ms(Policy.EXCLUSIVE, slow) == renew_every_ms(Policy.EXCLUSIVE, slow) > 2000
+    assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == watch_heartbeat_ms(Policy.EXCLUSIVE, quick)
+    assert watch_heartbeat_ms(Policy.EXCLUSIVE, slow) == renew_every_ms(Policy.EXCLUSIVE, slow) > 2000
     assert watch_timeout_ms(Policy.EXCLUSIVE, quick) == 3 * 2000 + 1000

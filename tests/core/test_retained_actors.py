@@ -23,8 +23,8 @@ from callboard.core.hosts.host_events import (
     SendHello,
     StopAdmitting,
     Stopped,
+    TurnScope,
     TurnsLeft,
-    TurnsOf,
 )
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors, SlotRun
 from callboard.core.state.versions import Policy
@@ -137,7 +137,7 @@ def test_turns_that_may_not_be_retained_are_cancelled_after_the_drain_time(why: 
     driver.event(TurnsLeft(grant, ("ada",)))
     assert not driver.protocol.retains(grant)
     driver.run_until(CANCEL_DRAINING_MS)
-    assert driver.of(CancelTurns)[0] == CancelTurns(SLOT_0, OVERDUE_MS, TurnsOf.DRAINING)
+    assert driver.of(CancelTurns)[0] == CancelTurns(SLOT_0, OVERDUE_MS, TurnScope.DRAINING)
 
 
 def test_an_operator_may_cancel_the_turn_of_a_retained_actor() -> None:

@@ -24,7 +24,7 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_assignment import Candidate, assign, empty_table
-from callboard.core.state.slot_records import FORMER_LIFE, HostMark, SlotGrants, slot_of
+from callboard.core.state.slot_records import EARLIER_HOSTS, HostMark, SlotGrants, slot_of
 from callboard.core.state.versions import Policy
 from spec.model.exclusive import Server
 from tests.core.leader_driver import record
@@ -91,7 +91,7 @@ def test_a_late_removal_removes_no_other_incarnation() -> None:
     assert log.add(late).code is ResultCode.UNCHANGED
 
 
-@pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [FORMER_LIFE]), (Policy.EVENTUAL, [])])
+@pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [EARLIER_HOSTS]), (Policy.EVENTUAL, [])])
 def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
     policy: Policy, waits_for: list[str]
 ) -> None:

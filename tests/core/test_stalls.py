@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from attrs import define, evolve, field
 
-from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, HostEffect, StopAdmitting, TurnsOf
+from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, HostEffect, StopAdmitting, TurnScope
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs.handoff import BUGS
@@ -39,7 +39,7 @@ class StallingNetwork(ProtocolNetwork):
         match effect:
             case StopAdmitting(spans):
                 self._note(process, slots_of(*spans))
-            case CancelTurns(spans, _, TurnsOf.DRAINING):
+            case CancelTurns(spans, _, TurnScope.DRAINING):
                 self._had(process, slots_of(*spans), TIMES.drain_ms)
                 self._note(process, slots_of(*spans))
                 self.cancelled += 1

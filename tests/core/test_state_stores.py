@@ -22,7 +22,7 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.records import ResultCode
-from callboard.core.state.slot_records import FORMER_LIFE, LEASE_MS_MAX, HostRecord, OwnedStore, StoreOwnership
+from callboard.core.state.slot_records import EARLIER_HOSTS, LEASE_MS_MAX, HostRecord, OwnedStore, StoreOwnership
 from callboard.core.state.store_owners import (
     FAILOVER,
     FENCE_MAX,
@@ -79,7 +79,7 @@ def test_a_recreated_namespace_takes_its_store_automatically() -> None:
     log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4))
     assert log.batch(host("a", found)).code is ResultCode.OK
     assert ours(log).fence > found.fence
-    log.rejected(CommitHostBatch(1, "shop", (host("b", NONE),)), ResultCode.CONFLICT, "as an old dump does")
+    log.rejected(CommitHostBatch(1, "shop", (host("b", NONE),)), ResultCode.CONFLICT, "may be an old dump")
 
 
 def test_a_new_store_is_taken_without_a_wait() -> None:
@@ -101,7 +101,7 @@ def test_a_store_of_another_cluster_is_taken_over_once(found: StoreOwnership) ->
     grants = log.namespace.grants["cart"]
     assert min(grants.fences) > ours(log).fence
     ((number, tombstone),) = log.namespace.tombstones.items()
-    assert (tombstone.name, tombstone.lease_ms) == (FORMER_LIFE, max(found.lease_ms, log.namespace.settings.lease_ms))
+    assert (tombstone.name, tombstone.lease_ms) == (EARLIER_HOSTS, max(found.lease_ms, log.namespace.settings.lease_ms))
     assert grants.pending == dict.fromkeys(range(16), (number,)), "every slot waits for the hosts of the other cluster"
     ownership = ours(log)
     assert log.batch(host("c", found)).code is ResultCode.OK, "nobody has set the floor yet"
@@ -124,7 +124,7 @@ def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> Non
 
     log.batch(host("d", evolve(OTHER, owner=""), "three"), removed="c")
     assert log.batch(host("e", one, "one"), removed="d").code is ResultCode.OK
-    assert [each.name for each in log.namespace.tombstones.values()].count(FORMER_LIFE) == 1, "of store three"
+    assert [each.name for each in log.namespace.tombstones.values()].count(EARLIER_HOSTS) == 1, "of store three"
     assert ours(log, "one").fence == ours(log, "three").fence == 8 << 32, "the hosts have fences of this generation"
     assert ours(log, "one").owner != one.owner
     assert min(log.namespace.grants["cart"].fences) > 8 << 32
@@ -136,7 +136,7 @@ def test_a_store_stays_foreign_until_its_ownership_record_is_raised() -> None:
     log.batch(host("a", OTHER, "one"))
     log.batch(host("b", NONE, "two"), removed="a")
     log.batch(host("c", OTHER, "one"), removed="b")
-    assert [each.name for each in log.namespace.tombstones.values()].count(FORMER_LIFE) == 2
+    assert [each.name for each in log.namespace.tombstones.values()].count(EARLIER_HOSTS) == 2
     assert ours(log, "one").fence == 9 << 32
 
 
@@ -179,7 +179,7 @@ def test_members_without_that_store_restart_with_the_namespace(reason: str) -> N
     assert list(log.namespace.members) == ["b"]
     taken = "store db was another cluster's"
     reasons = {each.name: each.reason for each in log.namespace.tombstones.values()}
-    assert reasons == {"a": reason or taken, "old": reason or taken, FORMER_LIFE: taken}
+    assert reasons == {"a": reason or taken, "old": reason or taken, EARLIER_HOSTS: taken}
     assert log.namespace.version == before.version.next()
     assert min(log.namespace.grants["cart"].fences) > 1 << 32
 
@@ -211,11 +211,14 @@ def test_only_hosts_that_support_ownership_records_are_told_to_write_one() -> No
 @pytest.mark.parametrize(
     ("ownership", "text"),
     [
-        (StoreOwnership("o", -1), "fence -1 in a store's floor is not between 0 and 9223372036854775807"),
-        (StoreOwnership("o", 1 << 63), "fence 9223372036854775808 in a store's floor is not between"),
-        (StoreOwnership("o" * 256), "the owner in a store's floor has 256 characters; the limit is 255"),
-        (StoreOwnership("o", 1, -5), "lease_ms -5 in a store's floor is not between 0 and 86400000"),
-        (StoreOwnership("o", 1, 86_400_001), "lease_ms 86400001 in a store's floor is not between 0 and 86400000"),
+        (StoreOwnership("o", -1), "fence -1 in the store's ownership record is not between 0 and 9223372036854775807"),
+        (StoreOwnership("o", 1 << 63), "fence 9223372036854775808 in the store's ownership record is not between"),
+        (StoreOwnership("o" * 256), "the store's owner token has 256 characters; the limit is 255"),
+        (StoreOwnership("o", 1, -5), "lease_ms -5 in the store's ownership record is not between 0 and 86400000"),
+        (
+            StoreOwnership("o", 1, 86_400_001),
+            "lease_ms 86400001 in the store's ownership record is not between 0 and 86400000",
+        ),
     ],
 )
 def test_ownership_records_are_bounded(ownership: StoreOwnership, text: str) -> None:
@@ -357,16 +360,16 @@ def test_the_leader_names_both_stores_unless_it_is_for_development(may_change: b
         driver.check_quorum()
     text = (
         "host a keeps state in store file, but namespace shop has its state in store db. Check the host's database "
-        "address (by default a file in its directory). If the change is meant, stop all hosts with the former store, "
-        "and run: callboard namespace take-store shop"
+        "address (by default a file in its directory). If the change is intended, stop all hosts that use the old "
+        "store, and run: callboard namespace take-store shop"
     )
     assert driver.of(CloseStream) == ([] if may_change else [CloseStream(2, "FAILED_PRECONDITION", text)])
 
 
 REJECTION = (
     "host b keeps state in store file-2, but host a in store file-1: "
-    "hosts of one namespace need the same store (by default a file in their directory). Give this one the store of the "
-    "others, or a namespace of its own"
+    "hosts of one namespace need the same store (by default a file in their directory). Configure the same store, "
+    "or use a separate namespace"
 )
 
 

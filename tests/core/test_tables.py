@@ -67,9 +67,9 @@ def test_the_digest_is_independent_of_memory_order() -> None:
 
 @pytest.mark.parametrize("bad", [-1, 1 << 64])
 def test_invalid_tables_are_rejected(bad: int) -> None:
-    with pytest.raises(TableError, match="tables of version 3 hold what no table may hold"):
+    with pytest.raises(TableError, match="tables of version 3 contain a value that cannot be encoded"):
         make_view(3, BITS, {}, {"T": table(bad, 1)})
-    with pytest.raises(TableError, match="hold what no table may hold"):
+    with pytest.raises(TableError, match="contain a value that cannot be encoded"):
         make_view(3, BITS, {1: HostEntry(1, "\ud800", "h:1")}, {})
 
 
@@ -144,7 +144,7 @@ def changes(first: int, count: int, owner: int = 5) -> dict[str, object]:
             (changes(first, count), f"delta changes slots {first} to {first + count - 1} of 16")
             for first, count in ((-1, 1), (-1, 2), (0, 0), (0, 17), (16, 1), (15, 2))
         ),
-        (changes(0, 1, -5), "tables of version 2 hold what no table may hold"),
+        (changes(0, 1, -5), "tables of version 2 contain a value that cannot be encoded"),
         (changes(0, 1), "of the result at version 2 is not "),
         ({"changes": ()}, "of the result at version 2 is not "),
         ({"hosts": (HostEntry(77, "x", "y"),)}, "of the result at version 2 is not "),

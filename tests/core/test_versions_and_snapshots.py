@@ -150,14 +150,14 @@ def test_invalid_snapshots_are_rejected() -> None:
         with pytest.raises(SnapshotError, match=f"snapshot of {len(bad)} bytes is damaged"):
             decode_state(bad)
     other_format = good[: len(MAGIC)] + b"\x01" + good[len(MAGIC) + 1 :]
-    with pytest.raises(SnapshotError, match="format version 1; this callboard knows 3"):
+    with pytest.raises(SnapshotError, match="format version 1; this callboard supports 3"):
         decode_state(other_format)
 
 
 @pytest.mark.parametrize("body", [b"", b"\x93\x01\x02\x03", b"\x81\xa5epoch\xa1x", b"\xc1"])
 def test_a_malformed_snapshot_with_a_valid_checksum_is_rejected(body: bytes) -> None:
     checksum = hashlib.blake2b(body, digest_size=16).digest()
-    with pytest.raises(SnapshotError, match="snapshot holds no state"):
+    with pytest.raises(SnapshotError, match="cannot decode the snapshot"):
         decode_state(MAGIC + b"\x03" + checksum + body)
 
 
@@ -172,7 +172,7 @@ def test_invalid_settings_report_the_reason() -> None:
     assert longest.find_problem() is None
     assert (
         evolve(longest, lease_ms=LEASE_MS_MAX + 1).find_problem()
-        == "lease 86400001 ms is above the longest, 86400000 ms"
+        == "lease 86400001 ms exceeds the maximum of 86400000 ms"
     )
     assert "lease 1000 ms is not above drain 500 + margin 300 + 2 x tick 100 = 1000" in (
         evolve(good, lease_ms=1000).find_problem() or ""

@@ -71,7 +71,7 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         removal = Removal(owner, lost.incarnation, Cause.SILENT)
         now_s = replica.system.clock.wall_ms() // 1000
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s))
-        replica.rejected.record("10.0.0.9", "its certificate is refused: certificate has expired")
+        replica.rejected.record("10.0.0.9", "its certificate is rejected: certificate has expired")
         await page.locator("#lost").get_by_text(f"{owner} is back").wait_for()
         await page.locator("#lost").get_by_text("r1 refused 10.0.0.9").wait_for()
 

@@ -78,7 +78,7 @@ async def test_the_first_hello_creates_a_namespace_with_what_is_configured(polic
     service_settings = HostServiceSettings(policy=policy, slot_bits=5, handoff=LONG_TIMEOUTS)
     async with serving(evolve(memory_settings(), host_service=service_settings)) as replica:
         other = Policy.EVENTUAL if policy is Policy.EXCLUSIVE else Policy.EXCLUSIVE
-        with pytest.raises(HostRefusedError, match=f"has policy {other}, but namespace carts {policy}: set"):
+        with pytest.raises(HostRefusedError, match=f"has policy {other}, but namespace carts has {policy}: set"):
             await host(replica, "h1", policy=other).start()
         created = replica.state.native["carts"]
         assert (created.policy, created.slot_bits, created.settings) == (policy, 5, LONG_TIMEOUTS)

@@ -12,7 +12,7 @@ from callboard.consensus.memory import MemorySettings
 from callboard.core.state import deleted_namespaces, membership
 from callboard.core.state.commands import CreateHostNamespace, CreateNamespace, DeleteNamespace
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import FORMER_LIFE, HighWaterMark, StoreOwnership
+from callboard.core.state.slot_records import EARLIER_HOSTS, HighWaterMark, StoreOwnership
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.core.state.store_owners import FENCE_MAX
 from callboard.core.state.versions import SLOWDOWN_AT_S, Policy, generation_at, generation_remaining_ms
@@ -135,7 +135,7 @@ async def test_clusters_in_quick_succession_have_rising_fences(year: int, restor
                 await epoch.leader_runner(NAMESPACE)
             await replica.stop()
             namespace = replica.state.native[NAMESPACE]
-            assert [each.name for each in namespace.tombstones.values()] == [FORMER_LIFE]
+            assert [each.name for each in namespace.tombstones.values()] == [EARLIER_HOSTS]
             return namespace.fence
 
         fences = [await cluster.run(cluster.processes[REPLICA].start(start_successor(port))) for port in (1, 2, 3)]

@@ -385,7 +385,7 @@ def test_a_random_generation_follows_the_maximum_store_generation() -> None:
 
 
 def test_settings_have_upper_bounds() -> None:
-    assert "above the longest" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).find_problem() or "")
+    assert "exceeds the maximum" in (HandoffSettings(lease_ms=LEASE_MS_MAX + 1).find_problem() or "")
     assert (
         ReminderSettings().compute_crash_backoff_ms(4) == ReminderSettings().compute_crash_backoff_ms(1000) == HOUR_MS
     )

@@ -242,7 +242,7 @@ async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged
     (besieged.directory / "verbose").unlink()
     log = besieged.log()
     assert MARK in log
-    assert "another program than callboard speaks there" in log
+    assert "the peer is not a callboard replica" in log
     assert "Traceback" not in log
     assert [line for line in log.split("\n") if not line.isprintable() or MARK in QUOTED.sub("", line)] == []
 

@@ -233,7 +233,7 @@ async def test_damaged_entries_stop_the_engine_loudly(two: EtcdReplicas) -> None
     await asyncio.to_thread(two.etcd.put, Keys(two.prefix).entry(2), b"\xff\xff")
     reason = await asyncio.wait_for(failure, DEADLINE_S)
     assert isinstance(reason, EngineFailed)
-    assert "00002 holds no LogEntry" in str(reason)
+    assert "00002 is not a valid LogEntry" in str(reason)
     assert not two.engines["a"].leadership().is_local
     with pytest.raises(NotApplied):
         await two.engines["a"].propose(b"no", timeout_ms=TIMEOUT_MS)
@@ -248,7 +248,7 @@ async def test_an_etcd_rollback_stops_the_engine(two: EtcdReplicas) -> None:
     engine = two.engines["b"]
     with pytest.raises(ReadFailed):
         await engine.read_barrier(timeout_ms=TIMEOUT_MS)
-    assert "has no head" in str(await asyncio.wait_for(failure, DEADLINE_S))
+    assert "has no log head" in str(await asyncio.wait_for(failure, DEADLINE_S))
 
 
 async def test_a_log_rollback_under_a_higher_revision_stops_every_engine(two: EtcdReplicas) -> None:
@@ -260,7 +260,9 @@ async def test_a_log_rollback_under_a_higher_revision_stops_every_engine(two: Et
     assert all("etcd's log ends at position 1," in str(each) for each in await asyncio.wait_for(failures, DEADLINE_S))
     await two.stop("a")
     await asyncio.to_thread(two.etcd.put, f"{two.prefix}/head".encode(), encode(Head(9, b"extended")))
-    with pytest.raises(EngineStartError, match="cannot be used since this error: etcd's log ends at position 1,"):
+    with pytest.raises(
+        EngineStartError, match="cannot be used because of an earlier error: etcd's log ends at position 1,"
+    ):
         await two.start("a")
 
 
@@ -298,10 +300,14 @@ async def test_an_outage_of_etcd_is_logged_but_not_each_attempt_to_watch(
         await cluster.leader()
         etcd1.members[0].kill()
         try:
-            await eventually(lambda: caplog.text.count("will resume") >= 6, "the watches fail again and again")
-            await eventually(lambda: "the lease is not renewed" in caplog.text, "the outage is logged")
+            await eventually(
+                lambda: caplog.text.count("watch failed, resuming") >= 6, "the watches fail again and again"
+            )
+            await eventually(lambda: "cannot renew the etcd lease" in caplog.text, "the outage is logged")
         finally:
             etcd1.members[0].start()
             await asyncio.to_thread(etcd1.wait_healthy)
-        await eventually(lambda: "etcd renews the lease again" in caplog.text, "its end is logged")
-        assert {record.levelname for record in caplog.records if "will resume" in record.message} == {"DEBUG"}
+        await eventually(lambda: "etcd lease renewal has recovered" in caplog.text, "its end is logged")
+        assert {record.levelname for record in caplog.records if "watch failed, resuming" in record.message} == {
+            "DEBUG"
+        }

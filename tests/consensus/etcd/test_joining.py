@@ -49,7 +49,7 @@ async def test_a_directory_of_another_cluster_replica_or_prefix_is_rejected(
         engine = engine_on(etcd, tmp_path / name, prefix="/joining/a")
         await engine.start()
         await engine.stop()
-    assert "cluster id: directory says" in await rejection(engine_on(etcd3, tmp_path / "one", prefix="/joining/a"))
+    assert "the directory has cluster id" in await rejection(engine_on(etcd3, tmp_path / "one", prefix="/joining/a"))
     assert "belongs to replica a, not b" in await rejection(
         engine_on(etcd1, tmp_path / "one", "b", prefix="/joining/a")
     )
@@ -239,12 +239,12 @@ async def test_tls_rejects_unauthenticated_clients_and_supports_rotation(tmp_pat
         ({}, "endpoints"),
         ({"endpoints": "127.0.0.1"}, "'127.0.0.1' is not host:port"),
         ({"endpoints": "http://127.0.0.1:2379"}, "without http://"),
-        ({"endpoints": "etcd.example:2379"}, "etcd host etcd.example is not this computer alone"),
+        ({"endpoints": "etcd.example:2379"}, "etcd host etcd.example is not a loopback address"),
         ({"endpoints": "127.0.0.1:2379", "prefix": "callboard"}, "--etcd-prefix"),
         ({"endpoints": "127.0.0.1:2379", "prefix": "/callboard/"}, "--etcd-prefix"),
         ({"endpoints": "127.0.0.1:2379", "prefix": "/" + "p" * 200}, "at most 200 characters"),
         ({"endpoints": "127.0.0.1:2379", "user": "u"}, "--etcd-user and --etcd-password-file"),
-        ({"endpoints": "127.0.0.1:2379", "lease_ms": 1500}, "--etcd-lease 1.5s: whole seconds"),
+        ({"endpoints": "127.0.0.1:2379", "lease_ms": 1500}, "--etcd-lease 1.5s: must be whole seconds"),
     ],
 )
 def test_bad_settings_are_reported(settings: dict[str, Any], words: str) -> None:

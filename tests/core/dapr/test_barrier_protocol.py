@@ -52,7 +52,11 @@ def test_good_messages_pass() -> None:
         ),
         (evolve(GOOD, app_id=""), "INVALID_ARGUMENT", "host ID and namespace must be provided"),
         (evolve(GOOD, namespace=""), "INVALID_ARGUMENT", "host ID and namespace must be provided"),
-        (evolve(GOOD, name=""), "INVALID_ARGUMENT", "host name must be provided, since others find its actors there"),
+        (
+            evolve(GOOD, name=""),
+            "INVALID_ARGUMENT",
+            "host name must be provided so that other sidecars can reach its actors",
+        ),
         (evolve(GOOD, operation=5), "INVALID_ARGUMENT", "unknown host operation 5"),
         (evolve(GOOD, operation=-1), "INVALID_ARGUMENT", "unknown host operation -1"),
         (
@@ -67,7 +71,7 @@ def test_good_messages_pass() -> None:
         (
             evolve(GOOD, namespace="", operation=HostOperation.UNKNOWN),
             "FAILED_PRECONDITION",
-            "this sidecar reports no namespace, as those before Dapr 1.14 do; supported are 1.16 to 1.18",
+            "this sidecar reports no namespace, so it probably predates Dapr 1.14; upgrade to 1.16 to 1.18",
         ),
         (evolve(GOOD, namespace="n" * 256), "INVALID_ARGUMENT", "namespace has 256 characters; the limit is 255"),
         (evolve(GOOD, port=-1), "INVALID_ARGUMENT", "port -1 is not between 0 and 65535"),

@@ -199,9 +199,9 @@ async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() ->
         ),
         (
             StoreOwnership("us/1", 0, 1 << 62),
-            "lease_ms 4611686018427387904 in a store's floor is not between 0 and 86400000",
+            "lease_ms 4611686018427387904 in the store's ownership record is not between 0 and 86400000",
         ),
-        (StoreOwnership("u" * 256), "the owner in a store's floor has 256 characters"),
+        (StoreOwnership("u" * 256), "the store's owner token has 256 characters"),
     ],
 )
 async def test_a_host_never_writes_an_impossible_ownership_record(

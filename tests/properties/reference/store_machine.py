@@ -27,7 +27,7 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.records import ReplicatedState
-from callboard.core.state.slot_records import FORMER_LIFE, HostNamespace, HostRecord
+from callboard.core.state.slot_records import EARLIER_HOSTS, HostNamespace, HostRecord
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host import Commit
@@ -130,7 +130,7 @@ class StoreMachine(SideBySide):
             return
         agree("StoreHasOneCluster", now(at.store.set_ownership("shop", wanted, replaces=found.owner)), True)
         came = log.namespace.tombstones.keys() - tombstones
-        former = tuple(key for key in came if log.namespace.tombstones[key].name == FORMER_LIFE)
+        former = tuple(key for key in came if log.namespace.tombstones[key].name == EARLIER_HOSTS)
         agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
         if former:
             self.all_wait(log, former)

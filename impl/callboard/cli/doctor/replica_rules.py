@@ -26,7 +26,7 @@ from callboard.cli.doctor.reports import (
     format_remove_command,
 )
 from callboard.cli.printing import format_age, format_duration, format_names, format_times, format_timestamp
-from callboard.core.state.slot_records import FORMER_LIFE
+from callboard.core.state.slot_records import EARLIER_HOSTS
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.degradation import Degradation
@@ -600,7 +600,9 @@ def _check_slots(found: DiagnosticReport) -> Iterator[Finding]:
             remedy = ("Use `callboard cancel` to cancel a blocking turn. To list them:", "callboard handoff")
         else:
             remedy = (f"Check the log of {host}. If it is no longer running:", format_remove_command(namespace, host))
-        who = "hosts that previously used the namespace or its state store" if host == FORMER_LIFE else f"{host}: {why}"
+        who = (
+            "hosts that previously used the namespace or its state store" if host == EARLIER_HOSTS else f"{host}: {why}"
+        )
         whose = "the actors of these turns" if giver.retained else "their actors"
         yield Finding(f"In namespace {namespace}, {count:,} slots wait for {who}. Calls to {whose} wait too.", *remedy)
 

@@ -98,7 +98,7 @@ class ReplicaDirectory:
         except OSError as error:
             raise EngineStartError(f"{self._identity_file}: {error.strerror or error}") from None
 
-    def write_end(self, applied_index: int, went_back: str) -> None:
+    def save_position(self, applied_index: int, went_back: str) -> None:
         """Store what the next process needs to detect an etcd rollback. Failures are only logged."""
         try:
             known = self.read_identity()

@@ -123,7 +123,7 @@ class EtcdEngine:
         self._state = "new"
         self._cluster_id = ""
         self._alarms: tuple[str, ...] = ()
-        self._about_etcd: tuple[tuple[str, str], ...] = ()
+        self._etcd_details: tuple[tuple[str, str], ...] = ()
 
     def leadership(self) -> Leadership:
         """Return the current leadership, checking lease expiry directly because the timer may be late."""
@@ -159,7 +159,7 @@ class EtcdEngine:
                 ("endpoint", self._client.endpoint),
                 ("in contact with etcd", "yes" if in_contact else "no"),
                 ("snapshot at", str(self._follower.snapshot_index)),
-                *self._about_etcd,
+                *self._etcd_details,
             ),
             cluster_id=self._cluster_id or "",
             unreachable=not in_contact,
@@ -189,7 +189,7 @@ class EtcdEngine:
             await self._shut_down(deregistration=False)
             raise EngineNotYetError(str(error)) from None
         except (EtcdError, CorruptRecord, OSError, EngineFailed) as error:
-            self._write_end(error)
+            self._save_position(error)
             await self._shut_down(deregistration=False)
             raise EngineStartError(str(error)) from None
         except BaseException:
@@ -258,7 +258,7 @@ class EtcdEngine:
         self._spawn("election watch", self._election.watch())
         self._spawn("reads", self._linearizable_reads.run())
         self._spawn("snapshots", self._write_snapshots())
-        self._spawn("etcd status", self._ask_etcd())
+        self._spawn("etcd status", self._poll_etcd_status())
 
     # Leading
 
@@ -341,21 +341,21 @@ class EtcdEngine:
                 logger.warning("cannot write a snapshot, retrying: %s", error)
             await asyncio.sleep(1)
 
-    async def _ask_etcd(self) -> None:
+    async def _poll_etcd_status(self) -> None:
         """Poll etcd's status in the background, so that `status` never blocks."""
         while True:
             try:
                 reply = await self._client.status(timeout_ms=CALL_TIMEOUT_MS)
                 # etcd lists each alarm as an AlarmMember in protobuf text format.
                 self._alarms = tuple(re.findall(r"alarm:(\w+)", " ".join(reply.errors)))
-                self._about_etcd = (
+                self._etcd_details = (
                     ("etcd version", reply.version),
                     ("etcd database bytes", f"{reply.dbSize}, in use {reply.dbSizeInUse}"),
                     ("etcd alarms", ", ".join(reply.errors) or "none"),
                 )
             except (EtcdUnreachable, EtcdRejected) as error:
                 self._alarms = ()
-                self._about_etcd = (("etcd version", f"unknown: {error}"),)
+                self._etcd_details = (("etcd version", f"unknown: {error}"),)
             await asyncio.sleep(ETCD_POLL_S)
 
     # Shutdown
@@ -374,19 +374,19 @@ class EtcdEngine:
                 return
             if not isinstance(error, (CorruptRecord, WrongEtcd, DuplicateReplica, EngineFailed)):
                 logger.error("%s ended unexpectedly", task.get_name(), exc_info=error)
-            self._write_end(error)
+            self._save_position(error)
             self._fail(f"{name}: {error}")
 
         task.add_done_callback(ended)
         return task
 
-    def _write_end(self, error: BaseException | None = None) -> None:
+    def _save_position(self, error: BaseException | None = None) -> None:
         """Save the log position, so that a restart cannot serve older data.
 
         This runs after every error, because a restored etcd may look the same as a wrong endpoint.
         """
         if self._follower.applied_index or isinstance(error, RevisionRollback):
-            self._directory.write_end(
+            self._directory.save_position(
                 self._follower.applied_index, str(error) if isinstance(error, RevisionRollback) else ""
             )
 
@@ -423,7 +423,7 @@ class EtcdEngine:
                 except TimeoutError:
                     logger.warning("a transaction has no known outcome at shutdown; its callers get OutcomeUnknown")
             self._end("stopped")
-            self._write_end()
+            self._save_position()
         joined, self._state = bool(self._cluster_id), "stopped"
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if deregistration and joined:

@@ -62,7 +62,7 @@ class _Batch:
 
 
 @define
-class _Verdict:
+class _Outcome:
     """The outcome of a transaction, and the revision of the head if it was committed."""
 
     committed: bool
@@ -233,18 +233,18 @@ class EtcdProposer:
                     return reply
             raise
 
-    def _determine_outcome(self, batch: _Batch, reply: rpc.TxnResponse) -> _Verdict:
+    def _determine_outcome(self, batch: _Batch, reply: rpc.TxnResponse) -> _Outcome:
         """Determine a batch's outcome from etcd's response to the last attempt."""
         if reply.succeeded:
-            return _Verdict(committed=True, head_revision=reply.header.revision)
+            return _Outcome(committed=True, head_revision=reply.header.revision)
         at_position, at_head = (response.response_range.kvs for response in reply.responses)
         if at_position:
             found = decode(LogEntry, at_position[0].key, at_position[0].value)
             if found.token == batch.entry.token:
-                return _Verdict(committed=True, head_revision=at_position[0].mod_revision)
-            return _Verdict(committed=False)
+                return _Outcome(committed=True, head_revision=at_position[0].mod_revision)
+            return _Outcome(committed=False)
         head = decode(Head, at_head[0].key, at_head[0].value) if at_head else None
         if head is not None and head.index >= batch.entry.first_index:
             rejection = OutcomeUnknown("the log position was replaced by a snapshot before the outcome could be read")
-            return _Verdict(committed=False, rejection=rejection)
-        return _Verdict(committed=False)
+            return _Outcome(committed=False, rejection=rejection)
+        return _Outcome(committed=False)

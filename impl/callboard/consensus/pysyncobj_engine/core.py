@@ -399,7 +399,7 @@ class Core:
             self._store.save(snapshot.base, snapshots.encode(snapshot))
             journal.rebase(snapshot.base, keep_from=max(journal.first_index, applied_index - 1 - keep))
         except NoDescriptorError as error:
-            self._report_lack(error)
+            self._warn_no_descriptor(error)
             self._compact_again_at = self._clock() + 1
             return
         self._compact_wanted = False
@@ -423,7 +423,7 @@ class Core:
             self._store.save(base, data)
             self._state_machine.restore(snapshot.state)
         except NoDescriptorError as error:
-            self._report_lack(error)
+            self._warn_no_descriptor(error)
             raise
         except ValueError as error:
             raise EngineFailed(f"the leader's snapshot of entry {base.index} cannot be restored: {error}") from error
@@ -442,7 +442,7 @@ class Core:
                 raise
             # The old files are removed after the next snapshot or restart.
 
-    def _report_lack(self, error: NoDescriptorError) -> None:
+    def _warn_no_descriptor(self, error: NoDescriptorError) -> None:
         """Log once that snapshots are blocked by a lack of file descriptors."""
         if not self._lacks_descriptors:
             logger.warning("cannot write a snapshot, so the log keeps growing: %s", error)

@@ -248,7 +248,7 @@ class PysyncobjEngine:
         if changed is None:
             return False
         try:
-            directory.take_over(changed)
+            directory.replace_identity(changed)
         except OSError as error:  # the directory may have either identity now
             failure = EngineFailed(f"the disk failed: {error}")
             self._fail(failure)
@@ -329,13 +329,13 @@ class PysyncobjEngine:
 
     async def _run(self) -> None:
         try:
-            await self._tick_for_ever()
+            await self._tick_forever()
         except Exception as error:
             # Fail, because without ticks the replica would look alive and do nothing.
             logger.exception("the engine's task crashed")
             self._fail(EngineFailed(f"unexpected {type(error).__name__}: {error}"))
 
-    async def _tick_for_ever(self) -> None:
+    async def _tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
         tick_s = self._options.settings.heartbeat_ms / 3 / 1000
         while not self._stopped:
@@ -378,9 +378,12 @@ class PysyncobjEngine:
             self._fail(EngineFailed(f"the disk failed: {error}"))
 
     def _persist(self) -> None:
-        """Sync the journal. Raises OSError, also if it was deleted: writes to a deleted file succeed, but do not last.
+        """Sync the journal and check that it still exists, because writes to a deleted file succeed but are lost.
 
         A replica without peers keeps running, because its memory is the only copy left to back up.
+
+        Raises:
+            OSError: The sync failed, or the journal was deleted.
         """
         assert self._core is not None
         assert self._directory is not None

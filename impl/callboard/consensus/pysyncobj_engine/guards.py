@@ -203,7 +203,7 @@ class GuardedRaft(LibraryRaft):
     # ------------------------------------------------------------------ outgoing messages
 
     def send_message(self, node: ReplicaNode, message: dict[str, Any]) -> bool:
-        """Convert a library message and send it. Called through `_Outlet`."""
+        """Convert a library message and send it. Called through `_TransportAdapter`."""
         kind = message["type"]
         if kind == "append_entries":
             return self._send_append(node, message)

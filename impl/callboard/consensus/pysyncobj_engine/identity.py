@@ -253,7 +253,7 @@ class Directory:
         self._admitted_by.add(peer_id)
         return not self.identity.joining or 2 * len(self._admitted_by) > len(self.identity.replicas)
 
-    def take_over(self, identity: RaftIdentity) -> None:
+    def replace_identity(self, identity: RaftIdentity) -> None:
         """Replace the identity, durably. Raises OSError."""
         self._save(identity)
 

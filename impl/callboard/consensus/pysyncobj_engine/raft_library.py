@@ -56,7 +56,7 @@ class ReplicaNode(LibraryNode):  # type: ignore[misc]  # the library has no type
         return zlib.crc32(self.id.encode())
 
 
-class _Outlet(LibraryTransport):  # type: ignore[misc]
+class _TransportAdapter(LibraryTransport):  # type: ignore[misc]
     """The library's transport, which passes its messages to the guards."""
 
     def __init__(self) -> None:
@@ -104,7 +104,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         self._paused: set[ReplicaNode] = set()
         self._resume_at: dict[ReplicaNode, int] = {}
         self.nodes = {peer_id: ReplicaNode(peer_id) for peer_id in peer_ids}
-        outlet = _Outlet()
+        outlet = _TransportAdapter()
         bind_clock(clock)
         original = library.createJournal
         library.createJournal = lambda _path: journal

@@ -70,7 +70,7 @@ class _Link:
     peer_id: str
     writer: asyncio.StreamWriter
     heard_at: float
-    said_at: float
+    sent_at: float
 
 
 class _Rejection(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="refused"):
@@ -117,7 +117,7 @@ class RaftLinks:
         self._links: dict[str, _Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
-        self._said: dict[str, LinkFailure] = {}
+        self._failures: dict[str, LinkFailure] = {}
         self._peer_ids = frozenset(peer.replica_id for peer in options.peers)
         self._rejections = RejectionThrottle()
         settings = options.settings
@@ -128,7 +128,7 @@ class RaftLinks:
     @property
     def problems(self) -> dict[str, LinkFailure]:
         """The known reasons for missing links, by peer ID."""
-        return dict(self._said)
+        return dict(self._failures)
 
     @property
     def port(self) -> int:
@@ -154,7 +154,7 @@ class RaftLinks:
             raise EngineStartError(str(error)) from error
         for peer in options.peers:
             if options.replica_id > peer.replica_id:
-                self._spawn(self._dial_for_ever(peer))
+                self._spawn(self._dial_forever(peer))
         self._spawn(self._watch())
 
     def send(self, peer_id: str, payload: bytes) -> bool:
@@ -234,7 +234,7 @@ class RaftLinks:
             checked_in = reply.peer_set
         except PeerRejected as rejection:
             if hello.replica_id in self._peer_ids:  # not logged here, because any client could flood the log
-                self._said[hello.replica_id] = _classify(rejection)
+                self._failures[hello.replica_id] = _classify(rejection)
             writer.write(
                 _encode_frame(
                     _encoder.encode(_Rejection(_describe_error(rejection), rejection.code, rejection.changed_replica))
@@ -248,7 +248,7 @@ class RaftLinks:
             raise PeerRejected("a replica's directory was replaced during the handshake")
         return hello.replica_id if usable else None
 
-    async def _dial_for_ever(self, peer: Peer) -> None:
+    async def _dial_forever(self, peer: Peer) -> None:
         while not self._closed:
             try:
                 await self._dial(peer)
@@ -305,7 +305,7 @@ class RaftLinks:
         now = asyncio.get_running_loop().time()
         link = _Link(peer_id, writer, now, now)
         self._links[peer_id] = link
-        if self._said.pop(peer_id, None) is not None:
+        if self._failures.pop(peer_id, None) is not None:
             logger.info("connected to replica %s", peer_id)
         self._events.on_link_up(peer_id)
         try:
@@ -352,7 +352,7 @@ class RaftLinks:
         return payload
 
     def _write(self, link: _Link, payload: bytes) -> None:
-        link.said_at = asyncio.get_running_loop().time()
+        link.sent_at = asyncio.get_running_loop().time()
         link.writer.write(_encode_frame(payload))
 
     async def _watch(self) -> None:
@@ -371,19 +371,19 @@ class RaftLinks:
                 if now - link.heard_at > silence and not late:
                     self._record_error(link.peer_id, LinkFailure(f"no data received for {self._options.silence_ms} ms"))
                     self._drop(link)
-                elif now - link.said_at >= silence / 4:
+                elif now - link.sent_at >= silence / 4:
                     self._write(link, b"")
 
     def _report_caller(self, address: object, reason: str) -> None:
         """Log a rejected connection, rate-limited by `RejectionThrottle`."""
         caller = get_peer_ip(address)
         if not self._closed and self._rejections.is_due(caller, reason, asyncio.get_running_loop().time()):
-            logger.warning("refused a connection to the consensus port from %s: %s", caller, reason)
+            logger.warning("rejected a connection to the consensus port from %s: %s", caller, reason)
 
     def _record_error(self, peer_id: str, reason: LinkFailure) -> None:
-        if self._closed or self._said.get(peer_id) == reason:
+        if self._closed or self._failures.get(peer_id) == reason:
             return
-        self._said[peer_id] = reason
+        self._failures[peer_id] = reason
         logger.warning("no link to replica %s: %s", peer_id, reason.text)
 
 

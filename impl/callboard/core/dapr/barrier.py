@@ -270,14 +270,14 @@ class BarrierNamespace:
 
     def _collect(self, now_ms: int) -> None:
         """Wait for more changes if this one came soon after another."""
-        if self._changed_at_ms is not None and now_ms < self._changed_at_ms + self._calm_ms:
+        if self._changed_at_ms is not None and now_ms < self._changed_at_ms + self._debounce_ms:
             if self._collect_end_ms is None:
                 self._collect_end_ms = now_ms + self.settings.collect_ms_max
-            self._collect_until_ms = min(now_ms + self._calm_ms, self._collect_end_ms)
+            self._collect_until_ms = min(now_ms + self._debounce_ms, self._collect_end_ms)
         self._changed_at_ms = now_ms
 
     @property
-    def _calm_ms(self) -> int:
+    def _debounce_ms(self) -> int:
         """The debounce interval. It grows with the round duration, because slow rounds gain more from batching."""
         calm_ms = max(self.settings.calm_ms, self._round_ms // 2)
         return min(calm_ms, self.settings.collect_ms_max)
@@ -352,12 +352,12 @@ class BarrierNamespace:
             self._trace_step("RoundTimeout", version=running.version, streams=sorted(running.waiting))
             for stream_id in sorted(running.waiting):
                 running.cut.append(stream_id)
-                self._cut_silent(stream_id, running.version)
+                self._close_timed_out(stream_id, running.version)
             running.budget_from_ms = now_ms
         for stream_id, deadline_ms in list(self._pushes.items()):
             if deadline_ms > now_ms:
                 break
-            self._cut_silent(stream_id, self._streams[stream_id].newest_version)
+            self._close_timed_out(stream_id, self._streams[stream_id].newest_version)
         for stream_id, due_ms in list(self._repeats.items()):
             if due_ms > now_ms:
                 break
@@ -368,7 +368,7 @@ class BarrierNamespace:
             self._changed.update(dict.fromkeys(sorted(self._unseen)))
             self._unseen = set()
 
-    def _cut_silent(self, stream_id: int, version: int) -> None:
+    def _close_timed_out(self, stream_id: int, version: int) -> None:
         after = format_duration_ms(self.settings.round_timeout_ms)
         self._cut(stream_id, "DEADLINE_EXCEEDED", f"dissemination timeout after {after} for version {version}")
 
@@ -512,7 +512,7 @@ class BarrierNamespace:
         self._round = None
         self._round_ms = sum(running.durations_ms)
         if self._collect_end_ms is not None:  # a busy server accepts few streams during a round
-            self._collect_until_ms = now_ms + self._calm_ms
+            self._collect_until_ms = now_ms + self._debounce_ms
             self._collect_end_ms = now_ms + self.settings.collect_ms_max
         if self.settings.coalesce_ms:
             self._propose_not_before_ms = now_ms + self.settings.coalesce_ms

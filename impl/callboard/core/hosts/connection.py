@@ -195,7 +195,7 @@ class Connection:
     """The number of unresponsive replicas abandoned since the last renewal reply."""
     _backoff_ms: int = field(init=False, default=0)
     """Minimum delay before the next probe. Reset to 0 once replies are on time."""
-    _unwelcome: list[Disconnected] = field(init=False, factory=list)
+    _failed_attempts: list[Disconnected] = field(init=False, factory=list)
     """How the streams since the last welcome ended, at most one for each replica."""
     _due_ms: int = field(init=False, default=0)
     _effects: list[ConnectionEffect] = field(init=False, factory=list)
@@ -222,12 +222,12 @@ class Connection:
     @property
     def is_rejected(self) -> bool:
         """Whether any replica rejected the host's latest attempt there since the last welcome."""
-        return any(each.is_rejection for each in self._unwelcome)
+        return any(each.is_rejection for each in self._failed_attempts)
 
     @property
-    def is_unwelcome(self) -> bool:
+    def has_tried_all_replicas(self) -> bool:
         """Whether the host has tried every replica since its last welcome."""
-        return len(self._unwelcome) >= len(self.replicas)
+        return len(self._failed_attempts) >= len(self.replicas)
 
     def next_deadline_ms(self) -> int | None:
         """Return when the next `Tick` is due, or None if no timer is pending."""
@@ -288,7 +288,7 @@ class Connection:
 
     def _on_cluster_replaced(self, now_ms: int) -> None:
         """Stop the incarnation without deregistering, because its number means another host in the new cluster."""
-        self._pause_ms, self._unwelcome = FIRST_PAUSE_MS, []
+        self._pause_ms, self._failed_attempts = FIRST_PAUSE_MS, []
         self._forward_to_host(Evicted(f"its replicas now belong to cluster {self.replicas.cluster_id!r}"), now_ms)
         self.departed_hello = None
         self._effects.append(ClusterReplaced() if self.over is None else Left(is_heard=False))
@@ -350,7 +350,7 @@ class Connection:
             case WelcomeReceived(_, welcome):
                 self._restart_wait(stream, None)
                 self.replicas.record_cluster(self.address, welcome.cluster_id)
-                stream.is_welcomed, self._unwelcome = True, []
+                stream.is_welcomed, self._failed_attempts = True, []
                 self._deregister(stream, now_ms)
                 if self.over is None:
                     self.departed_hello = None  # sent only once: a rejoining host does not wait for confirmation
@@ -411,7 +411,7 @@ class Connection:
             return
         others = tuple(each for each in self.replicas.addresses if each != self.address)
         # A host without a lease to lose first visits each replica, to learn whether it is rejected everywhere.
-        is_first_round = self.host.incarnation == NO_INCARNATION and not self.is_unwelcome
+        is_first_round = self.host.incarnation == NO_INCARNATION and not self.has_tried_all_replicas
         if stream.give_up_ms is not None or is_first_round or not others:
             self._abandon(stream)
         else:
@@ -444,11 +444,15 @@ class Connection:
         if not was_former:
             self._pause_ms = max(FIRST_PAUSE_MS, min(2 * self._pause_ms, LONGEST_PAUSE_MS))
         if not stream.is_welcomed:
-            self._unwelcome = [*self._unwelcome, end][-len(self.replicas) :]
-        if self.joins and self.is_unwelcome and all(each.is_rejection for each in self._unwelcome):
+            self._failed_attempts = [*self._failed_attempts, end][-len(self.replicas) :]
+        if self.joins and self.has_tried_all_replicas and all(each.is_rejection for each in self._failed_attempts):
             self._stop(Stopped(f"{end.reason} (response from replica {self.address})"), now_ms)
         # Do not delay shutdown if no replica is reachable to receive the deregistration.
-        if self.is_stopping and self.is_unwelcome and not any(each.is_reached for each in self._unwelcome):
+        if (
+            self.is_stopping
+            and self.has_tried_all_replicas
+            and not any(each.is_reached for each in self._failed_attempts)
+        ):
             if self.over is None:
                 self._forward_to_host(LeaveRequested("shutting down with no replica reachable"), now_ms)
             else:

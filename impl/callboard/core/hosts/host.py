@@ -52,8 +52,8 @@ from callboard.core.hosts.host_events import (
     Stopped,
     TableInstalled,
     TableReceived,
+    TurnScope,
     TurnsLeft,
-    TurnsOf,
     WelcomeReceived,
 )
 from callboard.core.hosts.leases import (
@@ -198,7 +198,7 @@ class HostProtocol:
     """The pending `Stopped` effect. Already set in phase RUNNING while the host hands off its slots."""
     _removed: bool = field(init=False, default=False)
     """Whether the host has learned of its removal and stopped renewing its lease."""
-    _gave_away: bool = field(init=False, default=False)
+    _relinquished: bool = field(init=False, default=False)
     """Whether the host has given up its slots. It then admits no turns and accepts no grants."""
     _drains_paused: bool = field(init=False, default=False)
     _heard_clock_ms: int = field(init=False, default=0)
@@ -304,7 +304,7 @@ class HostProtocol:
         return self.policy is Policy.EXCLUSIVE and self.phase is HostPhase.RUNNING
 
     def _explain_rejection(self, actor_type: str, slot: int, now_ms: int) -> NotAdmitted:
-        if self._gave_away or self.phase is HostPhase.OVER:
+        if self._relinquished or self.phase is HostPhase.OVER:
             return NotAdmitted.LEAVING
         table = None if self.view is None else self.view.tables.get(actor_type)
         if table is None:
@@ -329,7 +329,7 @@ class HostProtocol:
         # Expire first, so that a late reply cannot revive grants (rule H7).
         self._expire(now_ms)
         if not self._is_over():
-            self._take_in(event, now_ms)
+            self._on_event(event, now_ms)
             if self._is_drained_but_busy() and self._grace_ends_ms == NEVER_MS:
                 self._grace_ends_ms, self._grace_cancelled = now_ms + self.settings.drain_ms, False
             self._finish()
@@ -346,7 +346,7 @@ class HostProtocol:
     def _is_over(self) -> bool:
         return self.phase is HostPhase.OVER
 
-    def _take_in(self, event: HostEvent, now_ms: int) -> None:
+    def _on_event(self, event: HostEvent, now_ms: int) -> None:
         match event:
             case Tick():
                 pass
@@ -492,7 +492,7 @@ class HostProtocol:
     def _accept(self, grants: Iterable[HeldSpan], now_ms: int) -> None:
         """Accept the grants that match the installed table (rule H3)."""
         view = self.view
-        if self._gave_away or view is None or now_ms >= self._deadlines.serve_until_ms:
+        if self._relinquished or view is None or now_ms >= self._deadlines.serve_until_ms:
             return
         accepted, covered = [], []
         for held in grants:
@@ -613,7 +613,7 @@ class HostProtocol:
         self.drained_for = reply.drained_for
         have_version = 0 if self.view is None else self.view.version
         if reply.leaves and reply.version <= have_version:
-            self._give_away(now_ms)
+            self._relinquish_slots(now_ms)
         # A table is sent before any reply that mentions its version, so this one was lost.
         if reply.version > have_version and self.phase is HostPhase.RUNNING:
             self._ask_for_table(now_ms)
@@ -682,7 +682,7 @@ class HostProtocol:
             elif drain.left_ms <= 0 and not drain.cancelled:
                 drain.cancelled, drain.left_ms = True, self.settings.margin_ms
                 shuts_ms = min(now_ms + drain.left_ms, self._deadlines.serve_until_ms)
-                self._effects.append(CancelTurns(merge_slot_runs(drain.slots), shuts_ms, TurnsOf.DRAINING))
+                self._effects.append(CancelTurns(merge_slot_runs(drain.slots), shuts_ms, TurnScope.DRAINING))
             elif drain.left_ms <= 0:
                 for kind in sorted({kind for kind, _ in drain.slots}):
                     self._on_drained(kind, [slot for of_kind, slot in drain.slots if of_kind == kind], now_ms)
@@ -704,11 +704,11 @@ class HostProtocol:
             if self._connection:
                 self._send_hello(now_ms)
         if not self._connection:
-            self._give_away(now_ms)
+            self._relinquish_slots(now_ms)
 
-    def _give_away(self, now_ms: int) -> None:
+    def _relinquish_slots(self, now_ms: int) -> None:
         """Stop admitting turns and acquiring grants (rule H8). The host stops once its running turns finish."""
-        self._gave_away = True
+        self._relinquished = True
         self._stop_admitting(self._held_grants.admitting_slots(), now_ms)
         self._held_grants.lapsed = {}
 
@@ -725,7 +725,7 @@ class HostProtocol:
             return
         self.phase = HostPhase.LEAVING
         self._trace_step("LearnGone" if leaving.returns else "Leave", reason=leaving.reason)
-        self._give_away(now_ms)
+        self._relinquish_slots(now_ms)
         self._renew_soon(now_ms)
 
     def _finish(self) -> None:

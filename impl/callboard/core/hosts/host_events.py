@@ -236,7 +236,7 @@ class Retained:
     grant: HeldGrant
 
 
-class TurnsOf(StrEnum):
+class TurnScope(StrEnum):
     """Selects which of a slot's turns to cancel."""
 
     ALL = "all"
@@ -250,7 +250,7 @@ class CancelTurns:
 
     spans: tuple[SlotRun, ...]
     lease_expires_at_ms: int
-    turns_of: TurnsOf = TurnsOf.ALL
+    turns_of: TurnScope = TurnScope.ALL
 
 
 @frozen

@@ -90,7 +90,7 @@ class KnownHost:
         self.snapshot_from_ms = now_ms + tick_ms // 2
         return True
 
-    def take_in(self, renewal: Renewal) -> bool:
+    def apply_report(self, renewal: Renewal) -> bool:
         """Apply a renewal's report and return whether anything changed. A delta against a lost renewal is ignored."""
         self.last_number = renewal.number
         if renewal.base_number == 0:
@@ -239,7 +239,7 @@ class Liveness:
         silences_ms = (now_ms - known.heard_ms for known in self.hosts.values() if known.stream_id is None)
         return any(timeout_ms // 3 <= each < 3 * timeout_ms // 2 for each in silences_ms)
 
-    def to_remove(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
+    def list_removals(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
         """Return up to `items_max` members to remove, silent ones first, each with a cause and a description."""
         timeout_s = self.namespace.settings.failure_timeout_ms / 1000
         silent = {
@@ -278,7 +278,7 @@ class Liveness:
         oldest = (next(iter(from_ms.values()), None) for from_ms in (self._heard, self._behind))
         return [self._compute_deadline_ms(at_ms, now_ms) for at_ms in oldest if at_ms is not None]
 
-    def wait_over_ms(self, incarnation: int) -> int:
+    def compute_lease_expiry_ms(self, incarnation: int) -> int:
         """Return when a removed incarnation's last lease has definitely expired (rule L2).
 
         A tombstone may represent all hosts of another cluster, which could renew their leases until this namespace took
@@ -303,7 +303,7 @@ class Liveness:
         return RemoveTombstones(name, fitting) if fitting else None
 
     def _tombstone_until_ms(self, incarnation: int, now_ms: int) -> int:
-        return now_ms if self.hosts[incarnation].deregistration else self.wait_over_ms(incarnation)
+        return now_ms if self.hosts[incarnation].deregistration else self.compute_lease_expiry_ms(incarnation)
 
 
 @define(eq=False)
@@ -316,7 +316,7 @@ class Releases:
     """The busy actors of slots that all previous owners have otherwise released. A set becomes empty when the turns
     finish, but its entry remains until the log confirms that the slot is clear."""
     _ready: dict[tuple[str, int], int] = field(init=False, factory=dict)
-    fence_wishes: dict[int, tuple[int, tuple[HeldSpan, ...]]] = field(init=False, factory=dict)
+    fence_requests: dict[int, tuple[int, tuple[HeldSpan, ...]]] = field(init=False, factory=dict)
     """Requests for new fencing tokens, by owner: when it first asked, and the slots that still need one."""
     _overdue_from_ms: dict[int, int] = field(init=False, factory=dict)
     """When each host with unreleased slots becomes overdue."""
@@ -332,8 +332,8 @@ class Releases:
         affected = self.index.update(namespace)
         if namespace.grants is not grants_before:
             self._ready, self._overdue_from_ms, self.retained = {}, {}, {}
-            for incarnation, (_, wished) in list(self.fence_wishes.items()):
-                self.request(incarnation, wished, now_ms)
+            for incarnation, (_, requested) in list(self.fence_requests.items()):
+                self.request(incarnation, requested, now_ms)
             for incarnation in self.index.waiting:
                 if incarnation in self.hosts:
                     affected |= self.find_clear_slots(self.hosts[incarnation], now_ms)
@@ -420,10 +420,10 @@ class Releases:
         the leader resends anyway. Hosts repeat requests until they are granted, so each message replaces the previous
         one.
         """
-        wished = tuple(run for held in requests for run in self._filter_current(held, owner))
-        from_ms, _ = self.fence_wishes.pop(owner, (now_ms, ()))
-        if wished:
-            self.fence_wishes[owner] = from_ms, wished
+        requested = tuple(run for held in requests for run in self._filter_current(held, owner))
+        from_ms, _ = self.fence_requests.pop(owner, (now_ms, ()))
+        if requested:
+            self.fence_requests[owner] = from_ms, requested
 
     def _filter_current(self, held: HeldSpan, owner: int) -> list[HeldSpan]:
         """Return the parts of `held` whose owner, `since` and fencing token are still current.
@@ -463,12 +463,12 @@ class Releases:
 
     def build_raise_fences(self, name: str, entry_bytes: int) -> RaiseFences | None:
         """Return a command that raises as many requested fencing tokens as fit, or None."""
-        if not self.fence_wishes:
+        if not self.fence_requests:
             return None
-        wished = sorted(
-            (held for _, each in self.fence_wishes.values() for held in each), key=attrgetter("actor_type", "first")
+        requested = sorted(
+            (held for _, each in self.fence_requests.values() for held in each), key=attrgetter("actor_type", "first")
         )
-        spans = (FenceSpan(each.actor_type, each.first, each.count, each.since, each.fence) for each in wished)
+        spans = (FenceSpan(each.actor_type, each.first, each.count, each.since, each.fence) for each in requested)
         return RaiseFences(name, EntryBudget.for_command(RaiseFences(name, ()), entry_bytes).take(spans))
 
     def list_due_grants(self, host: KnownHost) -> tuple[HeldSpan, ...]:

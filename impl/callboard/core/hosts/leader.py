@@ -186,7 +186,7 @@ class Joins:
     _waiting: dict[str, tuple[HostRecord, int]] = field(init=False, factory=dict)
     _names: dict[int, str] = field(init=False, factory=dict)
     _in_flight: tuple[tuple[HostRecord, int], ...] = field(init=False, default=())
-    _singly: int = field(init=False, default=0)
+    _individual_retries: int = field(init=False, default=0)
     """How many hosts from a rejected batch remain to be retried individually."""
     _was_rejected: bool = field(init=False, default=False)
     """Whether the last batch contained hosts and was rejected."""
@@ -239,7 +239,7 @@ class Joins:
 
     def is_gone(self, hello: Hello, member: HostMember | None) -> bool:
         """Return whether the hello appears to come from a removed member. `member` is the name's current holder."""
-        if member is not None and is_of(hello, member):
+        if member is not None and is_from_member(hello, member):
             return False
         return hello.incarnation != NO_INCARNATION or self.was_member(hello.host)
 
@@ -263,7 +263,7 @@ class Joins:
                 would add them back as new incarnations.
         """
         waiting = (each for each in self._waiting.values() if (each[0].name, each[0].process) not in removed)
-        count = 1 if self._singly else self.items_max
+        count = 1 if self._individual_retries else self.items_max
         hosts = room.take(host for host, _ in islice(waiting, 0 if removed and self._was_rejected else count))
         self._in_flight = tuple(self._waiting[host.name] for host in hosts)
         return hosts
@@ -271,16 +271,16 @@ class Joins:
     def on_committed(self) -> None:
         """Record that the in-flight batch committed."""
         self._was_rejected = False
-        self._singly = max(0, self._singly - len(self._in_flight))
+        self._individual_retries = max(0, self._individual_retries - len(self._in_flight))
 
     def on_rejected(self) -> int | None:
         """Record that the batch was permanently rejected, and return the offender's stream if it is known."""
         tried, self._in_flight = self._in_flight, ()
         self._was_rejected = bool(tried)
         if len(tried) == 1:
-            self._singly = max(0, self._singly - 1)
+            self._individual_retries = max(0, self._individual_retries - 1)
             return tried[0][1]
-        self._singly = len(tried)
+        self._individual_retries = len(tried)
         return None
 
 
@@ -393,7 +393,7 @@ class LeaderProtocol:
         """Return whether the wait for a lost host is nearly over. A new leader would have to restart it."""
         return self._liveness.is_failover_imminent(now_ms)
 
-    def was_late(self, now_ms: int) -> None:
+    def on_stall(self, now_ms: int) -> None:
         """Restart all failure timeouts, because this process was frozen or overloaded until now."""
         self._liveness.reset_silence(now_ms)
         self._drains.note_stall(now_ms)
@@ -463,7 +463,7 @@ class LeaderProtocol:
                 self._close(stream_id, "FAILED_PRECONDITION", rejection)
             else:
                 self._send_gone(stream_id, hello.incarnation)
-        elif member is None or not is_of(hello, member):
+        elif member is None or not is_from_member(hello, member):
             # A hello replayed by a relay cannot start a join, because the host may have died since.
             if not hello.by_relay and self._may_have_name(member, stream_id):
                 self._join(hello, stream_id)
@@ -472,7 +472,7 @@ class LeaderProtocol:
 
     def _send_welcome(self, stream_id: int, hello: Hello, member: HostMember) -> None:
         changed = hello.incarnation != NO_INCARNATION and member.host != hello.host
-        if changed and (not hello.by_relay or only_adds(member.host, hello.host)):
+        if changed and (not hello.by_relay or only_sets_leaving(member.host, hello.host)):
             self._join(hello, stream_id)
         known = self._hosts[member.incarnation]
         if hello.connection < known.connection:
@@ -585,7 +585,7 @@ class LeaderProtocol:
         self._observe_health(known.name, renewal.health)
         who, number = renewal.incarnation, renewal.number
         self._trace_step("RecvReport", by="renewal", incarnation=who, version=renewal.version, number=number)
-        if known.take_in(renewal):
+        if known.apply_report(renewal):
             for owner in sorted(self._releases.find_clear_slots(known, self._now_ms)):
                 self._push_grants(self._hosts.get(owner))
         self._liveness.note_installed(known, self._now_ms)
@@ -815,7 +815,7 @@ class LeaderProtocol:
                 self._effects.append(Propose(self._proposals.begin(kind), command))
 
     def _build_batch(self) -> Command | None:
-        reasons = self._liveness.to_remove(self._now_ms, self.limits.batch_items_max)
+        reasons = self._liveness.list_removals(self._now_ms, self.limits.batch_items_max)
         if not len(self._joins) and not reasons:
             return None
         if self._now_ms < self._installed_by_ms and self._liveness.is_majority_lagging():
@@ -867,7 +867,7 @@ class LeaderProtocol:
                 self._close(culprit, status, event.reply.detail)
 
 
-def is_of(hello: Hello, member: HostMember) -> bool:
+def is_from_member(hello: Hello, member: HostMember) -> bool:
     """Return whether the hello has the member's process token and does not name a different incarnation.
 
     The incarnation number alone proves nothing, because it is published in every table.
@@ -917,7 +917,7 @@ def find_admission_problem(hello: Hello, namespace_name: str, namespace: HostNam
     return find_store_owner_problem(namespace_name, namespace, hello.host)
 
 
-def only_adds(known: HostRecord, said: HostRecord) -> bool:
+def only_sets_leaving(known: HostRecord, said: HostRecord) -> bool:
     """Return whether `said` differs from `known` only by setting `leaving`.
 
     Hosts never unset it, so this change is safe to accept even from a stale, replayed hello.

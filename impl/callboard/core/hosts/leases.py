@@ -105,7 +105,7 @@ def probe_backoff_ms(view: TableView | None) -> int:
     return 0 if view is None else 250 * len(view.hosts)
 
 
-def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:
+def watch_heartbeat_ms(policy: Policy, settings: HandoffSettings) -> int:
     """Return the interval between a replica's heartbeats to a router.
 
     It need not be shorter than the renewal interval: a silent host's actors move only after its lease expires, and
@@ -116,7 +116,7 @@ def sign_of_life_ms(policy: Policy, settings: HandoffSettings) -> int:
 
 def watch_timeout_ms(policy: Policy, settings: HandoffSettings) -> int:
     """Return how long a router waits for a message before switching replicas."""
-    return 3 * sign_of_life_ms(policy, settings) + 1000
+    return 3 * watch_heartbeat_ms(policy, settings) + 1000
 
 
 def overdue_after_ms(settings: HandoffSettings) -> int:

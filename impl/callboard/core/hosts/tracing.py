@@ -13,7 +13,7 @@ from callboard.core.hosts.host_events import (
     SendHello,
     SendRenewal,
     SendTableRequest,
-    TurnsOf,
+    TurnScope,
 )
 from callboard.core.hosts.leader_events import LeaderEffect, Propose, RequestQuorumCheck, SendGrants, SendReply
 from callboard.core.hosts.messages import HeldSpan, Renewal, SlotRun
@@ -50,7 +50,7 @@ def to_host_step(effect: HostEffect, epoch: int) -> Step | None:
             return "Accept", {"grants": held_fields(spans), "epoch": epoch}
         case Ended(spans, reason) if reason is not EndReason.DRAINED:
             return "Release", {"slots": run_fields(spans), "reason": reason.value}
-        case CancelTurns(turns_of=TurnsOf.ALL):
+        case CancelTurns(turns_of=TurnScope.ALL):
             return "Cancel", {}
     return None
 

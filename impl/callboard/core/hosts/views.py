@@ -11,11 +11,11 @@ from callboard.core.hosts.known_hosts import KnownHost, Liveness, Releases
 from callboard.core.hosts.leases import overdue_after_ms
 from callboard.core.state.slot_records import NOBODY, HostFault
 
-FINISHES_TURNS = "finishes turns"
+FINISHES_TURNS = "finishing turns"
 
 
 @frozen
-class Giver:
+class PreviousOwner:
     """A previous owner that slots are waiting for, or THE_LEADER.
 
     Attributes:
@@ -32,7 +32,7 @@ class Giver:
     retained: tuple[str, ...] = ()
 
 
-THE_LEADER = Giver(NOBODY, "the leader", "gives new fences", None)
+THE_LEADER = PreviousOwner(NOBODY, "the leader", "issuing fencing tokens", None)
 """What slots wait for after their owner's lease lapsed: the leader must commit new fencing tokens."""
 
 
@@ -51,7 +51,7 @@ class PendingHandoff:
     owner: int
     since: int
     waited_ms: int
-    givers: tuple[Giver, ...]
+    givers: tuple[PreviousOwner, ...]
 
     @property
     def is_served(self) -> bool:
@@ -77,7 +77,7 @@ class LeaseState:
     fault: HostFault | None = None
 
 
-GiverOf = Callable[[int, str, int, int], Giver]
+PreviousOwnerLookup = Callable[[int, str, int, int], PreviousOwner]
 
 
 @define(eq=False)
@@ -121,24 +121,24 @@ class OperatorViews:
             PendingHandoff(
                 each.actor_type, each.first, each.count, owner, each.since, max(0, now_ms - from_ms), (THE_LEADER,)
             )
-            for owner, (from_ms, wished) in self._releases.fence_wishes.items()
-            for each in wished
+            for owner, (from_ms, requested) in self._releases.fence_requests.items()
+            for each in requested
         ]
 
-    def _giver_at(self, now_ms: int) -> GiverOf:
+    def _giver_at(self, now_ms: int) -> PreviousOwnerLookup:
         releases = self._releases
 
-        def giver(incarnation: int, kind: str, slot: int, since: int) -> Giver:
+        def giver(incarnation: int, kind: str, slot: int, since: int) -> PreviousOwner:
             known = releases.hosts.get(incarnation)
             tombstone = releases.namespace.tombstones.get(incarnation)
             if tombstone is not None:
-                wait_ms = max(0, self._liveness.wait_over_ms(incarnation) - now_ms)
-                return Giver(incarnation, tombstone.name, "removed", wait_ms)
+                wait_ms = max(0, self._liveness.compute_lease_expiry_ms(incarnation) - now_ms)
+                return PreviousOwner(incarnation, tombstone.name, "removed", wait_ms)
             if known is None:
-                return Giver(incarnation, "", "not heard", None)
+                return PreviousOwner(incarnation, "", "not heard", None)
             why, remaining_ms = _explain_wait(releases, known, (kind, slot, since), now_ms)
             retained = tuple(sorted(known.retained(kind, slot))) if why == FINISHES_TURNS else ()
-            return Giver(incarnation, known.name, why, remaining_ms, retained)
+            return PreviousOwner(incarnation, known.name, why, remaining_ms, retained)
 
         return giver
 
@@ -158,7 +158,9 @@ class OperatorViews:
         ]
 
 
-def _iter_pending(releases: Releases, giver: GiverOf) -> Iterator[tuple[str, int, int, int, tuple[Giver, ...]]]:
+def _iter_pending(
+    releases: Releases, giver: PreviousOwnerLookup
+) -> Iterator[tuple[str, int, int, int, tuple[PreviousOwner, ...]]]:
     for kind, grants in releases.namespace.grants.items():
         table = releases.namespace.tables[kind]
         for slot, incarnations in sorted(grants.pending.items()):

@@ -97,11 +97,11 @@ def apply(state: ReplicatedState, index: int, request: Request) -> tuple[Replica
     state = state.advance_to(index)
     identity = request.request_id
     if identity.session == NO_SESSION:
-        return _execute_asked(state, request)
+        return _execute_deduplicated(state, request)
     repeated = _check_duplicate(state, identity)
     if repeated is not None:
         return state, repeated
-    state, result = _execute_asked(state, request)
+    state, result = _execute_deduplicated(state, request)
     return _remember(state, identity, result), result
 
 
@@ -115,7 +115,7 @@ def describe_reused_request_id(request_id: str) -> str:
     return f"request_id {request_id} was used for another request"
 
 
-def _execute_asked(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, CommandResult]:
+def _execute_deduplicated(state: ReplicatedState, request: Request) -> tuple[ReplicatedState, CommandResult]:
     """Execute a request, deduplicating by operator request ID. Failures are not cached, so they can be retried."""
     rejected = reject_during_move(state, request.command)
     if rejected is not None:

@@ -33,13 +33,13 @@ from callboard.util.addresses import format_redirect
 SUCCESSOR_ADDRESSES_MAX = 20
 ADDRESS_LENGTH_MAX = 300
 
-ALLOWED_AFTER_THE_END = OpenSession, StartEpoch, ConfirmEpoch, AnnounceService, RaiseFeatureLevel, EndGroup
+ALLOWED_WHEN_RETIRED = OpenSession, StartEpoch, ConfirmEpoch, AnnounceService, RaiseFeatureLevel, EndGroup
 """The commands that a retired group still applies, so that it can elect a leader to redirect hosts."""
 
 
 def reject_during_move(state: ReplicatedState, command: Command) -> CommandResult | None:
     """Return a rejection if the command is not allowed in a retired or waiting group, otherwise None."""
-    if state.successor is not None and not isinstance(command, ALLOWED_AFTER_THE_END):
+    if state.successor is not None and not isinstance(command, ALLOWED_WHEN_RETIRED):
         return CommandResult(ResultCode.CONFLICT, detail=format_redirect(state.successor.addresses))
     if state.awaiting and isinstance(command, CreateNamespace | CreateHostNamespace):
         # A replica without --await-restore may have proposed this. `TakeState` would overwrite the namespace.

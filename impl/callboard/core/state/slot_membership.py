@@ -36,7 +36,7 @@ from callboard.core.state.records import (
 )
 from callboard.core.state.slot_assignment import Candidate, assign, empty_table
 from callboard.core.state.slot_records import (
-    FORMER_LIFE,
+    EARLIER_HOSTS,
     NOBODY,
     SLOT_BITS_MAX,
     SLOT_BITS_MIN,
@@ -89,7 +89,7 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
     # Hosts of an earlier cluster may hold longer leases. The first host to join reports that from the store's ownership
     # record.
     if state.generation > 0 and command.policy is Policy.EXCLUSIVE:
-        namespace = evolve(namespace, tombstones={incarnation: Tombstone(FORMER_LIFE)})
+        namespace = evolve(namespace, tombstones={incarnation: Tombstone(EARLIER_HOSTS)})
         incarnation += 1
     host_namespaces = dict(sorted({**state.native, command.namespace: namespace}.items()))
     state = evolve(state, native=host_namespaces, next_incarnation=incarnation)
@@ -295,7 +295,7 @@ def _record_moves(
     """Add each reassigned slot's previous owner to `pending`, and raise its fencing token (rule S2)."""
     if namespace.policy is not Policy.EXCLUSIVE or after is before:
         return grants
-    former_lives = tuple(key for key, tombstone in namespace.tombstones.items() if tombstone.name == FORMER_LIFE)
+    former_lives = tuple(key for key, tombstone in namespace.tombstones.items() if tombstone.name == EARLIER_HOSTS)
     fences, pending = list(grants.fences), dict(grants.pending)
     for slot in changed_slots(before.owners, after.owners):
         old = before.owners[slot]
@@ -442,7 +442,7 @@ def find_host_problem(host: HostRecord) -> str | None:
             return f"host {what} must have 1 to {NAME_LENGTH_MAX} characters, not {len(text)}"
     if len(host.store_id) > NAME_LENGTH_MAX:
         return f"store id of host {host.name} has {len(host.store_id)} characters; the limit is {NAME_LENGTH_MAX}"
-    if host.name == FORMER_LIFE:
+    if host.name == EARLIER_HOSTS:
         return f"host name {host.name} is reserved"
     if not host.actor_types:
         return f"host {host.name} has no actor types; register at least one, or use a Router to only make calls"

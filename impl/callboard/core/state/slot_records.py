@@ -184,7 +184,7 @@ class AutoDrain:
     is_active: bool = True
 
 
-FORMER_LIFE = "(earlier hosts)"
+EARLIER_HOSTS = "(earlier hosts)"
 """The name of the tombstone that represents all hosts from before a restore, a memory engine restart or a store
 takeover. They may still hold leases, so every slot waits for this tombstone once."""
 
@@ -195,7 +195,7 @@ class Tombstone:
 
     Attributes:
         lease_ms: For a tombstone that represents another cluster's hosts, the longest lease that they may hold.
-        process: The token that authenticates the incarnation's deregistration. Empty for `FORMER_LIFE`.
+        process: The token that authenticates the incarnation's deregistration. Empty for `EARLIER_HOSTS`.
     """
 
     name: str

@@ -21,7 +21,7 @@ from attrs import evolve
 from callboard.core.state.commands import CommitHostBatch
 from callboard.core.state.records import CommandResult, ReplicatedState, ResultCode
 from callboard.core.state.slot_records import (
-    FORMER_LIFE,
+    EARLIER_HOSTS,
     LEASE_MS_MAX,
     HostMember,
     HostNamespace,
@@ -204,7 +204,7 @@ def _claim_store(
         generation = generation_after(
             found.fence >> COUNTER_BITS, namespace.fence >> COUNTER_BITS, owner, has_failed_over=has_failed_over
         )
-        tombstone = Tombstone(FORMER_LIFE, reason, lease_ms)
+        tombstone = Tombstone(EARLIER_HOSTS, reason, lease_ms)
         namespace = evolve(
             namespace,
             fence=generation << COUNTER_BITS,

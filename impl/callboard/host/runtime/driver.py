@@ -412,7 +412,7 @@ class HostRunner:
         is_cut_off = (
             talking.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
         )
-        waits = (self.connection.is_unwelcome or is_cut_off) and not self.connection.has_left
+        waits = (self.connection.has_tried_all_replicas or is_cut_off) and not self.connection.has_left
         is_cause = (
             end.is_rejection or not self.connection.is_rejected
         )  # a replica that is down is not, if others refuse

@@ -23,8 +23,8 @@ from callboard.core.hosts.host_events import (
     ReportTurns,
     Retained,
     StopAdmitting,
+    TurnScope,
     TurnsLeft,
-    TurnsOf,
 )
 from callboard.core.hosts.messages import SlotRun
 from callboard.host.actor.base import DeactivationReason
@@ -93,7 +93,7 @@ class Handoff:
         """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED
-        grants = self._select_grants(effect.spans, TurnsOf.DRAINING)
+        grants = self._select_grants(effect.spans, TurnScope.DRAINING)
         occupied = {(grant.actor_type, grant.slot) for grant in grants}
         self._draining.update(grants)
         self._unswept.update(grants)
@@ -127,7 +127,7 @@ class Handoff:
 
     def report_turns(self, effect: ReportTurns) -> None:
         """Report to the host's protocol which actors in these slots are still busy."""
-        for grant in self._select_grants(effect.spans, TurnsOf.DRAINING):
+        for grant in self._select_grants(effect.spans, TurnScope.DRAINING):
             if grant not in self._unswept:  # else renewals would name every idle actor
                 self._report(grant)
 
@@ -190,7 +190,7 @@ class Handoff:
                 if isinstance(activation.actor, KeyActor):
                     self._cleaning_up.add(activation)
             for turn in (*activation.turns, *activation.beside):
-                turn.lease_ends = effect.turns_of is TurnsOf.ALL
+                turn.lease_ends = effect.turns_of is TurnScope.ALL
             self._stats.cancelled += activation.cancel()
         if turns:
             log.warning("turns are cancelled: their time in this host is over", turns=turns)
@@ -200,15 +200,15 @@ class Handoff:
         """The gate of these slots is shut: cancel running turns, and drop the activations without `on_deactivate`."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
-        turns_of = TurnsOf.DRAINING if effect.reason is EndReason.RELEASED else TurnsOf.ALL
+        turns_of = TurnScope.DRAINING if effect.reason is EndReason.RELEASED else TurnScope.ALL
         grants = self._select_grants(effect.spans, turns_of)
         self._draining.difference_update(grants)
         self._table.drop(grants, reason)
         self._early.wake()
 
-    def _select_grants(self, spans: Iterable[SlotRun], turns_of: TurnsOf) -> list[HeldGrant]:
+    def _select_grants(self, spans: Iterable[SlotRun], turns_of: TurnScope) -> list[HeldGrant]:
         grants = self._table.list_grants(spans)
-        return [each for each in grants if turns_of is TurnsOf.ALL or each not in self._retained]
+        return [each for each in grants if turns_of is TurnScope.ALL or each not in self._retained]
 
     def handle_removal(self, activation: Activation) -> None:
         """Report an ended activation, if the handoff of its slot or actor was waiting for it."""

@@ -253,7 +253,7 @@ class LeaderRunner:
         self._take_repeated()  # first, because a host's next message builds on its renewal
         now = now_ms()
         if now >= self._check_late_ms or (self._due_ms is not None and now - self._due_ms >= LATE_MS):
-            self._protocol.was_late(now)
+            self._protocol.on_stall(now)
         if isinstance(event, (QuorumConfirmed, QuorumCheckFailed)):
             self._check_late_ms = NEVER_MS
         for effect in self._protocol.handle(event, now):

@@ -10,7 +10,7 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 
 from callboard.consensus.interface import ProposalError
-from callboard.core.hosts.leases import sign_of_life_ms, watch_timeout_ms
+from callboard.core.hosts.leases import watch_heartbeat_ms, watch_timeout_ms
 from callboard.core.state.records import NAME_LENGTH_MAX
 from callboard.core.state.slot_records import HostNamespace
 from callboard.protos import convert
@@ -362,7 +362,7 @@ class HostService:
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
         watch = self.watches.open(request.namespace, namespace)
         watch.version, watch.digest = request.have_version, request.have_digest
-        sign_of_life_s = sign_of_life_ms(namespace.policy, namespace.settings) / 1000
+        sign_of_life_s = watch_heartbeat_ms(namespace.policy, namespace.settings) / 1000
         with closing(watch), self._watch_permits.hold():
             while request.namespace in self._group.state.native and self._check_available() is None:
                 for table in watch.changes() or [b""]:

@@ -194,9 +194,9 @@ const REASONS = {
   "not heard": "which is silent",
   removed: "whose lease runs out",
   overdue: "which has not let go in time",
-  "finishes turns": "which finishes turns of these actors",
+  "finishing turns": "which finishes turns of these actors",
   released: "which has let go",
-  "gives new fences": "which gives new rights after leases have ended",
+  "issuing fencing tokens": "which gives new rights after leases have ended",
 };
 
 function waits(space, hosts) {
