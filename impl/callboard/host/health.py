@@ -1,4 +1,4 @@
-"""A host reports its own troubles to `callboard doctor`: lease, clock, certificate, stalls, failed calls and store."""
+"""Health reports for `callboard doctor`: lease, clock, certificate, stalls, failed calls and state store."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import TlsFiles, check_own_certificate
 
 RECENT_MS = 60_000
-"""The report counts the turns and failed calls of this time."""
+"""The window over which a report counts turns and failed calls."""
 SAMPLE_MS = 10_000
 
 
 class Health:
-    """Makes the reports of one host."""
+    """Builds one host's health reports."""
 
     def __init__(
         self,
@@ -43,16 +43,16 @@ class Health:
         self._stats = stats
         self._pool = pool
         self._samples = deque([(clock.now_ms(), 0, Counter[str]())], maxlen=RECENT_MS // SAMPLE_MS)
-        """Times, with the host's turns and failed calls until then."""
+        """Timestamps with the cumulative counts of turns and failed calls."""
         self.stalls = Stalls()
-        """Of the host's event loop, once the host has started. Metrics read them from any thread."""
+        """Event loop stalls. Metrics may read them from any thread."""
 
     def bind_loop(self) -> None:
         """Report the stalls of the running event loop."""
         self.stalls = get_loop_stalls()
 
     def sample(self, turns: int) -> None:
-        """Remember the host's counts now and then, so that a report can leave out what is older than RECENT_MS."""
+        """Sample the counters every SAMPLE_MS, so that reports can exclude anything older than RECENT_MS."""
         now_ms = self._clock.now_ms()
         if now_ms - self._samples[-1][0] >= SAMPLE_MS:
             self._samples.append((now_ms, turns, self._stats.failed_calls.copy()))
@@ -65,8 +65,7 @@ class Health:
         return protocol.drained_for, protocol.health.faults
 
     def inspect_certificate(self) -> tuple[int, list[str]]:
-        """When the host's certificate expires, in seconds since 1970 (0 without one), and a sentence for each of its
-        problems."""
+        """Return the certificate's expiry time in Unix seconds (0 without TLS) and a list of its problems."""
         if self._tls is None:
             return 0, []
         identity = HostIdentity.for_host(self._namespace, self._endpoint.name)
@@ -74,7 +73,7 @@ class Health:
         return not_after_s, [f"the certificate of {identity}, {self._tls.certificate}, {each}" for each in problems]
 
     def report(self) -> actors_pb2.HostHealth:
-        """The answer to `callboard doctor`."""
+        """Build the response for `callboard doctor`."""
         stats, now_ms = self._stats, self._clock.now_ms()
         # Samples come with renewals, which are rare with long leases and stop without a replica.
         _, turns, failed = next((each for each in self._samples if now_ms - each[0] <= RECENT_MS), self._samples[-1])

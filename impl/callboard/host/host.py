@@ -57,33 +57,49 @@ log = get_logger(__name__)
 
 Result = TypeVar("Result")
 REOPEN_S = 1.0
-"""Between two attempts to open a state store whose server does not answer yet."""
+"""Retry interval for opening a state store whose server is not up yet."""
 TURNS_NAMED_AFTER_S = 2.0
-"""A host that leaves logs the turns that it waits for, unless it is gone within this time (usually 1.5 s)."""
+"""A graceful shutdown (usually 1.5 s) that takes longer than this logs the turns it is waiting for."""
 
 
 class Host:
-    """Runs actors of one namespace. An async context manager: joins at its start, leaves in order at its end, and then
-    raises HostStoppedError if the host had stopped by itself.
+    """Runs the actors of one namespace in this process.
 
-    If the cluster removes the host because it was silent, the host joins again by itself; if another process has taken
-    its name, as soon as the name is free. Meanwhile `client` calls the actors at other hosts. A host that can never
-    join again ends its process by SIGTERM, unless the program awaits `stopped` or `serve_until_signal`.
+    Use it as an async context manager: it joins the cluster on entry and leaves gracefully on exit. If the host has
+    already stopped because of a failure, exiting raises `HostStoppedError`.
 
+    A host that the cluster removed as unresponsive rejoins automatically. If another process has taken its name, it
+    rejoins once the name is free. Meanwhile, `client` can still call actors on other hosts. A host that can never
+    rejoin sends SIGTERM to its own process, unless the program is awaiting `stopped` or `serve_until_signal`.
+
+    Example:
         async with Host(listen="127.0.0.1:7301", actors=[Cart]) as host:
             count = await host.client.actor(Cart, "alice").add("sku-1", quantity=2)
 
-    `listen`: where the host answers calls, also the address that others dial unless `advertise` names another.
-    `cluster`: the addresses of all replicas, with commas; by default those in the variable CALLBOARD_ADDRESS, else
-    127.0.0.1:50005. `actors`: the actor classes and `owned` functions that the host runs.
-    `name`: by default HOSTNAME-PORT, and with `tls`
-    WORKLOAD/HOSTNAME-PORT, where WORKLOAD is the name in the certificate.
-    `policy`: that of the namespace. `store`: where actors keep state; by default the SQLite file `callboard-state.db`
-    in the present directory.
+    Args:
+        listen: The HOST:PORT on which to accept calls. Port 0 selects a free port.
+        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        actors: The actor classes and `owned` functions to run.
+        name: A name that is unique in the namespace. Defaults to HOSTNAME-PORT or, with `tls`, to
+            WORKLOAD/HOSTNAME-PORT, where WORKLOAD is the name in the certificate.
+        namespace: The namespace to join.
+        policy: The placement policy, which must match the namespace's.
+        store: The state store. Defaults to the SQLite file `callboard-state.db` in the working directory.
+        advertise: The HOST:PORT that other processes dial. Defaults to `listen`.
+        tls: Certificate files for mutual TLS.
+        settings: Weight, labels, timeouts and limits.
+        system: Replaces the clock, transport and randomness in tests.
+
+    Attributes:
+        client: Calls actors on any host in the namespace.
+
+    Raises:
+        ValueError: An argument is invalid.
+        TypeError: An actor class is invalid.
     """
 
     _open_stores: ClassVar[list[StateStore]] = []
-    """The store of each running host of this process. Hosts may share one: the last of them closes it."""
+    """One entry per running host in this process. If hosts share a store, the last one to stop closes it."""
 
     def __init__(
         self,
@@ -101,7 +117,7 @@ class Host:
         system: System | None = None,
     ) -> None:
         if not actors:
-            raise SettingError("actors is empty: a program that hosts nothing uses Router")
+            raise SettingError("actors is empty: use Router to call actors without hosting any")
         self.settings = settings or HostSettings()
         self._system = system or System()
         self.namespace = check_namespace(namespace)
@@ -120,7 +136,7 @@ class Host:
         self._interrupted = False
         """Whether Ctrl-C ended `serve_until_signal`."""
         self._watch = TableWatch(namespace, self._cluster, self._certificates, self._system, self._follow_watch)
-        """Follows the tables while this host is no member."""
+        """Supplies placement tables while this host is not a member."""
         self.membership = Membership(
             namespace=namespace,
             policy=self.policy,
@@ -201,42 +217,46 @@ class Host:
         stopped = self.membership.failure
         try:
             await self.leave()
-        except asyncio.CancelledError:  # the program ends meanwhile, because another of its tasks has
+        except asyncio.CancelledError:  # the program is shutting down because another of its tasks ended
             await self.kill()
             raise
         if stopped is not None and kind is None:
             raise HostStoppedError(f"host {self.name} has stopped: {stopped.reason}")
 
     def in_thread(self) -> SyncRouter:
-        """Run this host in a thread of its own, for a program without an event loop. Returns the router by which any
-        other thread calls actors.
+        """Run this host in a background thread, for programs without an event loop.
 
+        The host starts when the returned router is entered, started or first used; each of these can raise the errors
+        of `start`. It leaves gracefully when the router is closed or the main thread exits. If the main thread starts
+        the host and no SIGTERM handler is installed, SIGTERM raises `SystemExit` in the main thread.
+
+        Example:
             with Host(listen="127.0.0.1:0", actors=[Cart]).in_thread() as router:
                 count = router.run(router.actor(Cart, "alice").add("sku-1"))
 
-        The host starts at `with`, at the router's `start` or with its first call; each of them raises what `start`
-        raises. It leaves in order after `with`, at the router's `close` or when the main thread ends. If the main
-        thread starts the host and the program has no handler for SIGTERM, that signal raises SystemExit there.
+        Returns:
+            A router through which any other thread can call actors.
         """
         return HostInThread(self)
 
     async def start(self) -> None:
-        """Open the store, listen, and join. Once the store was open, this host cannot start again.
+        """Open the state store, start listening and join the cluster.
 
-        A host that starts before its database or the replicas do waits for them, and logs a warning each minute.
+        If the database or the replicas are not up yet, this waits for them and logs a warning every minute.
 
         Raises:
-            HostRefusedError: the replicas refuse this host, and would do so again.
-            HostStoppedError: the `callboard run` that started this program was killed.
-            StoreUnavailableError: the state store cannot be used.
-            OSError: the address cannot be bound.
+            HostRefusedError: The placement service rejected this host permanently.
+            HostStoppedError: The `callboard run` process that started this program was killed.
+            StoreUnavailableError: The state store is unusable.
+            OSError: The address cannot be bound.
+            RuntimeError: An earlier call already opened the store. A host cannot be restarted.
         """
         if self._began:
-            raise RuntimeError(f"host {self.name} was started before: make another Host, which can use the same store")
+            raise RuntimeError(f"host {self.name} was started before: create a new Host, which can use the same store")
         if supervisor.is_dead():
             raise HostStoppedError("`callboard run` or `callboard dev`, which started this program, was killed")
         self.client.bind_loop()
-        self._open_stores.append(self.store)  # first: a host that stops meanwhile must not close it
+        self._open_stores.append(self.store)  # before opening, so that no other host closes it meanwhile
         try:
             with self.membership.expect_join():
                 store_id = await self._open_store()
@@ -275,21 +295,24 @@ class Host:
             raise
 
     async def _open_store(self) -> str:
-        """Open the store, as soon as its server answers, and return the store's id. Raises StoreUnavailableError."""
+        """Open the store, retrying until its server is up, and return its id."""
         throttle = LogThrottle(after_s=0)
         while True:
             try:
                 return await self.store.open()
             except NotYetError as error:
                 if throttle.record_failure(self._system.clock.now_ms() / 1000):
-                    text = "this host cannot start before its state store answers, and tries again"
+                    text = "cannot start until the state store is reachable; retrying"
                     log.warning(text, host=self.name, reason=str(error))
             await asyncio.sleep(REOPEN_S)
 
     async def leave(self) -> bool:
-        """Give all actors to other hosts, wait for their last turns, and leave. Calls wait for the new owners.
+        """Hand all actors over to other hosts, wait for running turns, and deregister.
 
-        Returns whether all turns ended in time (`leave_timeout_ms`). Idempotent.
+        Calls made in the meantime wait for the new owners. Idempotent.
+
+        Returns:
+            Whether all turns finished within `HostSettings.leave_timeout_ms`.
         """
         self.client.check_loop()
         done = True
@@ -303,25 +326,27 @@ class Host:
                 waiting.cancel()
             if self.runner.deregistration_confirmed:
                 await self._service.linger()
-        # This host now refuses all calls. If it cut them off, their callers would not learn that they did not run.
+        # The host now rejects all calls. Let those replies go out, so that callers know their calls did not run.
         await self._stop(self.settings.leave_timeout_ms if done else self.settings.stop_grace_ms)
         return done
 
     def _log_running_turns(self) -> None:
-        """Log what this host waits for before it leaves."""
-        turns, text = describe_turns(self.runtime.table), "this host leaves, and waits for its last turns"
+        """Log the turns that are delaying shutdown."""
+        turns, text = describe_turns(self.runtime.table), "shutting down; waiting for running turns"
         if turns:
             text += "; Ctrl-C again cancels them" if self._interrupted else ""
             log.warning(text, host=self.name, turns=turns, longest_wait_s=self.settings.leave_timeout_ms / 1000)
 
     async def kill(self) -> None:
-        """Stop at once. Other hosts get the actors only when the cluster has removed this silent host. Idempotent."""
+        """Stop immediately, without deregistering.
+
+        The actors move to other hosts only after the cluster has removed this host as unresponsive. Idempotent.
+        """
         self.client.check_loop()
         await self._stop(self.settings.stop_grace_ms)
 
     async def _stop(self, calls_grace_ms: int) -> None:
-        """Stop all parts of this host. A cancellation or an error ends only the step that it meets: it is raised when
-        the other parts have stopped, so that no port stays open."""
+        """Stop all components, deferring any error or cancellation to the end so that no port stays open."""
         try:
             await self._stop_parts(calls_grace_ms)
         except (asyncio.CancelledError, Exception):
@@ -344,16 +369,17 @@ class Host:
             self._open_stores.remove(self.store)
             if self.store not in self._open_stores:
                 await self.store.close()
-        await self._service.stop(calls_grace_ms)  # last: `callboard dev` takes a host that does not listen for dead
+        await self._service.stop(calls_grace_ms)  # last: `callboard dev` treats a closed port as a dead host
         if self._metrics_port is not None:
             await self._metrics_port.stop()
         await self.client.close(calls_grace_ms)
         await self._watch.stop()  # after the client, whose calls start the watch when they are not served
 
     async def serve_until_signal(self) -> None:
-        """Return at SIGTERM or SIGINT, or when this host has stopped for good. The end of `async with` then leaves.
+        """Wait for SIGTERM or SIGINT, or until this host stops permanently.
 
-        A SIGINT that follows, as by another Ctrl-C, cancels the turns for which `leave` waits.
+        The host then leaves at the end of its `async with` block. A further SIGINT (Ctrl-C) cancels the turns that
+        `leave` is waiting for.
         """
         asked = asyncio.Event()
 
@@ -374,13 +400,13 @@ class Host:
             stopped.cancel()
 
     async def stopped(self) -> Stopped:
-        """Return once this host is out of the namespace for good. Cancel-safe."""
+        """Wait until this host has left the namespace permanently, and return the reason. Cancel-safe."""
         return await self.membership.stopped()
 
     @cached_property
     def metrics(self) -> HostMetrics:
-        """For a registry of the application: `prometheus_client.REGISTRY.register(host.metrics)`."""
-        from callboard.host.metrics import HostMetrics  # with an HTTP server, which few hosts need
+        """The host's Prometheus collector, for `prometheus_client.REGISTRY.register(host.metrics)`."""
+        from callboard.host.metrics import HostMetrics  # imports an HTTP server, which few hosts need
 
         stats, deliveries = self.runtime.stats, self.runtime.reminders.delivery.count_running
         return HostMetrics(
@@ -395,17 +421,17 @@ class Host:
 
     @property
     def runner(self) -> HostRunner:
-        """Keeps this host a member. Raises RuntimeError before `start`."""
+        """The runner that maintains this host's membership. Raises RuntimeError before `start`."""
         return self.membership.runner
 
     @property
     def view(self) -> TableView | None:
-        """The newest table. While this host is no member, the one that a replica sent last."""
+        """The latest placement table, which comes from a watch while this host is not a member."""
         return self.membership.view
 
     @property
     def incarnation(self) -> int:
-        """The number that the cluster gave this process when it joined; 0 before."""
+        """The incarnation number assigned when this host joined, or 0 until then."""
         return self.membership.incarnation
 
     # -- callbacks that connect the parts ----------------------------------------------------------------
@@ -424,7 +450,7 @@ class Host:
         self.client.follow(view, leave_ms, is_debugged=self.membership.is_debugged)
 
     def report_load(self) -> host_pb2.Load:
-        """The host's load, which replicas show to operators."""
+        """Return the load report that replicas show to operators."""
         moved = [
             host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id, method=method, runs_ms=runs_ms)
             for kind, actor_id, method, runs_ms in self.runtime.handoff.list_moved_turns()
@@ -447,7 +473,7 @@ class Host:
         )
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
-        """Carry out what the host's protocol decided about actors, tables and this host."""
+        """Apply an effect of the placement protocol."""
         self.runtime.apply_effect(effect)
         match effect:
             case TableInstalled() | ClusterReplaced():
@@ -468,8 +494,17 @@ class Host:
 
 
 def run(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a program that has a host: `asyncio.run`, but the program ends with one line on stderr, and status 1, if the
-    host cannot start or had to stop. Ctrl-C ends it without a message."""
+    """Run a host program like `asyncio.run`, without tracebacks for expected failures.
+
+    If the host cannot start or has to stop, this prints one line to stderr and exits with status 1. Ctrl-C exits
+    silently.
+
+    Args:
+        main: The program's main coroutine.
+
+    Returns:
+        The result of `main`.
+    """
     try:
         return asyncio.run(main)
     except KeyboardInterrupt:

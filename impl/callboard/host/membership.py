@@ -67,7 +67,7 @@ class Membership:
         self._staying: asyncio.Task[None] | None = None
         self.failure: Stopped | None = None
         self._over: Stopped | None = None
-        """Why this host is out for good."""
+        """Why this host stopped permanently."""
         self._ended = asyncio.Event()
         self._awaited = 0
         """How many tasks await `stopped`."""
@@ -75,7 +75,7 @@ class Membership:
 
     @contextmanager
     def expect_join(self) -> Iterator[None]:
-        """Tell waiting callers from now on that the host is starting, unless the block raises."""
+        """Report the host as starting to waiting callers, and revert that if the block raises."""
         self._is_expected = True
         try:
             yield
@@ -106,22 +106,24 @@ class Membership:
         await self._runner.start()
 
     async def _supervise(self, record: HostRecord, trace: TraceSink | None) -> None:
-        """Run `_rejoin`. Stop this host if its event loop cancels all tasks, as at its end, while the host is open."""
+        """Run `_rejoin`, and stop the host if the event loop cancels all tasks while it is still running."""
         try:
             await self._rejoin(record, trace)
         except asyncio.CancelledError:
             if self._staying is not None:
                 await asyncio.sleep(0)  # a task with `async with` may have been cancelled too, and stops the host
             if self._staying is not None:
-                text = "the event loop ends before this host has left, so that its actors wait for the end of its lease"
+                text = "the event loop ended before this host left; its actors are unavailable until its lease expires"
                 log.warning(text, host=record.name, advice="use `async with`, or await `leave`")
                 self._staying = None
                 await self._on_loop_end()
             raise
 
     async def _rejoin(self, record: HostRecord, trace: TraceSink | None) -> None:
-        """Join again when another process that took this host's name has left. If this host can never join again, let
-        the program know, or end it: otherwise it would look healthy."""
+        """Rejoin once the process that took this host's name has left.
+
+        If the host can never rejoin, notify or terminate the program, which would otherwise look healthy.
+        """
         stopped = await self.runner.stopped()
         while stopped.replaced:
             while self.view is None or any(each.name == record.name for each in self.view.hosts.values()):
@@ -130,12 +132,12 @@ class Membership:
             try:
                 await self._join(record, trace)
                 stopped = await self.runner.stopped()
-            except Exception as error:  # noqa: BLE001  # whatever it is, the program has to know
+            except Exception as error:  # noqa: BLE001  # every failure must reach the program
                 stopped = self.runner.connection.over or Stopped(str(error) or repr(error))
         self.failure = stopped
         self._end(stopped)
         if not self._awaited:
-            text = "this host can never join again, and ends its process by SIGTERM"
+            text = "this host can never rejoin; sending SIGTERM to its process"
             log.error(text, host=record.name, reason=stopped.reason)
             self._system.end_process()
 
@@ -164,7 +166,7 @@ class Membership:
             await self._runner.stop()
 
     async def stopped(self) -> Stopped:
-        """Return once this host is out of the namespace for good. Cancel-safe."""
+        """Wait until this host has left the namespace permanently, and return the reason. Cancel-safe."""
         self._awaited += 1
         try:
             await self._ended.wait()
@@ -175,12 +177,12 @@ class Membership:
 
     @property
     def has_started(self) -> bool:
-        """Whether the host has begun to join."""
+        """Whether the host has started joining."""
         return self._runner is not None
 
     @property
     def runner(self) -> HostRunner:
-        """Keeps this host a member. Raises RuntimeError before `start`."""
+        """The runner that maintains the membership. Raises RuntimeError before `start`."""
         if self._runner is None:
             raise RuntimeError("the host is not started")
         return self._runner
@@ -207,7 +209,7 @@ class Membership:
 
     @property
     def view(self) -> TableView | None:
-        """The newest table. While this host is no member, the one that a replica sent last."""
+        """The latest placement table, which comes from the watch while this host is not a member."""
         if self._runner is None:
             return None
         protocol = self._runner.connection.host
@@ -217,7 +219,7 @@ class Membership:
 
     @property
     def incarnation(self) -> int:
-        """The number that the cluster gave this process when it joined; 0 before."""
+        """The incarnation number assigned when this host joined, or 0 until then."""
         return 0 if self._runner is None else self._runner.connection.host.incarnation
 
     @property
@@ -236,9 +238,9 @@ class Membership:
         return "this host has not joined yet" if self._watch.last_error == NOT_STARTED else self._watch.last_error
 
     async def changed(self, timeout_s: float) -> None:
-        """Wait until another table is installed, or the time is over. The client does so when a call was not served.
+        """Wait up to `timeout_s` for a new table. The client calls this before a retry.
 
-        If this host is no member any more, it begins to follow the tables as a `Router` does.
+        If this host is no longer a member, it starts watching tables like a `Router`.
         """
         if self._runner is None or self._is_member():
             await self._changes.wait(timeout_s)
@@ -250,7 +252,7 @@ class Membership:
         """Switch to the protocol's table (none after a change of cluster), and wake the calls that wait for one."""
         self._changes.notify()
         self._watch.cancel()
-        self._watch.view = None  # or it would count as the newest table when this host is next out, or leaves
+        self._watch.view = None  # otherwise this stale table would be used when the membership next ends
         if self.view is not None:
             self.slot_bits = self.view.slot_bits
             self.is_debugged = self.runner.for_development

@@ -1,4 +1,4 @@
-"""Prometheus metrics of one host: for a registry of the application, or on an HTTP port of their own."""
+"""Prometheus host metrics, exported through the application's registry or a dedicated HTTP port."""
 
 from __future__ import annotations
 
@@ -19,19 +19,18 @@ from callboard.transport.http import PROBES, HttpPort
 from callboard.transport.tls import CertificateReloader
 
 CONNECTIONS_MAX = 16
-"""The most connections of the metrics port that wait for an answer. One more ends the oldest."""
+"""Limit on pending connections to the metrics port. Exceeding it closes the oldest."""
 
 
 Contact: TypeAlias = Callable[[], tuple[bool, int | None]]
-"""Whether a stream to a replica is open, and how long actors may act without another renewal of the lease (None: for
-ever)."""
+"""Returns whether a stream to a replica is open, and the remaining lease in milliseconds (None if unlimited)."""
 
 Deliveries: TypeAlias = Callable[[], tuple[int, int]]
 """See `ReminderDelivery.count_running`."""
 
 
 class HostMetrics(Collector):
-    """Metrics as `prometheus_client` collects them. Reads only: it may be called by any thread."""
+    """A `prometheus_client` collector. It only reads state, so any thread may call it."""
 
     def __init__(
         self,
@@ -44,7 +43,7 @@ class HostMetrics(Collector):
         failure: Callable[[], str | None],
         owned: Sequence[KeySupervisor],
     ) -> None:
-        """`failure` returns why the host accepts no callers until its restart; else None."""
+        """Create the collector. `failure` returns the RPC server's fatal error, if any."""
         self._failure = failure
         self._owned = owned
         self._health = health
@@ -54,7 +53,7 @@ class HostMetrics(Collector):
         self._reminders = reminders
 
     def collect(self) -> Iterable[Metric]:
-        """Called for each scrape."""
+        """Yield the metrics for one scrape."""
         stats, calls = self._stats, self._calls
         connected, lease_ms = self._contact()
         yield GaugeMetricFamily(
@@ -62,13 +61,12 @@ class HostMetrics(Collector):
         )
         yield GaugeMetricFamily(
             "callboard_host_lease_remaining_seconds",
-            "How long actors may act without another renewal of the lease; 0 if the host serves nothing",
+            "Time until the lease expires unless it is renewed; 0 if the host is not serving",
             value=float("inf") if lease_ms is None else lease_ms / 1000,
         )
         running = GaugeMetricFamily(
             "callboard_host_reminder_deliveries",
-            "Reminders in delivery: those in one of the host's places (100), and those that wait for their turn or run "
-            "for long, which take no place",
+            "Reminder deliveries in progress; waiting and long-running ones do not count toward deliveries_max",
             labels=["state"],
         )
         for state, count in zip(("running", "waiting_or_long"), self._reminders(), strict=True):
@@ -83,10 +81,14 @@ class HostMetrics(Collector):
         for name, what, count in (
             (
                 "callboard_host_late_turns",
-                "Turns whose host had lost the actor when they ended",
+                "Turns that finished after the host had lost the actor",
                 stats.failed_lease_checks,
             ),
-            ("callboard_host_stale_fences", "Accesses that the state store refused", stats.stale_rejected),
+            (
+                "callboard_host_stale_fences",
+                "State store operations rejected for a stale fencing token",
+                stats.stale_rejected,
+            ),
             ("callboard_host_cancelled_turns", "Turns cancelled because their actors had to move", stats.cancelled),
         ):
             yield CounterMetricFamily(name, what, value=count)
@@ -94,11 +96,11 @@ class HostMetrics(Collector):
         for where, count in (("local", calls.local), ("remote", calls.remote)):
             made.add_metric([where], count)
         yield made
-        yield CounterMetricFamily("callboard_host_call_retries", "Attempts that were repeated", calls.retried)
+        yield CounterMetricFamily("Call attempts that were retried", "Attempts that were repeated", calls.retried)
         yield from self._collect_errors()
 
     def _collect_errors(self) -> Iterable[Metric]:
-        what = "Calls that this host answered with an error"
+        what = "Calls for which this host returned an error"
         failed = CounterMetricFamily("callboard_host_failed_calls", what, labels=["reason"])
         for reason, count in self._stats.failed_calls.items():
             failed.add_metric([reason], count)
@@ -106,14 +108,14 @@ class HostMetrics(Collector):
         shed = CounterMetricFamily("callboard_host_shed_calls", what, labels=["reason"])
         for reason, count in self._stats.shed_calls.items():
             shed.add_metric([reason], count)
-        what = "Time in which the event loop stood still, for a second or longer at once"
+        what = "Total duration of event loop stalls of one second or longer"
         stalls = CounterMetricFamily("callboard_host_stall_seconds", what, labels=["cause"])
         for cause, total_ms in self._health.stalls.total_ms.items():
             stalls.add_metric([cause], total_ms / 1000)
         yield from (failed, shed, stalls)
-        what = "Calls that this host made, and that no host answered"
+        what = "Outgoing calls that were not served or got no reply"
         yield CounterMetricFamily("callboard_host_unanswered_calls", what, self._calls.unanswered)
-        what = "1 while /healthz says ok; 0 if the host accepts no callers until its restart"
+        what = "1 while /healthz passes; 0 if the host must be restarted to accept connections"
         yield GaugeMetricFamily("callboard_host_healthy", what, float(self._failure() is None))
         what = "1 while the host is drained for this fault, or its own probes find it"
         faulty = GaugeMetricFamily("callboard_host_fault", what, labels=["fault"])
@@ -122,7 +124,7 @@ class HostMetrics(Collector):
             faulty.add_metric([fault.value], fault in {drained_for, *faults})
         yield faulty
         not_after_s, problems = self._health.inspect_certificate()
-        what = "Reasons for which peers refuse the host's certificate, or soon will"
+        what = "Problems that cause, or will soon cause, peers to reject the host's certificate"
         yield GaugeMetricFamily("callboard_host_certificate_problems", what, len(problems))
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
@@ -137,8 +139,14 @@ class HostMetrics(Collector):
         return f"this host is faulty: {describe_fault(faults[0])}" if faults else None
 
     def create_port(self, certificates: CertificateReloader | None) -> HttpPort:
-        """An HTTP port that answers the probes /healthz and /readyz, and with these metrics on any other path. It does
-        not listen yet. With `certificates`, clients of the metrics have to show one too."""
+        """Create an HTTP server for /healthz, /readyz and, on any other path, the metrics.
+
+        Args:
+            certificates: If given, scraping the metrics requires a client certificate.
+
+        Returns:
+            The server, not yet listening.
+        """
         registry = CollectorRegistry()
         registry.register(self)
 

@@ -25,15 +25,15 @@ from callboard.transport import Channel
 CALM_PERIODS = (1.5, 2.0)
 """The range of probe periods between rounds while all probes pass."""
 ALERT_ROUNDS = 8
-"""Rounds after a sign of trouble that follow each other closely, and sample the event loop's lag LAG_SAMPLES times."""
+"""After an anomaly, this many rounds run in quick succession, each sampling the event loop lag LAG_SAMPLES times."""
 LAG_SAMPLES = 4
 REDIAL_ROUNDS = 15
 """Rounds for which a connection is reused. A firewall may block only new connections."""
 OVERLOAD_LAG = 0.1
 STARVATION_LAG = 0.5
-"""Delays of the event loop, in probe periods, that mean overload if the loop computes, and starvation if not."""
+"""Event loop lag thresholds, in probe periods. Lag means overload if the process is using CPU, else starvation."""
 OVERLOAD_ROUNDS = 3
-"""Rounds for which a sign of overload counts: witnesses report its effects later."""
+"""How many rounds the overload flag stays set, since witnesses report the effects with a delay."""
 
 
 class Prober:
@@ -134,7 +134,7 @@ class Prober:
         return self._rounds < self._overloaded_until_round
 
     async def _probe_store(self) -> bool | None:
-        """Return None if the ping is late. It then runs on, so that a slow store sees one at a time."""
+        """Return whether the store ping passed, or None if it is still pending. Only one runs at a time."""
         former = self._store_probe
         if former is not None and not former.done():
             return None

@@ -33,21 +33,23 @@ log = get_logger(__name__)
 
 WATCH = "/callboard.host.v1.Placement/Watch"
 WATCH_BEGIN_S = 3.0
-"""A router leaves a replica that does not answer its request within this time, or that has been silent for this time
-when a call is not served."""
+"""Timeout for a replica's first response. Once a call needs a retry, this much silence also ends the watch."""
 WATCH_SILENCE_S = 7.0
-"""A router leaves a replica that is silent for this time, unless the replica names another limit."""
+"""How long a replica may be silent before the router switches to another, unless the replica sets its own limit."""
 OLDER_TABLES_S = 10.0
-"""A router drops its table once replicas that know their leader have had only older ones for this time."""
+"""A router drops its table after replicas with a known leader have offered only older tables for this long."""
 
 
 @frozen
 class Watched:
-    """How old a router's tables may be, by the last message of the replica that sends them.
+    """The freshness of a router's placement tables, as of the last message from the watched replica.
 
-    `applied_index`: of its log. `leader_known`: False if it has lost its leader, so that its tables may be older than
-    others'; the router goes on to another replica. `heard_ms`: when its last message came, on the clock of leases. It
-    sends one when something has changed, and about as often as hosts renew their leases.
+    Attributes:
+        replica: The replica's address.
+        applied_index: The last log index that the replica has applied.
+        leader_known: False if the replica has lost its leader and may be stale. The router then switches replicas.
+        heard_ms: When the message arrived, on the lease clock. Replicas send one after every change, and about once per
+            lease renewal interval.
     """
 
     replica: str
@@ -57,10 +59,10 @@ class Watched:
 
 
 class TableWatch:
-    """Follows the tables of one namespace at some replica, without being a member."""
+    """Watches one namespace's placement tables without joining it."""
 
     incarnation = 0
-    """A router is no host."""
+    """Always 0, because a router is not a host."""
 
     def __init__(
         self,
@@ -70,11 +72,10 @@ class TableWatch:
         system: System,
         installed: Callable[[TableView, int], None],
     ) -> None:
-        """`installed` is called with each new table, and with the milliseconds for which turns go on in a host that
-        leaves."""
+        """Create the watch. `installed` receives each new table and the namespace's `leave_ms`."""
         self.namespace = namespace
         self._system = system
-        # At random, so that one frozen replica holds up few routers.
+        # Start at a random replica, so that a frozen one delays only a few routers.
         self._replicas = ReplicaAddresses(cluster, system.random.randrange(len(cluster)))
         self._certificates = certificates
         self._installed = installed
@@ -84,12 +85,12 @@ class TableWatch:
         self._leave_ms = 0
         self._watching: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
-        """Limits the wait for the next message of the watched replica. None before its first one: until then `watched`
-        is of the former replica, whose silence must not end this watch."""
+        """Timeout for the watched replica's next message. None until its first message, because `watched` still
+        describes the previous replica, whose silence must not end this watch."""
         self._unheard = LogThrottle(after_s=0)
         self._mismatches = MismatchLog()
         self._older_since_s: float | None = None
-        """Since when replicas that know their leader have had only older tables than this router."""
+        """When replicas with a known leader started offering only tables older than ours."""
         self.watched: Watched | None = None
         """None before the first message of any replica."""
         self.last_error = NOT_STARTED
@@ -97,14 +98,14 @@ class TableWatch:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster whose tables this watch follows; empty before the first answer."""
+        """The id of the watched cluster; empty until the first response."""
         return self._replicas.cluster_id
 
     def start(self, cluster_id: str = "") -> None:
-        """Begin to follow the tables of this cluster, by default of the first one that answers. Idempotent."""
+        """Start watching the given cluster, or by default the first one that responds. Idempotent."""
         if self._watching is None:
             self._replicas.cluster_id = cluster_id
-            self.view, self.last_error = None, "no replica has answered"
+            self.view, self.last_error = None, "no replica has responded"
             self._watching = asyncio.ensure_future(self._watch())
 
     def cancel(self) -> asyncio.Task[None] | None:
@@ -121,12 +122,12 @@ class TableWatch:
             await asyncio.gather(watching, return_exceptions=True)
 
     async def changed(self, timeout_s: float) -> None:
-        """Wait until another table is installed, or the time is over. The client does so when a call was not served."""
+        """Wait up to `timeout_s` for a new table. The client calls this before a retry."""
         self._leave_if_silent()
         await self._changes.wait(timeout_s)
 
     def _leave_if_silent(self) -> None:
-        """Watch another replica if the present one has been silent for a while: it may be frozen or cut off."""
+        """Switch replicas if the current one has gone silent, since it may be frozen or partitioned."""
         if self.watched is None or self._timeout is None or self._timeout.expired():
             return
         if self._system.clock.now_ms() - self.watched.heard_ms >= 1000 * WATCH_BEGIN_S:
@@ -157,7 +158,7 @@ class TableWatch:
             address = await self._probe(candidates) or self._replicas.next(avoid=address)
 
     async def _probe(self, addresses: Sequence[str]) -> str | None:
-        """Return the first replica that confirms a quorum, if one does in time. The next in turn may be frozen too."""
+        """Return the first replica to confirm a quorum, or None. Round-robin could pick another frozen replica."""
         if not addresses or self.view is None:  # a first table is useful even from a replica without a quorum
             return None
         try:
@@ -169,7 +170,9 @@ class TableWatch:
 
     def _warn_of_no_contact(self) -> None:
         if self._unheard.record_failure(asyncio.get_running_loop().time()):
-            log.warning("no replica sends this router tables", namespace=self.namespace, reason=self.last_error)
+            log.warning(
+                "cannot get placement tables from any replica", namespace=self.namespace, reason=self.last_error
+            )
 
     async def _watch_at(self, address: str) -> None:
         """Follow one replica for as long as it knows a leader."""
@@ -212,7 +215,7 @@ class TableWatch:
                 if update.leader_known:
                     self._older_since_s = None
                     if self._unheard.record_success():
-                        log.warning("a replica sends this router tables now", replica=address)
+                        log.warning("receiving placement tables again", replica=address)
                 now_ms = self._system.clock.now_ms()
                 self.watched = Watched(address, update.applied_index, update.leader_known, now_ms)
                 if not update.leader_known:
@@ -236,32 +239,45 @@ class TableWatch:
             raise ValueError(mismatch)
 
     def _drop_obsolete_table(self, delta: TableDelta) -> None:
-        """Forget the installed table if the cluster's data was rolled back, as by disk snapshots, which keep its
-        id. A replica that only lags behind its leader catches up in OLDER_TABLES_S."""
+        """Drop the installed table if the cluster was rolled back under the same id, for example by disk snapshots.
+
+        A replica that merely lags behind its leader catches up within OLDER_TABLES_S.
+        """
         if self.view is None or delta.to_version > self.view.version:
             return
         now_s = asyncio.get_running_loop().time()
         if self._older_since_s is None:
             self._older_since_s = now_s
         if now_s - self._older_since_s >= OLDER_TABLES_S:
-            log.warning("the cluster has lost its data, and this router begins anew", reason=self.last_error)
+            log.warning("the cluster has lost its data; dropping the table", reason=self.last_error)
             self.view = None
 
     def _install(self, delta: TableDelta) -> None:
         before = self.view if self.view is not None else empty_view(delta.slot_bits)
-        # No host has joined a new namespace yet: its table is the empty one, to which no delta leads.
+        # A namespace that no host has joined has the empty table, which no delta produces.
         self.view = empty_view(delta.slot_bits) if delta.to_version == before.version == 0 else patch(before, delta)
         self._changes.notify()
         self._installed(self.view, self._leave_ms)
 
 
 class Router:
-    """Calls actors of one namespace without hosting any: watches the tables at some replica.
+    """Calls the actors of one namespace without hosting any.
 
+    Use it as an async context manager. It watches the placement tables and sends calls directly to the hosts.
+
+    Example:
         async with Router() as router:
             count = await router.client.actor(Cart, "alice").add("sku-1", quantity=2)
 
-    `cluster`: as for `Host`.
+    Args:
+        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        namespace: The actors' namespace.
+        tls: Certificate files for mutual TLS.
+        calls: Call timeouts and size limits.
+        system: Replaces the clock, transport and randomness in tests.
+
+    Attributes:
+        client: Makes the calls.
     """
 
     def __init__(
@@ -283,7 +299,7 @@ class Router:
 
     async def __aenter__(self) -> Self:
         check_not_forked()
-        check_threads()  # here, because nobody sees what the watch raises
+        check_threads()  # an error in the watch task would go unnoticed
         self.client.bind_loop()
         self._watch.start()
         return self
@@ -305,7 +321,7 @@ class Router:
 
     @property
     def watched(self) -> Watched | None:
-        """How old the tables may be; None before the first message of any replica."""
+        """The freshness of the placement tables, or None until a replica has responded."""
         return self._watch.watched
 
     @property
@@ -314,15 +330,20 @@ class Router:
         return self._watch.last_error
 
     async def ready(self, timeout_ms: int = 10_000) -> None:
-        """Return once this router knows where actors are. Calls wait for that by themselves, within their deadlines.
+        """Wait for the first placement table.
+
+        This is optional: calls also wait for it, within their deadlines.
+
+        Args:
+            timeout_ms: How long to wait.
 
         Raises:
-            NotServedError: it does not know that in time. The message says why.
+            NotServedError: No table arrived in time. The message gives the reason.
         """
         ends = asyncio.get_running_loop().time() + timeout_ms / 1000
         while self.view is None:
             left_s = ends - asyncio.get_running_loop().time()
             if left_s <= 0:
-                text = f"no placement server has answered in {timeout_ms} ms: {self.last_error}"
+                text = f"no placement table received in {timeout_ms} ms: {self.last_error}"
                 raise NotServedError(text)
             await self._watch.changed(left_s)

@@ -67,7 +67,7 @@ class ActorService:
         return self._server is not None
 
     def get_failure(self) -> str | None:
-        """Return why the server accepts no callers until it is restarted, or None."""
+        """Return the error that keeps the server from accepting connections until a restart, if any."""
         return None if self._server is None else self._server.failure()
 
     async def start(self) -> None:
@@ -93,8 +93,10 @@ class ActorService:
         await self._server.start()
 
     async def linger(self) -> None:
-        """Keep answering for a while: callers with an old table are redirected to the new owner. gRPC's server drops
-        calls that it has not accepted when it stops, and their callers could not know that they did not run."""
+        """Keep redirecting callers with stale tables until calls stop arriving.
+
+        A stopping gRPC server drops calls that it has not accepted, which would leave their outcome unknown.
+        """
         now_ms = self._system.clock.now_ms
         self._last_call_ms, end_ms = now_ms(), now_ms() + self._settings.leave_timeout_ms
         while True:
@@ -116,7 +118,7 @@ class ActorService:
         try:
             opening = CallerMessage.FromString(await read_first_message(call) or b"")
         except DecodeError:
-            raise StatusError(Code.INVALID_ARGUMENT, "the first message is no CallerMessage") from None
+            raise StatusError(Code.INVALID_ARGUMENT, "the first message is not a CallerMessage") from None
         self._check_caller(opening, call)
         limit = self._settings.calls.payload_bytes_max
         handle = partial(self._handle_call, opening.cluster_id)
@@ -129,7 +131,7 @@ class ActorService:
 
     async def _report_health(self, _request: bytes, _call: ServerCall) -> bytes:
         if not self._membership.has_started:
-            raise StatusError(Code.UNAVAILABLE, "this host starts")
+            raise StatusError(Code.UNAVAILABLE, "this host is still starting")
         return self._health.report().SerializeToString()
 
     def _screen(self, call: InvokeRequest) -> str | None:
@@ -139,7 +141,7 @@ class ActorService:
         try:
             ping = PingRequest.FromString(request)
         except DecodeError:
-            raise StatusError(Code.INVALID_ARGUMENT, "the request is no PingRequest") from None
+            raise StatusError(Code.INVALID_ARGUMENT, "the request is not a PingRequest") from None
         is_intended = (ping.namespace, ping.host) == (self._namespace, self._endpoint.name)
         if not is_intended or self._find_cluster_mismatch(ping.cluster_id):
             raise StatusError(Code.FAILED_PRECONDITION, "this address belongs to another host")
@@ -162,7 +164,7 @@ class ActorService:
             timeout_ms -= transit_ms
             deadline_ms = now_ms - compute_reply_margin_ms(request.timeout_ms) + timeout_ms
             if transit_ms and deadline_ms <= now_ms:
-                raise NotServedError("the call reached its host too late to begin before the deadline")
+                raise NotServedError("the call reached its host too late to start before the deadline")
             clock_error_ms = request.timeout_ms - timeout_ms
             call = Invocation.from_request(request, deadline_ms, clock_error_ms, result_bytes_max, results)
             call.transit_ms = transit_ms
@@ -175,13 +177,13 @@ class ActorService:
         return InvokeReply(result=result)
 
     def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:
-        """Raises StatusError for a caller that may not call, means another host, or sends endless names."""
+        """Raise StatusError if the caller is unauthorized, intended another host, or sent invalid names."""
         try:
             convert.check_names(message)
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
         if not may_call(call.peer, self._namespace):
-            text = f"the certificate speaks for {call.peer}, and this host is of namespace {self._namespace}"
+            text = f"the certificate identifies {call.peer}, but this host is in namespace {self._namespace}"
             raise StatusError(Code.PERMISSION_DENIED, text)
         if (message.namespace, message.host) != (self._namespace, self._endpoint.name):
             own, intended = f"{self._namespace}/{self._endpoint.name}", f"{message.namespace}/{message.host}"
@@ -190,7 +192,7 @@ class ActorService:
             raise StatusError(Code.FAILED_PRECONDITION, mismatch)
 
     def _find_cluster_mismatch(self, expected: str) -> str | None:
-        """A host that has no cluster yet accepts streams, since tables may overtake its welcome. It runs no calls."""
+        """Describe a cluster id mismatch. A joining host reports none, since tables may overtake its welcome."""
         own = self._membership.cluster_id
         return None if own in {"", expected} else f"this address belongs to a host of cluster {own!r}, not {expected!r}"
 
@@ -200,6 +202,6 @@ class ActorService:
                 caller.retire()
 
     def _find_successor(self, actor_type: str, actor_id: str) -> HostEntry | None:
-        """The actor's owner by this host's table; None if that is this host itself, which is releasing the slot."""
+        """Return the actor's owner in the local table, or None if this host is still releasing the slot."""
         owner = self._client.owner(actor_type, actor_id)
         return None if owner is None or owner.incarnation == self._membership.protocol.incarnation else owner

@@ -28,6 +28,7 @@ CALLERS = (HostIdentity, ClientIdentity)
 
 
 def parse_cluster(cluster: str | None) -> tuple[str, ...]:
+    """Parse comma-separated replica addresses, defaulting to the environment. Raises SettingError."""
     name = "cluster"
     if cluster is None:
         name, cluster = REPLICAS_VARIABLE, os.environ.get(REPLICAS_VARIABLE, REPLICA_DEFAULT)
@@ -45,13 +46,14 @@ def _check_name(field_name: str, name: str) -> str:
 
 
 def check_namespace(name: str) -> str:
-    if "/" in _check_name("namespace", name) or " " in name:  # which `callboard namespace create` refuses too
+    """Return `name` if it is a valid namespace name, or raise SettingError."""
+    if "/" in _check_name("namespace", name) or " " in name:  # the same rule as in `callboard namespace create`
         raise SettingError(f"namespace: {name!r} has spaces or slashes")
     return name
 
 
 def _make_default_name(address: str, workload: str) -> str:
-    """The default name of a host that answers at this address."""
+    """Return the default name for a host that listens on `address`."""
     worker = f"{socket.gethostname()}-{address.rsplit(':', 1)[-1]}"
     return f"{workload}/{worker}" if workload else worker
 
@@ -63,8 +65,12 @@ def read_workload(tls: TlsFiles) -> str:
 
 
 def check_certificate(certificates: CertificateReloader, namespace: str, host: str | None = None) -> None:
-    """Raise TlsFileError unless the certificate may call actors of the namespace, and speaks for the host if there is
-    one. Raises SettingError for names that no certificate can have."""
+    """Check that the certificate may call actors in `namespace` and, if `host` is given, identifies that host.
+
+    Raises:
+        TlsFileError: The certificate has the wrong identity.
+        SettingError: The names cannot be represented in a certificate.
+    """
     identity = certificates.identity()
     needed = HostIdentity.for_host(namespace, host) if host is not None else ClientIdentity(namespace, "NAME")
     try:
@@ -72,17 +78,17 @@ def check_certificate(certificates: CertificateReloader, namespace: str, host: s
     except ValueError as error:
         raise SettingError(str(error)) from None
     if identity != needed and (host is not None or not may_call(identity, namespace)):
-        text = f"certificate {certificates.files.certificate} speaks for {identity}, not for {needed}"
-        raise TlsFileError(f"{text} ({names[0]}): make another one with `callboard certificates`")
+        text = f"certificate {certificates.files.certificate} identifies {identity}, not {needed}"
+        raise TlsFileError(f"{text} ({names[0]}): issue a new one with `callboard certificates`")
 
 
 def may_call(identity: Identity | None, namespace: str) -> bool:
-    """Whether somebody may call actors of the namespace. None: somebody without TLS."""
+    """Return whether `identity` (None without TLS) may call actors in the namespace."""
     return identity is None or (isinstance(identity, CALLERS) and identity.namespace == namespace)
 
 
 def _resolve_address(listen: str, advertise: str | None) -> str:
-    """The address at which other hosts dial this one. Raises SettingError if they cannot."""
+    """Return the address that other hosts dial, or raise SettingError if it is unusable."""
     for name, address, port_min in (("listen", listen, 0), ("advertise", advertise, 1)):  # 0: any free port
         if address is None:
             continue
@@ -91,7 +97,7 @@ def _resolve_address(listen: str, advertise: str | None) -> str:
         except ValueError as error:
             raise SettingError(f"{name}: {error}") from None
         if is_unspecified(host) and address is (advertise or listen):
-            raise SettingError(f"{name}: nobody can dial {address}; `advertise` names an address of this host")
+            raise SettingError(f"{name}: other hosts cannot dial {address}; set `advertise` to a reachable address")
     return advertise or listen
 
 
@@ -116,23 +122,31 @@ class Endpoint:
 
 @frozen
 class HostTls(TlsFiles):
-    """PEM files of a host or router: `ca`, `certificate` and `key`. Renewed files are used without a restart.
+    """The PEM files of a host or router. Renewed files take effect without a restart.
 
-    `callboard certificates` makes them. A host's certificate names a namespace and a workload: it is valid for the
-    hosts WORKLOAD and WORKLOAD/ANYTHING. A router's certificate names a client of its namespace.
+    Create them with `callboard certificates`. A host certificate contains a namespace and a workload, and is valid for
+    hosts named WORKLOAD or WORKLOAD/ANYTHING. A router uses a client certificate for its namespace.
+
+    Attributes:
+        ca: Path to the CA certificate.
+        certificate: Path to this process's certificate.
+        key: Path to its private key.
     """
 
 
 @frozen
 class HostSettings:
-    """Further options of a host.
+    """Optional host settings.
 
-    `weight`: the host's share of actors, in proportion to the weights of the others. `labels`: by which operators
-    choose hosts, as in `callboard drain --label`. `leave_timeout_ms`: how long a host that stops in order waits for its
-    last turns. `linger_ms`: then it redirects callers with old tables to its actors' new owners, until no call has come
-    for so long. `stop_grace_ms`: how long a host that stops in any other way waits until callers have its last answers.
-    `metrics`: HOST:PORT at which the host answers the probes /healthz and /readyz, and Prometheus, which needs a
-    certificate if the host has TLS. `calls`: deadlines and sizes of calls. `limits`: bounds of the host.
+    Attributes:
+        weight: The host's share of actors, relative to the other hosts' weights.
+        labels: Let operators select hosts, as in `callboard drain --label`.
+        leave_timeout_ms: How long a graceful shutdown waits for running turns.
+        linger_ms: After leaving, the host redirects callers with stale tables until no call has arrived for this long.
+        stop_grace_ms: How long a non-graceful shutdown waits for pending replies to be sent.
+        metrics: The HOST:PORT for /healthz, /readyz and Prometheus metrics. With TLS, scrapers need a certificate.
+        calls: Call timeouts and size limits.
+        limits: Resource limits.
     """
 
     weight: int = WEIGHT_DEFAULT

@@ -1,7 +1,7 @@
-"""Reports hosts to `callboard run`, their parent process, which says farewell for a host when it is dead.
+"""Registers hosts with their `callboard run` parent process, which deregisters them if they crash.
 
-A farewell names one incarnation and needs the secret token of that incarnation. Each process with hosts has a
-connection to the parent, through which the token passes. The parent accepts only its descendants.
+Deregistration requires the incarnation's secret token, which each host process sends to the parent over a socket. The
+parent accepts connections only from its descendants.
 """
 
 from __future__ import annotations
@@ -22,15 +22,18 @@ from callboard.transport.tls import TlsFiles
 log = get_logger(__name__)
 
 VARIABLE = "CALLBOARD_PARENT"
-"""PROCESS:ADDRESS of the parent, and of the socket at which it listens (in Linux's abstract namespace)."""
+"""Holds PID:ADDRESS, the parent's process id and its socket address in Linux's abstract namespace."""
 MESSAGE_BYTES_MAX = 128 * 1024
-"""More than the longest hello takes, and less than a socket of Linux accepts at once."""
+"""Larger than any hello message, and smaller than Linux's limit for one socket message."""
 
 
 class HostRegistration(msgspec.Struct, frozen=True, array_like=True):
-    """One host's newest incarnation. `hello`: its hello to replicas, encoded; empty after its own farewell.
+    """A host's latest incarnation.
 
-    `cluster`: addresses of replicas. `tls`: paths of the files ca, certificate and key, or nothing.
+    Attributes:
+        hello: The encoded hello message; empty once the host has deregistered itself.
+        cluster: The replica addresses.
+        tls: Paths to the CA, certificate and key; empty without TLS.
     """
 
     namespace: str
@@ -41,15 +44,14 @@ class HostRegistration(msgspec.Struct, frozen=True, array_like=True):
 
 
 def is_dead() -> bool:
-    """Whether this process is a descendant of a `callboard run` that was killed. Then it has got SIGTERM, perhaps while
-    it only noted signals, as web servers do at their start."""
+    """Return whether the `callboard run` ancestor was killed. A starting web server may miss the resulting SIGTERM."""
     process = os.environ.get(VARIABLE, "").partition(":")[0]
     return bool(process) and not Path(f"/proc/{process}").exists() and connect() is None
 
 
 @cache
 def connect() -> socket.socket | None:
-    """The connection to `callboard run`, or None if this process is no descendant of one."""
+    """Connect to `callboard run`, or return None if this process is not running under it."""
     process, _, address = os.environ.get(VARIABLE, "").partition(":")
     if not process:
         return None
@@ -60,13 +62,13 @@ def connect() -> socket.socket | None:
             raise OSError("another process has its address")
     except (OSError, ValueError) as error:
         found.close()
-        log.warning("callboard run will not speak for this host", reason=str(error))
+        log.warning("callboard run will not be able to deregister this host", reason=str(error))
         return None
     return found
 
 
 def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[str, ...], tls: TlsFiles | None) -> None:
-    """Send the hello of a host that is a member, or None if it has left, to the parent, if that is `callboard run`."""
+    """Send a host's hello, or None if it has left, to the `callboard run` parent if there is one."""
     to_parent = connect()
     if to_parent is None:
         return
@@ -75,5 +77,5 @@ def report_host(namespace: str, name: str, hello: Hello | None, cluster: tuple[s
     registration = HostRegistration(namespace, name, message, cluster, files)
     try:
         to_parent.send(msgspec.msgpack.encode(registration), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-    except OSError as error:  # the parent is dead or does not read: the lease decides, as without it
-        log.warning("callboard run will not speak for this host", host=name, reason=str(error))
+    except OSError as error:  # the parent is dead or not reading, so failover falls back to lease expiry
+        log.warning("callboard run will not be able to deregister this host", host=name, reason=str(error))

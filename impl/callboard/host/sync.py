@@ -28,9 +28,9 @@ A = TypeVar("A", bound=Actor)
 Result = TypeVar("Result")
 
 HOSTING_PROCESS = "_CALLBOARD_HOSTING_PROCESS"
-"""By this variable a process that runs a host in a thread passes its id on to the processes that it starts."""
+"""Environment variable that tells child processes the pid of a parent that runs a host in a thread."""
 RELOADED = ("WERKZEUG_RUN_MAIN", "RUN_MAIN")
-"""The variables that the reloaders of Flask and Django set for the process that answers requests."""
+"""Environment variables that the Flask and Django reloaders set in the serving process."""
 
 
 class ClientOwner(Protocol):
@@ -44,15 +44,22 @@ class ClientOwner(Protocol):
 
 
 class SyncRouter:
-    """Calls actors from code that blocks. Any number of threads may use it. `Host.in_thread` returns one, too.
+    """A thread-safe router for synchronous code. `Host.in_thread` also returns one.
 
+    The event loop runs in a background thread, which starts on `with`, `start` or the first call. A module-level router
+    therefore survives a fork, but only one that happens before the thread starts. The thread stops when the `with`
+    block ends, on `close`, or at program exit.
+
+    Example:
         with SyncRouter() as router:
             cart = router.actor(Cart, "alice")
             print(router.run(cart.add("tea")))
 
-    A thread of its own has the event loop. The thread starts at `with`, at `start` or with the first call, so that a
-    module can hold the router and its processes can be forked. A process that was forked later than that cannot make
-    calls. The thread ends after `with`, at `close` or with the program.
+    Args:
+        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        namespace: The actors' namespace.
+        tls: Certificate files for mutual TLS.
+        calls: Call timeouts and size limits.
     """
 
     def __init__(
@@ -67,16 +74,16 @@ class SyncRouter:
 
     def _prepare(self, inner: ClientOwner) -> None:
         self._inner = inner
-        self._lock = threading.RLock()  # a handler of a signal may close the router in the middle of a call
+        self._lock = threading.RLock()  # a signal handler may close the router in the middle of a call
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Takes calls. None before the thread has started, and after the host or router has stopped."""
+        """None before the thread starts and after the host or router stops."""
         self._life: asyncio.Task[None] | None = None
         self._has_started = threading.Event()
         """Set also if the start has failed."""
         self._closing = asyncio.Event()
         self._failure: tuple[BaseException, TracebackType | None] | None = None
-        """What ended the thread before `close` did, and where."""
+        """The exception that ended the thread prematurely, with its original traceback."""
 
     def __enter__(self) -> Self:
         self.start()
@@ -88,9 +95,14 @@ class SyncRouter:
             self._raise_failure()
 
     def start(self) -> None:
-        """Start the thread, and wait until its host, if it has one, has joined. Idempotent.
+        """Start the thread and wait until its host, if any, has joined.
 
-        Raises what `Host.start` raises; RuntimeError in a forked process, and under gevent or eventlet.
+        Errors from `Host.start` propagate. Idempotent.
+
+        Raises:
+            RuntimeError: The process was forked after first use, or runs under gevent or eventlet.
+            KeyboardInterrupt: Ctrl-C interrupted the wait. The router is closed.
+            SystemExit: SIGTERM interrupted the wait. The router is closed.
         """
         try:
             with interrupt_on_sigterm():
@@ -102,13 +114,25 @@ class SyncRouter:
         self._raise_failure()
 
     def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
-        """A reference to an actor, whose calls `run` and `stream` make. See `Client.actor`."""
+        """Return an actor reference for use with `run` and `stream`. See `Client.actor` for the arguments."""
         return self._inner.client.actor(actor_class, actor_id, **options)
 
     def run(self, call: Coroutine[Any, Any, Result]) -> Result:
-        """Make a call and return its result.
+        """Make a call and block until it completes.
 
-        Raises CallError; what `start` raises; RuntimeError where it would block an event loop.
+        This starts the router if necessary, so it can also raise the errors of `start`.
+
+        Args:
+            call: A method call on an actor reference, such as `cart.add("tea")`.
+
+        Returns:
+            The method's result.
+
+        Raises:
+            CallError: The call failed.
+            OutcomeUnknownError: The router was closed during the call.
+            RuntimeError: The calling thread runs an event loop, which this would block.
+            TypeError: `call` is not a coroutine.
         """
         if not asyncio.iscoroutine(call):
             raise TypeError(
@@ -122,12 +146,19 @@ class SyncRouter:
         try:
             return waiting.result()
         except concurrent.futures.CancelledError:
-            raise OutcomeUnknownError(f"{CLOSED}. Whether the method has run is not known") from None
+            raise OutcomeUnknownError(f"{CLOSED}. The method may or may not have run") from None
         finally:
             waiting.cancel()  # after Ctrl-C, for instance
 
     def stream(self, results: AsyncIterator[Result]) -> Iterator[Result]:
-        """The results that a method streams. Raises what `run` raises."""
+        """Iterate over a streaming call, blocking for each result. Raises the same errors as `run`.
+
+        Args:
+            results: A call to a streaming method on an actor reference.
+
+        Yields:
+            The method's results.
+        """
 
         async def take() -> list[Result]:
             try:
@@ -142,13 +173,13 @@ class SyncRouter:
         try:
             while taken := self.run(take()):
                 yield taken[0]
-        finally:  # without a wait or the lock: Python's collector may end this generator in any thread, at any time
+        finally:  # must not block or lock: the garbage collector may run this in any thread, at any time
             if (loop := self._loop) is not None and not is_forked():
                 with suppress(RuntimeError):  # the loop was closed meanwhile
                     loop.call_soon_threadsafe(lambda: loop.create_task(close()))
 
     def close(self) -> None:
-        """End the thread, and wait until its host, if it has one, has left in order. Idempotent."""
+        """Stop the thread and wait until its host, if any, has left gracefully. Idempotent."""
         if is_forked() or self._thread is None:
             return
         with self._lock:
@@ -166,12 +197,12 @@ class SyncRouter:
             advice = "await the call of a Host's or Router's client, or `asyncio.to_thread(router.run, call)`"
             raise RuntimeError(f"SyncRouter would block the event loop that runs here: {advice}")
         if not self._has_started.wait(self._inner.client.settings.timeout_ms / 1000):
-            raise NotServedError("this host has not joined yet: its log says what it waits for")
+            raise NotServedError("this host has not joined yet: see its log for the reason")
         with self._lock:
             if self._loop is not None:
                 return asyncio.run_coroutine_threadsafe(call, self._loop)
         self._raise_failure()
-        raise NotServedError(f"{CLOSED}, as it is after `with`, `close` and the end of the program")
+        raise NotServedError(f"{CLOSED} (by `close`, the end of its `with` block, or program exit)")
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
@@ -204,7 +235,7 @@ class SyncRouter:
                 async with self._inner:
                     self._has_started.set()
                     await self._closing.wait()
-        except BaseException as error:  # noqa: BLE001  # the threads that call raise it
+        except BaseException as error:  # noqa: BLE001  # re-raised in the calling threads
             if not (isinstance(error, asyncio.CancelledError) and self._closing.is_set()):
                 self._failure = error, error.__traceback__
         with self._lock:
@@ -213,7 +244,7 @@ class SyncRouter:
 
     def _request_stop(self) -> None:
         if self._life is not None and not self._has_started.is_set() and not self._closing.is_set():
-            self._life.cancel()  # a host may wait for a replica for ever
+            self._life.cancel()  # a starting host may wait for a replica indefinitely
         self._closing.set()
 
 
@@ -230,11 +261,11 @@ class HostInThread(SyncRouter):
                 "the reloader's own process runs a host too, with code that it never reloads: leave out `with` and "
                 "`start`, so that the first call starts the host, or turn the reloader off"
             )
-        # Functions of `atexit` run after Python has shut down all thread pools, which stores and last turns need.
+        # `atexit` handlers run after thread pools have shut down, but stores and running turns still need those.
         try:
             threading._register_atexit(self.close)  # type: ignore[attr-defined]  # noqa: SLF001
         except RuntimeError:
-            raise HostStoppedError("a host in a thread ends with the main thread, which has ended") from None
+            raise HostStoppedError("cannot start a host in a thread after the main thread has ended") from None
         if not is_reloaded:
             os.environ[HOSTING_PROCESS] = str(os.getpid())
         exit_at_sigterm()

@@ -1,4 +1,4 @@
-"""A web service whose conversations are actors. Any of its processes answers any request.
+"""A web service whose conversations are actors. Any worker can serve any request.
 
 callboard dev
 uvicorn web:app --port 8001        # and the same with --port 8002, or once with --workers 3
@@ -23,30 +23,30 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from callboard.host import Actor, BadCallError, CallError, Host, HostSettings, method
 
 WORD_MS = 60_000
-"""The longest wait for a word of an answer."""
+"""Timeout for each word of an answer."""
 ANSWER_MS = 600_000
-"""A process that ends waits so long for the answers of its conversations."""
+"""How long shutdown waits for answers in progress."""
 WORD_SECONDS = float(os.environ.get("WORD_SECONDS", "0.02"))
 
 
 async def model(question: str) -> AsyncIterator[str]:
-    """Stands for a language model, which may take minutes."""
+    """Simulate a language model, which may take minutes."""
     for word in f"You want to know: {question}".split():
         await asyncio.sleep(WORD_SECONDS)
         yield f"{word} "
 
 
 class Conversation(Actor):
-    """One conversation, with all questions and answers. It answers one question after the other."""
+    """A conversation and its history. It handles one question at a time."""
 
     async def on_activate(self) -> None:
-        """Load what was said."""
+        """Load the history."""
         self.said: list[str] = json.loads(await self.context.load() or b"[]")
         self.stopped = False
 
     @method
     async def ask(self, question: str) -> AsyncIterator[str]:
-        """Answer word by word. What was answered is kept, also if the reader leaves or somebody calls `stop`."""
+        """Stream an answer. A partial answer is saved too, if the reader disconnects or `stop` is called."""
         self.stopped, answer = False, ""
         try:
             async for word in model(question):
@@ -60,21 +60,21 @@ class Conversation(Actor):
 
     @method(interleave=True)
     async def stop(self) -> None:
-        """End the present answer."""
+        """Interrupt the current answer."""
         self.stopped = True
 
     @method(interleave=True)
     async def history(self) -> list[str]:
-        """Questions and answers in turn, without the present one."""
+        """Return alternating questions and answers, excluding the one in progress."""
         return self.said
 
 
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
-    """Each process of the web service also runs a share of the conversations."""
+    """Run a host in each worker, so that the workers share the conversations."""
     async with Host(
-        listen="127.0.0.1:0",  # any free port, which is also in the host's name: each worker has its own
-        namespace="conversations",  # beside other applications, which have stores of their own
+        listen="127.0.0.1:0",  # any free port, which also gives each worker a unique host name
+        namespace="conversations",  # separate from other applications and their stores
         actors=[Conversation],
         settings=HostSettings(leave_timeout_ms=ANSWER_MS),
     ) as host:
@@ -83,7 +83,7 @@ async def lifespan(app: Starlette) -> AsyncIterator[None]:
 
 
 def conversation(connection: Request | WebSocket) -> Conversation:
-    """The conversation that a request is about, wherever it is."""
+    """Return a reference to the conversation named in the URL."""
     actor: Conversation = connection.app.state.client.actor(
         Conversation, connection.path_params["name"], timeout_ms=WORD_MS
     )
@@ -91,9 +91,9 @@ def conversation(connection: Request | WebSocket) -> Conversation:
 
 
 async def ask(request: Request) -> Response:
-    """Stream the answer. If the browser leaves, the actor stops answering."""
+    """Stream the answer. The actor stops if the browser disconnects."""
     words = conversation(request).ask((await request.body()).decode())
-    first = await anext(words, "")  # an error until here still gets a status of its own
+    first = await anext(words, "")  # errors up to this point can still set the HTTP status
 
     async def answer() -> AsyncIterator[str]:
         yield first
@@ -104,18 +104,18 @@ async def ask(request: Request) -> Response:
 
 
 async def stop(request: Request) -> Response:
-    """End the present answer."""
+    """Interrupt the current answer."""
     await conversation(request).stop()
     return Response(status_code=204)
 
 
 async def history(request: Request) -> Response:
-    """All questions and answers."""
+    """Return all questions and answers."""
     return JSONResponse(await conversation(request).history())
 
 
 async def talk(socket: WebSocket) -> None:
-    """Each message is a question. Its answer comes word by word, and ends with an empty message."""
+    """Answer each WebSocket message word by word, ending with an empty message."""
     await socket.accept()
     try:
         while True:
@@ -129,7 +129,7 @@ async def talk(socket: WebSocket) -> None:
 
 
 async def not_answered(_request: Request, error: Exception) -> Response:
-    """503 tells the browser that nothing happened, so that it may ask again; 400, that the request does not fit."""
+    """Map a call error to an HTTP status: 400 for a bad request, 503 if a retry is safe, otherwise 500."""
     assert isinstance(error, CallError)
     status = 400 if isinstance(error, BadCallError) else 503 if error.definite else 500
     return Response(str(error), status_code=status)

@@ -1,4 +1,4 @@
-"""Calls web hooks on a schedule. Each job is an actor, and goes on although hosts come and go.
+"""Calls web hooks on a schedule. Each job is an actor, so it survives host restarts.
 
 pip install 'callboard[calendar]'
 callboard dev
@@ -40,14 +40,14 @@ from callboard.host import (
 )
 
 DATABASE = os.environ.get("DATABASE_URL")
-"""Jobs and their runs are kept in PostgreSQL if this names one, else in FILE."""
+"""The PostgreSQL URL. If it is unset, jobs and runs are stored in SQLite at FILE."""
 FILE = Path("jobs.db")
 TABLE = "CREATE TABLE IF NOT EXISTS run (job TEXT, due TEXT, attempt INTEGER, status INTEGER)"
 
 
 @dataclass
 class Plan:
-    """One job: its address, its schedule, and how often it has run."""
+    """A job's URL, schedule and run count."""
 
     url: str = ""
     schedule: str = ""
@@ -61,7 +61,7 @@ class Job(Actor):
 
     @method
     async def start(self, url: str, schedule: str) -> None:
-        """Call the web hook at each time of the schedule, from now on."""
+        """Start calling the web hook on the given schedule."""
         await self.context.remind("run", schedule=schedule)
         self.plan.url, self.plan.schedule = url, schedule
 
@@ -72,13 +72,13 @@ class Job(Actor):
 
     @method
     async def remove(self) -> None:
-        """Forget the job."""
+        """Delete the job."""
         await self.context.delete()
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Call the web hook, and record the run. If either fails, the host calls this again after a pause.
+        """Call the web hook and record the run. If either fails, the host retries with backoff.
 
-        Each attempt sends the same key, by which the web hook can tell that it has done the work already.
+        Every attempt sends the same idempotency key, so the receiver can detect duplicates.
         """
         due = self.context.due.isoformat()
         headers = {"Idempotency-Key": f"{self.context.actor_id} {due}"}
@@ -90,7 +90,7 @@ class Job(Actor):
 
 
 async def record(job: ActorContext, *run: str | int) -> None:
-    """Insert a run, save the job's state and move its reminder on, in one transaction: each run is recorded once."""
+    """Record a run exactly once, in the transaction that saves the job's state and advances its reminder."""
     if DATABASE:
         async with postgres() as connection, connection.transaction():
             await connection.execute(PostgresStore.finish(job))
@@ -103,7 +103,7 @@ async def record(job: ActorContext, *run: str | int) -> None:
 
 
 async def latest_runs(job: str) -> list[tuple[Any, ...]]:
-    """Time, attempt and status of a job's last 20 runs."""
+    """Return the time, attempt and status of a job's last 20 runs."""
     parameter = "$1" if DATABASE else "?"
     return await rows(f"SELECT due, attempt, status FROM run WHERE job = {parameter} ORDER BY due DESC LIMIT 20", job)  # noqa: S608
 
@@ -119,8 +119,8 @@ async def rows(statement: str, *arguments: str) -> list[tuple[Any, ...]]:
 
 @asynccontextmanager
 async def postgres() -> AsyncIterator[Any]:
-    """Connect to PostgreSQL. A busier program keeps a pool."""
-    import asyncpg  # only for those who use PostgreSQL
+    """Connect to PostgreSQL. A busier program would use a pool."""
+    import asyncpg  # optional dependency
 
     connection = await asyncpg.connect(DATABASE)
     try:
@@ -130,12 +130,12 @@ async def postgres() -> AsyncIterator[Any]:
 
 
 def store() -> StateStore:
-    """The state store, in the same database as the runs."""
+    """Create the state store, in the same database as the runs."""
     return PostgresStore(DATABASE) if DATABASE else SqliteStore(FILE)
 
 
 async def all_jobs() -> list[str]:
-    """The names of all jobs, from the store: this wakes none of them."""
+    """List all job names from the store, without activating any actor."""
     jobs = store()
     await jobs.open()
     found: list[str] = []

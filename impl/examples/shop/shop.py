@@ -1,4 +1,4 @@
-"""A shop whose orders are actors: each one is either paid and sent or changes nothing, also if hosts die meanwhile.
+"""A shop whose orders are actors: each completes or has no effect, even if hosts crash.
 
 callboard dev
 python shop.py serve                       # and the same in another terminal
@@ -22,17 +22,17 @@ import click
 from callboard.host import Actor, ActorContext, CallError, Host, SqliteStore, SyncRouter, method, persistent, run
 
 DATABASE = Path("shop.db")
-"""Has the state of actors as well as the shop's own tables, so that transactions can check the actors' fences."""
+"""Holds both actor state and the shop's tables, so that transactions can check fencing tokens."""
 BOOKINGS = (
     "CREATE TABLE IF NOT EXISTS booking (receipt TEXT PRIMARY KEY, customer TEXT NOT NULL, cents INTEGER NOT NULL)"
 )
 AGAIN_MS = 5_000
-"""An order that is not finished after this time goes on by a reminder, at whichever host has it then."""
+"""After this delay, a reminder resumes an unfinished order on whichever host owns it."""
 
 
 @contextmanager
 def transaction(actor: ActorContext) -> Iterator[sqlite3.Connection]:
-    """A transaction in the shop's tables. It fails if a later host has used the actor."""
+    """Open a transaction that fails if a newer owner has used the actor."""
     with closing(sqlite3.connect(DATABASE, isolation_level=None)) as database:
         database.execute("BEGIN IMMEDIATE")
         database.execute(SqliteStore.fence_check(actor))
@@ -41,14 +41,16 @@ def transaction(actor: ActorContext) -> Iterator[sqlite3.Connection]:
 
 
 class Account(Actor):
-    """The money of one customer."""
+    """A customer's balance."""
 
     @method
     async def book(self, receipt: str, cents: int) -> bool:
-        """Add money, or take it if `cents` is negative. Returns False if there is too little.
+        """Credit the account, or debit it if `cents` is negative.
 
-        A receipt counts once, however often this is called with it. A refused receipt stays refused: it is booked
-        with no money.
+        Idempotent per receipt. A rejected receipt is booked with a zero amount, so it stays rejected.
+
+        Returns:
+            False if the balance is insufficient.
         """
         return await asyncio.to_thread(self._book, receipt, cents)
 
@@ -66,8 +68,12 @@ class Account(Actor):
 
 @dataclass
 class Shelf:
-    """Pieces of one article, and their price. `reserved`: by order, further pieces and what they cost together.
-    `settled`: the last orders."""
+    """The stock level and unit price of one article.
+
+    Attributes:
+        reserved: Quantity and total price by order. Not included in `pieces`.
+        settled: The most recently settled orders.
+    """
 
     pieces: int = 0
     cents: int = 0
@@ -82,34 +88,34 @@ class Stock(Actor):
 
     @method
     async def deliver(self, pieces: int, cents: int) -> int:
-        """Add pieces, each of which costs `cents` from now on. Returns how many there are."""
+        """Add stock, set the unit price, and return the new stock level."""
         self.shelf.pieces += pieces
         self.shelf.cents = cents
         return self.shelf.pieces
 
     @method
     async def reserve(self, order: str, pieces: int) -> int | None:
-        """Put pieces aside for an order, once. Returns their price; None if there are too few."""
+        """Reserve stock and return its total price, or None if there is not enough. Idempotent per order."""
         if order not in self.shelf.reserved:
             if order in self.shelf.settled or not 0 < pieces <= self.shelf.pieces:
                 return None
             self.shelf.pieces -= pieces
             self.shelf.reserved[order] = pieces, pieces * self.shelf.cents
-        return self.shelf.reserved[order][1]  # the same each time, also if the price has changed
+        return self.shelf.reserved[order][1]  # stable across retries, even if the price has changed
 
     @method
     async def settle(self, order: str, *, sold: bool) -> None:
-        """Send the pieces of an order, or put them back. Does nothing the second time."""
+        """Ship or release an order's reserved stock. Idempotent."""
         pieces, _ = self.shelf.reserved.pop(order, (0, 0))
         if not sold:
             self.shelf.pieces += pieces
-        if order not in self.shelf.settled:  # a host that was frozen may still ask for the pieces of this order
+        if order not in self.shelf.settled:  # a paused host may still try to reserve for this order
             self.shelf.settled = [*self.shelf.settled[-999:], order]
 
 
 @dataclass
 class Purchase:
-    """What an order is about. `status`: "placed", and in the end "paid" or "refused"."""
+    """An order's details. `status` goes from "placed" to "paid" or "refused"."""
 
     customer: str = ""
     article: str = ""
@@ -118,15 +124,15 @@ class Purchase:
 
 
 class Order(Actor):
-    """One order. It changes stock and account one after the other, and neither if there is too little of one."""
+    """A saga that reserves stock and then charges the account. If either is insufficient, neither changes."""
 
     purchase = persistent(Purchase)
 
     @method
     async def place(self, customer: str, article: str, pieces: int) -> str:
-        """Buy, and return "paid" or "refused". A second call for the same order buys nothing more."""
+        """Place the order and return "paid" or "refused". Idempotent."""
         if not self.purchase.status:
-            self.context.actor(Account, customer)  # an impossible id, such as "", raises before anything changes
+            self.context.actor(Account, customer)  # an invalid id, such as "", raises before anything changes
             self.context.actor(Stock, article)
             await self.context.remind("go on", due_ms=AGAIN_MS)  # if this host dies, or a call below fails
             self.purchase = Purchase(customer, article, pieces, "placed")
@@ -136,12 +142,12 @@ class Order(Actor):
         return self.purchase.status
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Finish what `place` began. If this fails, the host calls it again after a pause."""
+        """Resume an interrupted order. If this fails, the host retries with backoff."""
         if self.purchase.status:
             await self._go_on()
 
     async def _go_on(self) -> None:
-        """Do all that is left. Whatever was done already, but not noted because a host died, does not count twice."""
+        """Run the remaining steps. Each is idempotent, so repeating it after a crash is safe."""
         order, purchase = self.context.actor_id, self.purchase
         stock = self.context.actor(Stock, purchase.article)
         if purchase.status == "placed":
@@ -154,12 +160,12 @@ class Order(Actor):
 
 
 router = SyncRouter()
-"""For all threads of a program without an event loop: a web service in Django, a worker of Celery, these commands."""
+"""Shared by all threads of a synchronous program, such as a Django app, a Celery worker or this CLI."""
 
 
 @click.group()
 def main() -> None:
-    """Run a shop, and buy there."""
+    """Run a shop and place orders."""
 
 
 @main.command()
@@ -181,7 +187,7 @@ def serve() -> None:
 @click.argument("pieces", type=click.IntRange(min=1))
 @click.option("--cents", type=click.IntRange(min=0), required=True, help="The price of each piece.")
 def deliver(article: str, pieces: int, cents: int) -> None:
-    """Bring pieces of an article to the warehouse."""
+    """Add stock for an article."""
     click.echo(f"{router.run(router.actor(Stock, article).deliver(pieces, cents))} pieces")
 
 
@@ -190,7 +196,7 @@ def deliver(article: str, pieces: int, cents: int) -> None:
 @click.argument("customer")
 @click.argument("cents", type=click.IntRange(min=1))
 def deposit(receipt: str, customer: str, cents: int) -> None:
-    """Pay money into the account of a customer."""
+    """Deposit money in a customer's account."""
     router.run(router.actor(Account, customer).book(receipt, cents))
 
 

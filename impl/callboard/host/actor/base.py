@@ -1,4 +1,4 @@
-"""Actors as applications write them: classes with methods, one instance for each id, one turn at a time.
+"""The actor API: a class with methods, one instance per id, one turn at a time.
 
     class Cart(Actor):
         async def on_activate(self) -> None:
@@ -8,8 +8,8 @@
         @method
         async def add(self, sku: str, quantity: int = 1) -> int: ...
 
-Arguments and results travel as msgpack by their annotations (everything that msgspec converts, and pydantic's models),
-also within one process: what a caller passes is always a copy.
+Arguments and results are serialized as msgpack according to their annotations. All msgspec types and pydantic models
+are supported. Calls within one process are serialized too, so an actor always receives a copy.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class DeactivationReason(StrEnum):
     MOVED = "moved"
     """The cluster has given the actor to another host."""
     LEASE = "lease"
-    """No leader has renewed the host's lease. Only metrics have this reason: the host skips `on_deactivate`."""
+    """The host's lease expired. This appears only in metrics, because `on_deactivate` is skipped."""
     LEAVING = "leaving"
-    """The host leaves the cluster."""
+    """The host is shutting down gracefully."""
     STORE = "store"
-    """An access to the store or the undoing of a turn failed, so that the actor's memory may differ from the store."""
+    """A store operation or rollback failed, so the in-memory state may differ from the stored state."""
     REQUESTED = "requested"
     """The actor asked for it, or deleted its state."""
 
@@ -80,19 +80,25 @@ class ActorContext(ABC):
     @property
     @abstractmethod
     def fence(self) -> int:
-        """The fencing token of the running turn; 0 under policy `eventual`. Pass it to whatever checks such tokens."""
+        """The running turn's fencing token, for external systems that check one. 0 under policy `eventual`."""
 
     @property
     @abstractmethod
     def due(self) -> datetime:
-        """In `on_reminder`: the time for which the reminder comes, in UTC. It is the same in each attempt, on each
-        host. Raises RuntimeError elsewhere."""
+        """The reminder's scheduled time in UTC, which is the same for every attempt on every host.
+
+        Raises:
+            RuntimeError: Accessed outside `on_reminder`.
+        """
 
     @property
     @abstractmethod
     def attempt(self) -> int:
-        """In `on_reminder`: the number of this attempt for the time `due`, from 1, counted over all hosts. Raises
-        RuntimeError elsewhere."""
+        """The delivery attempt for the current `due` time, counted from 1 across all hosts.
+
+        Raises:
+            RuntimeError: Accessed outside `on_reminder`.
+        """
 
     @property
     @abstractmethod
@@ -101,7 +107,7 @@ class ActorContext(ABC):
 
     @abstractmethod
     async def wait_until_leaving(self) -> None:
-        """Return once `leaving` is true."""
+        """Wait until `leaving` is true."""
 
     @abstractmethod
     def start_task(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
@@ -124,72 +130,111 @@ class ActorContext(ABC):
 
     @abstractmethod
     def now(self) -> datetime:
-        """The present time, in UTC. In `callboard.testing` it is the cluster's virtual time."""
+        """Return the current time in UTC, or the virtual time under `callboard.testing`."""
 
     @abstractmethod
     def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
-        """A reference to another actor, wherever it is: `await self.context.actor(Stock, "tea").take()`.
+        """Return a reference to another actor on any host.
 
-        Calls that a turn makes end at the deadline of the turn's own call at the latest. A call that comes back to an
-        actor which waits for it raises ReentrancyError, unless the actor is reentrant. Two turns that call each other's
-        actors wait until their deadline. `timeout_ms`: the deadline of each call, by default 10 s (`CallSettings`) even
-        if the turn has more time. Raises BadCallError: an id that no store can keep.
+        Calls made during a turn never outlast the turn's own deadline. A call chain that returns to a non-reentrant
+        actor raises `ReentrancyError`. Two independent turns that call each other's actors block until their deadlines.
+
+        Example:
+            await self.context.actor(Stock, "tea").take()
+
+        Args:
+            actor_class: The actor's class.
+            actor_id: The actor's id.
+            **options: See `CallOptions`. The default timeout (10 s) applies even if the turn has more time left.
+
+        Raises:
+            BadCallError: The id is invalid.
         """
 
     @abstractmethod
     def lease_remaining_ms(self) -> int | None:
-        """For how many milliseconds this host may still serve the actor without renewing its lease; None for ever."""
+        """Return how long this host may serve the actor without a lease renewal, or None if there is no limit."""
 
     @abstractmethod
     async def load(self) -> bytes | None:
-        """The stored state. Raises StoreError, OutcomeUnknownError."""
+        """Read the actor's raw state.
+
+        Returns:
+            The stored bytes, or None if there are none.
+
+        Raises:
+            StoreError: The read failed.
+            OutcomeUnknownError: The host no longer owns the actor.
+        """
 
     @abstractmethod
     async def save(self, value: bytes) -> None:
-        """Replace the stored state now, and commit the turn's reminder changes with it.
+        """Replace the stored state immediately, committing the turn's reminder changes with it.
 
-        Raises StoreError, OutcomeUnknownError; TypeError if the
-        class declares a persistent attribute, which is stored in the same place. Call `load` first in each activation:
-        `save` raises VersionConflictError if the store has a state that this activation has neither read nor written.
+        Call `load` first in each activation. After a conflict or a write with an unknown outcome, the actor is
+        deactivated when the turn ends, and the next call reloads it. Update in-memory attributes only after saving, so
+        that they stay correct if the save fails.
 
-        After a conflict, or if nobody knows whether the state was written, the activation ends with this turn, and the
-        next call finds a new one, which loads what is stored. A method that computes, saves, and then assigns to the
-        actor's attributes keeps them true also for the rest of its turn.
+        Args:
+            value: The new state.
+
+        Raises:
+            VersionConflictError: The store holds a state that this activation has neither read nor written.
+            StoreError: The write failed.
+            OutcomeUnknownError: The host no longer owns the actor.
+            TypeError: The class has a persistent attribute, which uses the same storage.
         """
 
     @abstractmethod
     async def save_state(self) -> None:
-        """Commit the turn's changes so far: the persistent attribute, reminder changes and a deletion.
+        """Commit the turn's changes so far: the persistent attribute, reminder changes and any deletion.
 
         A background task first waits up to 10 s for a running turn to end.
 
-        Raises StoreError, StateError, OutcomeUnknownError; TypeError if the class declares no persistent attribute.
+        Raises:
+            StoreError: The write failed.
+            StateError: The attribute's value cannot be stored.
+            OutcomeUnknownError: The host no longer owns the actor.
+            TypeError: The class has no persistent attribute.
         """
 
     @abstractmethod
     async def delete(self) -> None:
-        """Delete the stored state and all reminders when the turn commits. Raises StoreError, OutcomeUnknownError.
+        """Delete the stored state and all reminders when the turn commits.
 
-        The next call finds a new actor. The turn fails if it then changes the state, except to reset it.
-        Raises RuntimeError in `on_activate`: the method of the first call would run, and its change would be lost.
+        The next call activates a fresh actor. The turn fails if it later changes the state, except to reset it.
+
+        Raises:
+            StoreError: The store operation failed.
+            OutcomeUnknownError: The host no longer owns the actor.
+            RuntimeError: Called in `on_activate`, where the first call's changes would be lost.
         """
 
     @abstractmethod
     def deactivate(self) -> None:
-        """End the activation after this turn. The next call finds a new one, which loads what is stored."""
+        """Deactivate the actor after this turn. The next call reactivates it from the stored state."""
 
     @abstractmethod
     def start_timer(self, name: str, callback: Callable[[], Any], *, due_ms: int, period_ms: int | None = None) -> None:
-        """Call `callback` as a turn of this actor, once or again and again, until a move or a deactivation begins.
+        """Schedule a callback to run as a turn of this actor.
 
-        The timer replaces one of the same name. Timers do not keep an activation alive, and a failed access to the
-        store can end the activation: use a reminder for what must happen. Raises ValueError: too many timers.
-        A failed turn's timer changes are undone.
+        Timers live in memory and do not keep the actor active. They stop when it starts to move or deactivate, which a
+        store failure can also cause, so use a reminder for work that must happen. A failed turn's timer changes are
+        rolled back.
+
+        Args:
+            name: The timer's name. An existing timer with this name is replaced.
+            callback: The function to call.
+            due_ms: The delay before the first run.
+            period_ms: The interval between runs, or None to run once.
+
+        Raises:
+            ValueError: The actor has too many timers.
         """
 
     @abstractmethod
     def cancel_timer(self, name: str) -> None:
-        """Cancel the timer of this name, if there is one."""
+        """Cancel the named timer, if it exists."""
 
     @abstractmethod
     async def remind(
@@ -201,28 +246,48 @@ class ActorContext(ABC):
         schedule: str | None = None,
         payload: bytes = b"",
     ) -> None:
-        """Have `on_reminder` called, wherever the actor is then.
+        """Schedule a durable call to `on_reminder`, on whichever host owns the actor at that time.
 
-        Either in `due_ms` from now, and then every `period_ms`. Or at each time of `schedule`, for example
-        "0 9 * * MON-FRI Europe/Berlin": the five fields of cron, and a time zone.
+        The reminder is stored when the turn commits; the commit fails if the actor would have more than 100. Setting
+        the same `schedule` and payload again has no effect. A call from `on_activate` never postpones a run that is
+        due, or an unchanged repeating reminder. Delivery is at least once (see `callboard.host.runtime.reminders`).
 
-        The reminder is stored when the turn commits, and replaces one of the same name. Setting the same `schedule`
-        and payload again changes nothing. `on_activate` never postpones a run that is due, or an unchanged repeating
-        reminder. The commit fails if the actor would have more than 100 reminders. Delivery is at least once:
-        module `callboard.host.runtime.reminders` says when. Raises ValueError for an impossible `due_ms` or `schedule`;
-        StoreError, also for a `period_ms` or `payload` that no store takes; OutcomeUnknownError; TypeError if the actor
-        has no `on_reminder`.
+        Example:
+            await self.context.remind("report", schedule="0 9 * * MON-FRI Europe/Berlin")
+
+        Args:
+            name: The reminder's name. An existing reminder with this name is replaced.
+            due_ms: The delay before the first delivery.
+            period_ms: The interval between deliveries, or None to deliver once.
+            schedule: Five cron fields and a time zone, instead of `due_ms` and `period_ms`.
+            payload: Passed to `on_reminder`.
+
+        Raises:
+            ValueError: `due_ms` or `schedule` is invalid.
+            StoreError: The store operation failed, or `period_ms` or `payload` exceeds the store's limits.
+            OutcomeUnknownError: The host no longer owns the actor.
+            TypeError: The class does not define `on_reminder`.
         """
 
     @abstractmethod
     async def reminders(self) -> tuple[Reminder, ...]:
-        """The reminders of this actor, including pending changes. Raises StoreError, OutcomeUnknownError."""
+        """Return this actor's reminders, including uncommitted changes.
+
+        Raises:
+            StoreError: The read failed.
+            OutcomeUnknownError: The host no longer owns the actor.
+        """
 
     @abstractmethod
     async def cancel_reminder(self, name: str) -> bool:
-        """Delete a reminder when the turn commits. Returns whether there was one.
+        """Delete the named reminder when the turn commits.
 
-        Raises StoreError, OutcomeUnknownError.
+        Returns:
+            Whether the reminder existed.
+
+        Raises:
+            StoreError: The store operation failed.
+            OutcomeUnknownError: The host no longer owns the actor.
         """
 
     @abstractmethod
@@ -231,7 +296,7 @@ class ActorContext(ABC):
 
 
 class _MissingContext:
-    """Stands for `Actor.context` until the host sets it, and says why it is missing."""
+    """Raises a helpful error if `Actor.context` is used before the host has set it."""
 
     def __get__(self, instance: object | None, owner: type) -> Any:
         if instance is None:
@@ -240,19 +305,31 @@ class _MissingContext:
 
 
 class Actor:
-    """Base of all actor classes. The host creates the instances, without arguments."""
+    """Base class for actors. The host creates instances on demand, without constructor arguments.
+
+    Example:
+        class Counter(Actor):
+            count = persistent(int)
+
+            @method
+            async def increment(self) -> int:
+                self.count += 1
+                return self.count
+
+    Attributes:
+        context: The actor's identity, state, timers and reminders. Available from `on_activate` onward.
+    """
 
     type_name: ClassVar[str] = ""
-    """The name of the actor type, under which its state is stored; by default that of the class. Subclasses do not
-    inherit it."""
+    """The actor type name under which state is stored. Defaults to the class name, and is not inherited."""
     reentrant: ClassVar[bool] = False
-    """Whether a call that comes back to this actor may run within the turn that waits for it. Else it fails."""
+    """Whether a call chain that returns to this actor runs inside the waiting turn, instead of failing."""
     reentrancy_depth_max: ClassVar[int] = 32
-    """A chain of more calls than this cannot come back to a reentrant actor: it raises ReentrancyError."""
+    """The maximum depth of a call chain that re-enters this actor. Deeper calls raise ReentrancyError."""
     idle_timeout_ms: ClassVar[int] = 600_000
-    """The host deactivates an actor that has had no call or reminder for this time."""
+    """The host deactivates an actor that has had no call or reminder for this long."""
     mailbox_max: ClassVar[int] = 1000
-    """How many calls may wait for their turn, and how many interleaving ones may run. Further ones raise BusyError."""
+    """The limit on queued calls and, separately, on running interleaved calls. Further calls raise BusyError."""
     batch_turns: ClassVar[bool] = False
     """Whether queued calls of methods without `await` run back to back and share one commit, before any of them gets
     its reply. Their side effects may reveal state that is never committed. The class needs a persistent attribute,
@@ -260,22 +337,30 @@ class Actor:
     context: ActorContext = cast("ActorContext", _MissingContext())
 
     async def on_activate(self) -> None:
-        """Called before the first method. If it raises, the activation ends and the call fails.
+        """Initialize the actor before its first turn.
 
-        Each turn of the activation begins with the context variables that this hook has set.
+        If this raises, the activation ends and the call fails. Context variables set here are visible in every turn.
         """
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
-        """Called as the last turn, unless the host has lost its lease: another host may serve the actor by then.
+        """Clean up, as the activation's last turn.
 
-        `context.save` raises StoreError here if the last access to the stored state failed: the actor's memory may
-        differ from the store, and must not replace it.
+        This is skipped if the host has lost its lease, because another host may already serve the actor. If the last
+        state operation failed, `context.save` raises `StoreError` here, so that stale memory cannot overwrite the
+        store.
+
+        Args:
+            reason: Why the actor is being deactivated.
         """
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Called as a turn when a reminder is due. If it raises, it is called again after a pause.
+        """Handle a due reminder, as a turn. If this raises, it is retried with backoff.
 
-        `self.context.due` is the time for which the reminder comes, `self.context.attempt` the number of this attempt.
+        `self.context.due` holds the scheduled time and `self.context.attempt` the attempt number.
+
+        Args:
+            name: The name passed to `context.remind`.
+            payload: The payload passed to `context.remind`.
         """
         raise NotImplementedError(f"{type(self).__name__} has no on_reminder")
 
@@ -283,5 +368,5 @@ class Actor:
         super().__init_subclass__(**options)
         for name in HOOKS:
             if not inspect.iscoroutinefunction(getattr(cls, name)):
-                raise TypeError(f"{cls.__qualname__}.{name} is not async: methods of actors are")
+                raise TypeError(f"{cls.__qualname__}.{name} is not async: declare it with `async def`")
         notebooks.warn_if_redefined(cls)

@@ -33,7 +33,7 @@ from callboard.host.serialization.type_hints import (
 )
 
 _decode_parts = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
-"""Takes encoded arguments apart."""
+"""Splits encoded arguments by name, without decoding their values."""
 _UNSET = "-unset"
 """An extra entry in encoded arguments: the unset fields of each pydantic model, by its path. Their values are still
 sent, because the receiver's release may have other defaults."""
@@ -44,7 +44,7 @@ Function = TypeVar("Function", bound=Callable[..., Coroutine[Any, Any, Any] | As
 
 @frozen
 class _MethodOptions:
-    """The options of a method, which `method` stores at the function for `ActorType.from_class`."""
+    """Options that `method` attaches to a function, for `ActorType.from_class` to read."""
 
     interleave: bool
 
@@ -58,40 +58,54 @@ def method(*, interleave: bool = False) -> Callable[[Function], Function]: ...
 
 
 def method(function: Any = None, *, interleave: bool = False) -> Any:
-    """Make a method callable from outside. It must be `async`, with every argument and the result annotated.
+    """Expose an actor method to callers.
 
-    An `async def` with `yield`, annotated as AsyncIterator[Item], streams its results: callers write `async for`.
+    The method must be async, with annotations on all parameters and the result. An async generator annotated as
+    `AsyncIterator[Item]` streams its results, which callers read with `async for`.
 
-    `interleave`: the method begins at once, also while a turn runs, and turns do not wait for it: for a "stop" button,
-    or to stream news to readers. Attributes that both use may change at each `await`.
+    Example:
+        @method(interleave=True)
+        async def stop(self) -> None:
+            self.stopped = True
+
+    Args:
+        function: The method, when the decorator is used without parentheses.
+        interleave: Run the method immediately, concurrently with other turns, for example to stop a long turn or to
+            stream updates. Shared attributes may then change at any `await`.
+
+    Returns:
+        The method itself, or a decorator if `function` is omitted.
+
+    Raises:
+        TypeError: The method is not async.
     """
     if function is None:
         return functools.partial(method, interleave=interleave)
     if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
-        raise TypeError(f"{function.__qualname__} is not async: methods of actors are")
+        raise TypeError(f"{function.__qualname__} is not async: declare it with `async def`")
     function.__callboard_method__ = _MethodOptions(interleave)
     return function
 
 
 @frozen
 class Method:
-    """One callable method with its types. `streams`: it yields any number of results. `interleaves`: see `method`."""
+    """A callable actor method, with the codecs for its arguments and result."""
 
     name: str
     function: Callable[..., Any]
     signature: inspect.Signature
     codecs: Mapping[str, Codec]
-    """Of all parameters."""
+    """By parameter name."""
     result: Codec
-    """Of the result, or of each one that is streamed."""
+    """The codec for the result, or for each streamed item."""
     streams: bool = False
     interleaves: bool = False
     positional: tuple[str, ...] = field(init=False)
-    """Parameters that can be given without their names."""
+    """Parameters that can be passed positionally."""
     required: frozenset[str] = field(init=False)
     """Parameters without a default."""
     checked: tuple[str, ...] = field(init=False)
-    """Parameters whose arguments may come back as others, although they fit the annotation."""
+    """Parameters whose values may not survive a round trip, even if they match the annotation."""
     takes_objects: bool = field(init=False)
     """Whether arguments may have fields that only another release knows."""
     with_models: frozenset[str] = field(init=False)
@@ -121,12 +135,12 @@ class Method:
         return list(self.signature.parameters.values())[1:]
 
     def encode_arguments(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> bytes:
-        """Raises BadCallError if they do not fit."""
+        """Encode a call's arguments, or raise BadCallError if they do not match the signature."""
         values: dict[str, Any] = {}
         try:
             values = self._bind(arguments, keywords)
             payload = encode_message(values)
-        except Exception as error:  # noqa: BLE001  # also what classes of the application raise when they are encoded
+        except Exception as error:  # noqa: BLE001  # application classes may raise anything during encoding
             name = next((name for name, value in values.items() if not can_encode(value)), None)
             raise self._make_argument_error(
                 name, error if name is None else describe_encoding_error(values[name], error)
@@ -160,14 +174,14 @@ class Method:
             retain_unknown_fields(value, bytes(parts[name]), self.codecs[name])
 
     def _make_argument_error(self, name: str | None, error: BaseException | str) -> BadCallError:
-        """The error of a call whose argument `name`, or all of whose arguments together, do not fit."""
+        """Build the error for the invalid argument `name`, or for the whole argument list if it is None."""
         method_name = self.function.__qualname__
         if name is None:
             return BadCallError(f"{method_name}: {error}{_format_decorator_hint(self.function)}")
         return BadCallError(f"argument {name} of {method_name}: {format_error(name, error)}")
 
     def _bind(self, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> dict[str, Any]:
-        """Arguments by the names of their parameters. Raises TypeError if they do not fit the signature."""
+        """Map arguments to parameter names, or raise TypeError if they do not match the signature."""
         values, given = {}, 0
         for name in self.positional[: len(arguments)]:  # costs half of `dict(zip(...))`
             values[name] = arguments[given]
@@ -176,11 +190,11 @@ class Method:
             values |= keywords
             fits = self.required <= values.keys() <= self.codecs.keys()
             if not fits or len(values) != len(arguments) + len(keywords):
-                self.signature.bind(None, *arguments, **keywords)  # which says what is wrong
+                self.signature.bind(None, *arguments, **keywords)  # raises a descriptive TypeError
         return values
 
     def decode_arguments(self, payload: bytes) -> dict[str, Any]:
-        """Raises BadCallError if they do not fit the annotations."""
+        """Decode a call's arguments, or raise BadCallError if they do not match the annotations."""
         name = None
         try:
             values: dict[str, Any] = _decode_parts(payload)
@@ -192,12 +206,12 @@ class Method:
             if unset:
                 for path, model in self._walk_models(values):
                     model.model_fields_set.difference_update(unset.get(path, ()))
-        except BaseException as error:  # noqa: BLE001  # text that is no UTF-8, too deep a nesting, classes that refuse
+        except BaseException as error:  # noqa: BLE001  # invalid UTF-8, excessive nesting, application validators
             raise self._make_argument_error(name, error) from None
         return values
 
     def encode_result(self, result: Any, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
-        """Raises ResultError if the caller could not decode it by the annotation, or does not accept so many bytes."""
+        """Encode a result, or raise ResultError if it does not match the annotation or exceeds `bytes_max`."""
         try:
             own = payload = encode_message(result)
         except Exception as error:
@@ -216,7 +230,7 @@ class Method:
         return payload
 
     def decode_result(self, payload: bytes) -> Any:
-        """Raises ResultError if it does not fit the annotation."""
+        """Decode a result, or raise ResultError if it does not match the annotation."""
         try:
             return self.result.decode(payload)
         except Exception as error:
@@ -244,7 +258,7 @@ class ActorType:
 
     @classmethod
     def from_class(cls, actor_class: type[Actor]) -> ActorType:
-        """Raises TypeError for a class that no host can run."""
+        """Inspect an actor class, or raise TypeError if it is invalid."""
         _check_class(actor_class)
         made = cls(get_type_name(actor_class), actor_class)
         for name in dir(actor_class):
@@ -257,7 +271,9 @@ class ActorType:
                     raise TypeError(f"{function.__qualname__} overrides a method and needs @method too")
                 continue
             if isinstance(inspect.getattr_static(actor_class, name), staticmethod | classmethod):
-                raise TypeError(f"{function.__qualname__} is a static or class method: calls run in one actor")
+                raise TypeError(
+                    f"{function.__qualname__} is a static or class method: @method requires an instance method"
+                )
             made.methods[name] = _inspect_method(actor_class, name, function, mark)
         declared = [each for _, each in inspect.getmembers_static(actor_class) if isinstance(each, Persistent)]
         if len(declared) > 1:
@@ -317,12 +333,12 @@ def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def _inspect_method(actor_class: type[Actor], name: str, function: Callable[..., Any], mark: _MethodOptions) -> Method:
-    """Read the signature of a method. Raises TypeError if no call could fit it."""
+    """Build a `Method` from a function's signature, or raise TypeError if it is unsupported."""
     title, signature = function.__qualname__, _get_signature(function)
     try:
         hints = get_type_hints(function, localns=get_type_parameters(actor_class) or None, include_extras=True)
     except NameError as error:
-        raise TypeError(f"{title}: {error}; annotations need names of their module") from None
+        raise TypeError(f"{title}: {error}; names in annotations must be defined at module level") from None
     if not signature.parameters:
         raise TypeError(f"{title} has no parameter `self`")
     parameters = list(signature.parameters.values())[1:]
@@ -331,7 +347,7 @@ def _inspect_method(actor_class: type[Actor], name: str, function: Callable[...,
         advice = f"; the decorator of {actor_class.__qualname__}.{name} needs functools.wraps"
     for parameter in parameters:
         if parameter.kind not in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}:
-            raise TypeError(f"{title}: `{parameter}` has no name by which a call could pass it{advice}")
+            raise TypeError(f"{title}: `{parameter}` cannot be passed by name{advice}")
     if not hasattr(function, "raw_function"):  # pydantic's `validate_call` applies a `Field` itself
         check_plain_defaults(title, signature)
     missing = [each.name for each in parameters if each.name not in hints]
@@ -354,24 +370,24 @@ def _inspect_method(actor_class: type[Actor], name: str, function: Callable[...,
             codecs[key] = build_codec(substitute(hints[key], types))
         except Exception as error:
             what, advice = ("its result", "") if key == "return" else (key, _format_decorator_hint(function))
-            raise TypeError(f"{title}: {what} cannot travel: {error}{advice}") from error
+            raise TypeError(f"{title}: {what} cannot be serialized: {error}{advice}") from error
     result = codecs.pop("return")
     return Method(name, function, signature, codecs, result, streams, mark.interleave)
 
 
 def _format_decorator_hint(function: Callable[..., Any]) -> str:
-    """Advice for an error about the parameters of a method, if a decorator hides which ones callers have to pass."""
+    """Return a hint for parameter errors if a decorator may be hiding the real signature."""
     if not hasattr(function, "__wrapped__") or hasattr(function, "__signature__"):
         return ""
-    return "; if its decorator adds or takes an argument, give the wrapper a `__signature__` with what callers pass"
+    return "; if its decorator adds or removes an argument, give the wrapper a `__signature__` with what callers pass"
 
 
 def _check_class(actor_class: object) -> None:
-    """Raises TypeError for what is no actor class, or has attributes that no host can use."""
+    """Raise TypeError unless this is an `Actor` subclass with valid attributes and hooks."""
     if (generic := get_origin(actor_class)) is not None:
-        raise TypeError(f"{actor_class} is no class: write `class My{generic.__name__}({generic.__name__}[...])`")
+        raise TypeError(f"{actor_class} is not a class: write `class My{generic.__name__}({generic.__name__}[...])`")
     if not isinstance(actor_class, type) or not issubclass(actor_class, Actor) or actor_class is Actor:
-        raise TypeError(f"{actor_class!r:.80} is no class that extends Actor")
+        raise TypeError(f"{actor_class!r:.80} is not a subclass of Actor")
     name = actor_class.__qualname__
     problems = [find_name_problem(f"{name}.type_name", get_type_name(actor_class))]
     for attribute, least in (("reentrancy_depth_max", 0), ("idle_timeout_ms", 0), ("mailbox_max", 0)):
@@ -389,24 +405,24 @@ def _check_class(actor_class: object) -> None:
     try:
         _get_signature(actor_class).bind()
     except TypeError as error:
-        raise TypeError(f"{name}: hosts make instances without arguments: {error}") from None
+        raise TypeError(f"{name}: hosts create instances without arguments: {error}") from None
 
 
 def get_type_name(actor_class: type[Actor]) -> str:
-    """The name of the actor type."""
+    """Return the class's actor type name."""
     return vars(actor_class).get("type_name") or actor_class.__name__
 
 
 def build_actor_types(actor_classes: Iterable[type[Actor]]) -> dict[str, ActorType]:
-    """Actor types by name. Raises TypeError for a class that no host can run, and for two classes of one name."""
+    """Return the actor types by name, or raise TypeError for an invalid class or a duplicate name."""
     if isinstance(actor_classes, type):
-        raise TypeError(f"actors: {actor_classes.__qualname__} is one class, where a list of them is needed")
+        raise TypeError(f"actors: expected a list of classes, got the class {actor_classes.__qualname__}")
     kinds: dict[str, ActorType] = {}
     for actor_class in actor_classes:
         kind = ActorType.from_class(actor_class)
         if inspect.isabstract(actor_class):
             names = ", ".join(sorted(vars(actor_class)["__abstractmethods__"]))
-            raise TypeError(f"{actor_class.__qualname__} is abstract, so that no host can run it: it lacks {names}")
+            raise TypeError(f"{actor_class.__qualname__} is abstract and cannot be instantiated: it lacks {names}")
         other = kinds.setdefault(kind.name, kind).actor_class
         if other is not actor_class:
             names = " and ".join(f"{each.__module__}.{each.__qualname__}" for each in (other, actor_class))

@@ -1,7 +1,7 @@
-"""Replaces the hosts of a notebook when a cell defines their actor classes again.
+"""Replaces a notebook's hosts when a cell redefines their actor classes.
 
-A cell that runs again also overwrites the variable with its former host. That host would go on serving a share of the
-actors with the former code, and nobody could stop it.
+Re-running a cell overwrites the variable that held the old host, which would otherwise keep serving actors with
+outdated code and could not be stopped.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ class NotebookHost(Protocol):
     namespace: str
 
     @property
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """The host's name."""
 
-    async def leave(self) -> bool: ...
+    async def leave(self) -> bool:
+        """Shut down gracefully."""
 
 
 _running: dict[NotebookHost, tuple[asyncio.AbstractEventLoop, Sequence[type], int]] = {}
@@ -32,25 +34,25 @@ _running: dict[NotebookHost, tuple[asyncio.AbstractEventLoop, Sequence[type], in
 
 
 def is_notebook() -> bool:
-    """Whether this process is a kernel of Jupyter."""
+    """Return whether this process is a Jupyter kernel."""
     return "ipykernel.kernelapp" in sys.modules
 
 
 def warn_if_redefined(actor_class: type) -> None:
     """Log a warning for each host that runs a former definition of the class."""
     for host in _find_outdated_hosts([actor_class]):
-        text = "a host still runs the former definition of this class: start a new Host, which takes its place"
+        text = "a host still runs the former definition of this class: start a new Host to replace it"
         log.warning(text, host=host.name, actor_class=actor_class.__qualname__)
 
 
 async def register_host(host: NotebookHost, classes: Sequence[type], leave_timeout_ms: int) -> None:
-    """Have the hosts of the same namespace leave that run former definitions of these classes, and wait for them."""
+    """Register a host, after stopping any in its namespace that run outdated definitions of these classes."""
     if not is_notebook():
         return
     for former in _find_outdated_hosts(classes):
         if former.namespace == host.namespace and (found := _running.pop(former, None)) and not found[0].is_closed():
             leaving = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(former.leave(), found[0]))
-            # The present cell may block the former host's event loop.
+            # The current cell may block the former host's event loop.
             await asyncio.wait([leaving], timeout=found[2] / 1000)
     _running[host] = asyncio.get_running_loop(), classes, leave_timeout_ms
 

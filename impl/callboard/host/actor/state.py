@@ -1,21 +1,4 @@
-"""State of actors as an attribute of a class of the application, which the host loads and saves.
-
-    @dataclass
-    class Items:
-        quantities: dict[str, int] = field(default_factory=dict)
-
-    class Cart(Actor):
-        items = persistent(Items)
-
-        @method
-        async def add(self, sku: str) -> int:
-            self.items.quantities[sku] = self.items.quantities.get(sku, 0) + 1
-            return self.items.quantities[sku]
-
-The host loads the attribute before `on_activate`. After `on_activate`, `on_deactivate` and each turn it saves the
-attribute if it has changed, before the caller gets the result; and also before it sends a streamed result. So what a
-caller has seen is stored. If a turn raises, the host undoes what the turn has changed since the last save.
-"""
+"""Typed actor state that the host loads and saves automatically. See `persistent`."""
 
 from __future__ import annotations
 
@@ -50,32 +33,49 @@ Upgrade = Callable[[int, Any], Any]
 
 TOO_EARLY = "use it in on_activate or later, not in __init__, and call actors by `client.actor(...)`"
 MARK = b"\xc1"
-"""The first byte of each encoded attribute. It begins neither msgpack nor text, so no blob of an application has it."""
+"""The first byte of every encoded attribute. It is invalid in msgpack and UTF-8, which sets it apart from raw state."""
 
 
 class StateError(Exception):
-    """The stored state does not fit the class of the persistent attribute, or the attribute's value does not."""
+    """The stored state, or the value being saved, does not match the persistent attribute's type."""
 
 
 def persistent(kind: type[T], *, version: int = 1, upgrade: Upgrade | None = None) -> T:
-    """Declare the persistent attribute of an actor class, one at most.
+    """Declare an actor's persistent attribute. A class can have at most one.
 
-    `kind`: a class that can be made without arguments: a dataclass, an attrs or msgspec class, a pydantic model, or a
-    type like `dict[str, int]`. An actor without stored state begins with `kind()`.
+    The host loads the attribute before `on_activate`. It saves any change after each turn and hook, before the caller
+    gets the result or a streamed item, so whatever a caller has seen is durable. If a turn raises, its changes since
+    the last save are rolled back.
 
-    You can add and remove fields that have a default, except in a `NamedTuple` or a `Struct` with `array_like=True`.
-    For every other change raise `version`, and give a function `upgrade(version, stored)`, which converts a value that
-    an earlier version stored for the present class. `stored` consists of dicts, lists, strings and numbers; in version
-    0 it is the bytes that `context.save` wrote.
+    You can add and remove fields that have defaults, except in a `NamedTuple` or a `Struct` with `array_like=True`. For
+    any other change, increase `version` and provide `upgrade`.
+
+    Example:
+        class Cart(Actor):
+            items = persistent(dict[str, int])
+
+            @method
+            async def add(self, sku: str) -> None:
+                self.items[sku] = self.items.get(sku, 0) + 1
+
+    Args:
+        kind: A dataclass, attrs or msgspec class, pydantic model, or a type such as `dict[str, int]`. A new actor
+            starts with `kind()`.
+        version: The schema version, starting at 1.
+        upgrade: Called as `upgrade(version, stored)` to convert older state to the current schema. `stored` consists of
+            dicts, lists, strings and numbers; for version 0 it is the bytes written by `context.save`.
+
+    Returns:
+        A descriptor, typed as an instance of `kind`.
 
     Raises:
-        TypeError: `kind` needs arguments or cannot be stored, or `upgrade` is missing.
+        TypeError: `kind` requires arguments or cannot be stored, or `upgrade` is missing.
     """
     return cast("T", Persistent(kind, version, upgrade))
 
 
 def check_declared_in_class(actor: object) -> None:
-    """Raises TypeError if the `__init__` of a new actor has called `persistent`, which stores nothing there."""
+    """Raise TypeError if the actor called `persistent` in `__init__`, where it has no effect."""
     for name, value in vars(actor).items():
         if isinstance(value, Persistent) and not value.name:
             raise TypeError(f"`self.{name} = persistent(...)` stores nothing: declare {name} in the body of the class")
@@ -91,19 +91,19 @@ class Persistent:
         self.name = ""
         self._has_warned = False
         self._begin = MARK + b"\x92" + encode(version)
-        """The first bytes of each value that this version stores: the mark, an array of two, and the version."""
+        """The prefix of values stored by this version: the marker, a two-element array header and the version."""
         if not callable(getattr(kind, "__value__", kind)) and not isinstance(kind, TypeVar):  # `type X = ...` has one
             raise TypeError(
                 f"persistent takes a class whose objects can be made without arguments, not {kind!r:.80}: "
                 "make the value a field, with a default, of a dataclass"
             )
         if version < 1:
-            raise TypeError(f"version {version} of {_format_type(kind)}: versions begin with 1")
+            raise TypeError(f"version {version} of {_format_type(kind)}: versions start at 1")
         if version > 1 and upgrade is None:
             raise TypeError(
                 f"version {version} of {_format_type(kind)} needs `upgrade`, a function for earlier versions"
             )
-        if not isinstance(kind, TypeVar):  # for which a subclass of the actor's class names a type
+        if not isinstance(kind, TypeVar):  # a subclass supplies the concrete type later
             try:
                 self.codec = build_codec(kind, stored=True)
                 self.codec.check(self.decode(None))
@@ -112,8 +112,7 @@ class Persistent:
                 raise TypeError(f"{_format_type(kind)}() cannot be the state of a new actor: {text}") from error
 
     def with_types(self, arguments: Mapping[Any, Any]) -> Persistent:
-        """The declaration in a subclass that names types for the type variables of a generic actor class. Raises
-        TypeError as `persistent` does."""
+        """Return this declaration with type variables substituted, or raise TypeError like `persistent`."""
         kind = substitute(self.kind, arguments)
         if isinstance(kind, TypeVar):
             raise TypeError(f"{self.name} has the type variable {kind.__name__}: only a subclass can name its type")
@@ -148,16 +147,16 @@ class Persistent:
             vars(instance)[self.attribute] = value
 
     def encode(self, value: Any, former: bytes = b"") -> bytes:
-        """Encode all fields of a value, or raise. `former`: an earlier result, which saves work if nothing changed."""
+        """Encode all fields of a value. Passing the previous encoding as `former` saves work if nothing changed."""
         encoded = self._begin + encode(value)  # first, because it rejects cycles
         return self._begin + encode(value) if encoded != former and pin_defaults(value, self.codec.shape) else encoded
 
     def has_current_version(self, stored: bytes | None) -> TypeGuard[bytes]:
-        """Whether there is a stored value, and this version has stored it."""
+        """Return whether `stored` was written with the current schema version."""
         return stored is not None and stored.startswith(self._begin)
 
     def encode_baseline(self, value: Any, stored: bytes | None) -> bytes:
-        """Return the encoding that a loaded value keeps until somebody changes it.
+        """Return the encoding that a loaded value has while it is unchanged.
 
         This is not always the stored one, because sets have no order. Values that an earlier version stored count as
         changed. So does a value that took a field from its default: once saved, it no longer depends on that default.
@@ -183,7 +182,7 @@ class Persistent:
                 log.warning(text, state=self.name, missing=path[-1], unknown=by_parent[path[:-1]])
 
     def find_unknown_fields(self, value: Any, stored: bytes | None) -> UnknownFields | None:
-        """The fields that this release does not know in the value that was just loaded. None if there are none."""
+        """Return the stored fields that this release does not know, if any."""
         if not self.has_current_version(stored):
             return None
         return find_unknown_fields(value, stored[len(self._begin) :], self.codec)
@@ -191,13 +190,12 @@ class Persistent:
     def restore_fields(
         self, found: Collection[UnknownFields], value: Any, encoded: bytes
     ) -> tuple[bytes, UnknownFields | None]:
-        """Put unknown fields back into the encoding of a value. Returns it, and the unknown fields that it now has."""
+        """Merge unknown fields into a value's encoding, and return the result with the fields it retained."""
         plain = merge_unknown_fields(value, encoded[len(self._begin) :], found, self.codec)
         return self._begin + encode(plain), UnknownFields(value, plain, self.codec, is_decoded=False) or None
 
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
-        """Raises an exception for a value that would not be loaded as it is. `encoded`: its encoding. `former`: that of
-        a value that would, if there is one."""
+        """Raise if `value` would not survive a round trip. `former` is an already validated encoding, or empty."""
         shape, begin = self.codec.shape, len(self._begin)
         if (
             type(value) is shape.kind
@@ -213,7 +211,7 @@ class Persistent:
             self.codec.check(value, encoded[begin:])
 
     def decode(self, stored: bytes | None) -> Any:
-        """The attribute's value. Raises an exception if what is stored does not fit."""
+        """Decode the stored state, upgrading it if necessary. Raises if it does not match the type."""
         if stored is None:
             return self.codec.shape.kind()
         version, payload = 0, msgspec.Raw(b"")
@@ -247,8 +245,10 @@ class Persistent:
 
 @define(eq=False)
 class _Cell:
-    """Holds the attribute's value. A rollback replaces the cell, so a thread that has just passed `check_access`
-    reaches only the discarded one."""
+    """Holds the attribute's value.
+
+    A rollback replaces the cell, so a thread that has just passed `check_access` reaches only the discarded one.
+    """
 
     value: Any
     key: ActorKey
@@ -272,11 +272,11 @@ class PersistentAttribute:
     _saved: bytes | None = field(init=False, default=None)
     """The value in the store, encoded."""
     _unchanged: bytes = field(init=False, default=b"")
-    """The encoded attribute, as long as nobody has changed it."""
+    """The baseline encoding against which changes are detected."""
     unknown: UnknownFields | None = field(init=False, default=None)
     """Fields that only other releases of the actor's class have."""
     retained: RetainedFields = field(init=False, factory=RetainedFields)
-    """Such fields of objects that are not part of the attribute, but may become so."""
+    """Unknown fields of objects that are not part of the attribute yet."""
     _objects: Sequence[Any] = field(init=False, default=())
     """The objects that the value had when `unknown` was set."""
 
@@ -286,7 +286,7 @@ class PersistentAttribute:
         return self._saved
 
     def load(self, stored: bytes | None) -> None:
-        """Give the attribute its first value. Raises StateError."""
+        """Initialize the attribute from the stored state. Raises StateError."""
         # The `__init__` of a dataclass assigns the declaration itself, as the default of a field.
         if not isinstance(vars(self.actor).get(self.declared.attribute, self.declared), Persistent):
             raise StateError(
@@ -342,7 +342,7 @@ class PersistentAttribute:
         self._objects = list_objects(value, self.declared.codec.shape) if unknown or self.retained else ()
 
     def find_unsaved_unknown(self) -> UnknownFields | None:
-        """The unknown fields that the next save gives to the present objects."""
+        """Return the unknown fields that the next save would attach to the current objects."""
         with suppress(Exception):  # the save reports a state that cannot be stored
             if self.unknown is not None:
                 encoded = self.encode()
@@ -352,7 +352,7 @@ class PersistentAttribute:
         return None
 
     def encode(self) -> bytes:
-        """Encode the present value, without unknown fields. Raises StateError."""
+        """Encode the current value, without unknown fields. Raises StateError."""
         value = self._cell.value
         try:
             encoded: bytes = self.declared.encode(value, self._unchanged)
@@ -363,7 +363,7 @@ class PersistentAttribute:
         return encoded
 
     def _prepare_write(self, encoded: bytes) -> bytes | None:
-        """What is to be stored; None if the store has it already. Raises StateError."""
+        """Return the bytes to write, or None if the store is up to date. Raises StateError."""
         if encoded != self._unchanged:
             return self._validate_and_merge(encoded)
         if not self._has_other_objects():
@@ -375,7 +375,7 @@ class PersistentAttribute:
         return stored
 
     def _validate_and_merge(self, encoded: bytes) -> bytes:
-        """Add the unknown fields to the encoded attribute. Raises StateError if it would not be loaded as it is."""
+        """Add unknown fields to the encoding. Raises StateError if the value would not survive a round trip."""
         value = self._cell.value
         try:
             self.declared.check(value, encoded, self._unchanged)
@@ -384,12 +384,12 @@ class PersistentAttribute:
             encoded, unknown = self.declared.restore_fields(found, value, encoded) if found else (encoded, None)
             self._set_unknown(value, unknown)
         except Exception as error:  # noqa: BLE001
-            cause = None if "`$" in str(error) else error  # a text with the path of the field says all
+            cause = None if "`$" in str(error) else error  # a message with the field path needs no traceback
             raise self._make_save_error(error) from cause
         return encoded
 
     def _make_save_error(self, problem: Exception | str) -> StateError:
-        """The error for a value that would not be loaded as it is."""
+        """Build the error for a value that cannot be saved."""
         text = _collapse_whitespace(format_error(self.declared.name, problem))
         return StateError(f"{self.declared.name} of {self.key} cannot be saved: {text}")
 

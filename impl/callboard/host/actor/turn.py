@@ -14,16 +14,17 @@ from callboard.host.common.invocation import NO_CHAIN, Chain
 from callboard.host.stores.base import ActorKey
 
 SAVE_GRACE_MS = 1_000
-"""How long the save at the end of a turn goes on when its caller waits no more. A cancelled save makes the next one
-slower: under steady load each waiting call would then be cancelled in its save, for as long as the load lasts."""
+"""How long a turn's final save may continue after its caller has given up. A cancelled save slows down the next one, so
+without this grace period, steady load could cause every save to be cancelled."""
 
 
 @define(eq=False)
 class Turn:
-    """One turn of an actor, for a call, timer or reminder. Calls made in it continue its chain and end at its deadline.
+    """One actor turn, for a call, timer or reminder. Calls that it makes inherit its chain and deadline.
 
-    `method`: its name, or "timer", or "reminder". `chain`: to which the turn's call belongs.
-    `deadline_ms`: of that call, on the host's clock; None for timers, reminders, and cancelled turns.
+    Attributes:
+        method: The method name, "timer" or "reminder".
+        deadline_ms: The call's deadline on the host's clock; None for timers, reminders and cancelled turns.
     """
 
     key: ActorKey
@@ -31,17 +32,17 @@ class Turn:
     chain: Chain = NO_CHAIN
     deadline_ms: int | None = None
     trace_context: Mapping[str, str] | None = None
-    """By which the turn continues the trace of its call."""
+    """Links the turn to the caller's trace."""
     ticket: Ticket | None = None
     """None for timers, reminders and hooks, which are never throttled or shed."""
     which: str = ""
-    """A space and the name of the timer or reminder. Metrics leave this name out."""
+    """The timer or reminder name, with a leading space. Omitted from metrics."""
     since_ms: int = 0
     """When the turn began."""
     stepped_ms: int = 0
-    """When the turn last ended or began to wait."""
+    """When the turn last suspended or finished."""
     reply: asyncio.Future[Any] = field(init=False)
-    """What the caller awaits, from when the turn's task is made until it ends."""
+    """The future that the caller awaits. Set from task creation until the turn ends."""
     result: Any = b""
     """What the caller gets if the turn succeeds."""
     task: asyncio.Task[None] | None = None
@@ -51,23 +52,23 @@ class Turn:
     is_batch: bool = False
     """The turn has no caller. It runs queued turns, and commits for them."""
     is_late: bool = False
-    """The method interleaves, and began when its actor had moved and only other interleaving methods still ran."""
+    """An interleaved call that started after the actor had moved, while only other interleaved calls were running."""
     cancelled: bool = False
-    """The host has cancelled the turn. Code of the actor may cancel the turn's task too, which counts as a failure."""
+    """The host cancelled the turn. Cancellation by actor code counts as a failure instead."""
     lease_ends: bool = False
-    """The host has cancelled all turns, because its lease is about to end or it stops."""
+    """The host cancelled all turns because it is stopping or its lease is about to expire."""
     over: bool = False
-    """The turn has ended, or its caller gave up before the method began: then the method must not begin."""
+    """The turn has ended, or must not start because its caller gave up."""
     is_saving: bool = False
     """The method has returned, and the turn only commits its changes."""
     handled: bool = False
     """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
     timer: asyncio.TimerHandle | None = None
-    """Ends the caller's wait at the deadline, or logs the long turn of an actor's timer."""
+    """Enforces the call's deadline, or logs a slow timer callback."""
 
     @property
     def name(self) -> str:
-        """Of actor and method, for messages."""
+        """The actor key and method, for messages."""
         return f"{self.key}.{self.what}"
 
     @property
@@ -81,14 +82,14 @@ class Turn:
         return self.method == "timer" and bool(self.which)
 
     def extend_chain(self, token: Callable[[], str]) -> Chain:
-        """The chain to which the calls of this turn belong. `token` names a new one."""
+        """Return the chain for this turn's outgoing calls, using `token` to generate an id if needed."""
         if not self.chain.chain_id:
             self.chain = Chain(token())
         path = (*self.chain.path, f"{self.key.actor_type}/{self.key.actor_id}")
         return Chain(self.chain.chain_id, self.chain.depth + 1, path)
 
     def cancel(self) -> None:
-        """Cancel the turn. Calls by which it cleans up have deadlines of their own."""
+        """Cancel the turn. Calls made during its cleanup get their own deadlines."""
         self.deadline_ms, self.cancelled = None, True
         if self.task is not None:
             self.task.cancel()
@@ -96,15 +97,17 @@ class Turn:
             self.over = True  # asyncio would drop a task that has not run yet, and the turn would never end
 
     def abandon(self) -> None:
-        """The caller waits no more: cancel the method, or do not begin it. `on_activate` goes on, since the actor's
-        next call needs it as well. The save after the method has SAVE_GRACE_MS more."""
+        """Cancel or skip the method because its caller has given up.
+
+        `on_activate` continues, since the next call needs it too. A final save in progress gets SAVE_GRACE_MS.
+        """
         if not self.began:
             self.over = True
             self.leave_throttle()
         elif self.is_saving:
             self.stop_timer()
             self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
-        elif not self.cancelled:  # a second cancellation would break off the method's `finally`
+        elif not self.cancelled:  # a second cancellation would interrupt the method's `finally`
             self.cancel()
 
     def leave_throttle(self) -> None:
@@ -123,7 +126,7 @@ class Turn:
     def end(self) -> None:
         """Mark the turn as over, once its caller has the reply."""
         self.over = True
-        self.task = None  # else task and turn would keep each other in memory until Python collects cycles
+        self.task = None  # break the reference cycle between task and turn
         del self.reply, self.result  # cancelled timers keep the turn for a while, and would keep the result
         self.stop_timer()
 
@@ -138,6 +141,6 @@ _current_turn: contextvars.ContextVar[Turn | None] = contextvars.ContextVar("cal
 
 
 enter_turn = _current_turn.set
-"""Notes that this task, and the tasks that it starts, run for a turn."""
+"""Associates the current task, and any tasks it starts, with a turn."""
 get_current_turn = _current_turn.get
-"""Returns the turn that this task runs for, or that started it. None outside of actors."""
+"""Returns the current task's turn, or None outside actors."""

@@ -35,28 +35,27 @@ from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
-# A client that remembers so many redirections forgets them all: hosts redirect its calls again.
+# The redirect cache is cleared at this size. That is safe, because hosts simply redirect again.
 HINTS_MAX = 10_000
 HINT_TTL_MS = 2000
 """How long a redirect overrides the local table. A newer table normally arrives much sooner."""
-CLOSED = "this process calls no actors any more: its host or router is closed"
+CLOSED = "cannot call actors: this host or router is closed"
 NOT_STARTED = "this process has not started its host or router: use `async with`"
 OTHER_LOOP = (
-    "this host or router runs in another thread or event loop, and only there can its client and the contexts of its "
-    "actors be used: from here use `router.run(call)` of `in_thread` or SyncRouter, or "
-    "`asyncio.run_coroutine_threadsafe(call, loop)`"
+    "this host or router runs in another thread or event loop, so its client and actor contexts cannot be used here: "
+    "use `router.run(call)` with `in_thread` or SyncRouter, or `asyncio.run_coroutine_threadsafe(call, loop)`"
 )
 NOBODY_MS = 1000
-"""After so long a client logs that a call waits because no host has the type of its actor."""
+"""How long a call may wait for an owner before the client logs a warning."""
 
 A = TypeVar("A", bound=Actor)
 
 _slot_of_called = functools.lru_cache(maxsize=1024)(slot_of)
-"""Remembers the slots of the actors that were called last: programs call few actors again and again."""
+"""Caches slot hashes, since programs tend to call the same few actors repeatedly."""
 
 
 class TableSource(Protocol):
-    """Has the tables by which a client finds actors: a host's `Membership`, or the `TableWatch` of a router."""
+    """Supplies a client's placement tables: a host's `Membership` or a router's `TableWatch`."""
 
     @property
     def view(self) -> TableView | None:
@@ -64,19 +63,19 @@ class TableSource(Protocol):
 
     @property
     def incarnation(self) -> int:
-        """The number of the host in this process; 0 if there is none."""
+        """The local host's incarnation, or 0 if there is none."""
 
     @property
     def last_error(self) -> str:
         """Why there is no table, as far as it is known."""
 
     async def changed(self, timeout_s: float) -> None:
-        """Return when another table is installed, or the time is over."""
+        """Wait up to `timeout_s` for a new table."""
 
 
 @frozen
 class _Hint:
-    """The owner of a slot by a table of `version`, which is newer than the local one."""
+    """A slot's owner, learned from a host whose table `version` is newer than ours."""
 
     owner: HostEntry
     version: int
@@ -85,7 +84,10 @@ class _Hint:
 
 @define(eq=False)
 class Client:
-    """Calls actors of one namespace. `local_call`: runs the calls of actors whose owner is this process."""
+    """Calls the actors of one namespace. Obtain it from `Host.client` or `Router.client`.
+
+    Calls that no host served are retried until their deadline. A call that may have run is never retried.
+    """
 
     namespace: str
     tables: TableSource
@@ -101,7 +103,7 @@ class Client:
     the turn's calls do not inherit that deadline; they are cancelled with the turn."""
     _traced: bool = field(init=False, factory=tracing.is_enabled)
     other_loop: str = field(init=False, default=OTHER_LOOP)
-    """The error for a call in another event loop. A test cluster has other advice."""
+    """The error message for calls from another event loop. Test clusters override it."""
     _warned: RejectionThrottle = field(init=False, factory=RejectionThrottle)
     _closed: bool = field(init=False, default=False)
     _references: dict[type[Actor], type[ActorProxy]] = field(factory=dict)
@@ -124,12 +126,19 @@ class Client:
         self.loop = asyncio.get_running_loop()
 
     def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
-        """A reference to one actor, to be used like the actor itself: its methods are calls.
+        """Return a typed reference whose methods call the actor.
+
+        Example:
+            count = await client.actor(Cart, "alice", timeout_ms=2_000).add("tea")
+
+        Args:
+            actor_class: The actor's class.
+            actor_id: The actor's id.
+            **options: Apply to every call through the reference. See `CallOptions`.
 
         Raises:
-            BadCallError: an id that no store can keep: empty, too long, or no valid text; or a `timeout_ms` that is no
-                whole number.
-            TypeError: a class that no host can run, or an option that is not in `CallOptions`.
+            BadCallError: The id is empty, too long or not valid text, or `timeout_ms` is not an integer.
+            TypeError: The class is not a valid actor class, or an option is unknown.
         """
         made = self._references.get(actor_class)
         if made is None:
@@ -143,7 +152,7 @@ class Client:
         check_options(options)
         if options.get("timeout_ms") is None:
             options["timeout_ms"] = self.settings.timeout_ms
-        # A member of an enum becomes a plain str, as it does on its way to another host.
+        # Convert enum members to plain str, as a remote call would.
         return cast("A", made(self._invoke, str.__str__(actor_id), options))
 
     def owner(self, actor_type: str, actor_id: str) -> HostEntry | None:
@@ -153,12 +162,12 @@ class Client:
         see themselves as the owner. Do work that needs exclusive ownership in an actor or an `owned` function.
 
         Raises:
-            TypeError: an argument is not a str.
+            TypeError: An argument is not a str.
         """
         if not isinstance(actor_type, str):
-            raise TypeError(f"actor_type: {actor_type!r:.80} is no str: give the name of the actor type")
+            raise TypeError(f"actor_type: {actor_type!r:.80} is not a str: pass the name of the actor type")
         if not isinstance(actor_id, str):
-            raise TypeError(f"actor_id: {actor_id!r:.80} is no str")
+            raise TypeError(f"actor_id: {actor_id!r:.80} is not a str")
         view = self.tables.view
         table = None if view is None else view.tables.get(actor_type)
         if view is None or table is None:
@@ -175,15 +184,25 @@ class Client:
         results: Results | None = None,
         **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, bytes]:
-        """Make one call with encoded arguments, and return the encoded result. `results`: for a method that streams
-        them.
+        """Call a method by name, with pre-encoded arguments. Most applications use `actor` instead.
 
-        A call that a turn makes ends at the deadline of the turn's own call at the latest. The call is a span if the
-        application has set up OpenTelemetry.
+        A call made during a turn never outlasts the turn's own deadline. If OpenTelemetry is configured, the call is
+        traced.
+
+        Args:
+            actor_type: The actor type name.
+            actor_id: The actor's id.
+            method: The method name.
+            arguments: A msgpack map from parameter names to values.
+            results: Receives the items of a streaming method.
+            **options: See `CallOptions`.
+
+        Returns:
+            A coroutine that returns the encoded result.
 
         Raises:
-            CallError: its class says whether the method may have run.
-            RuntimeError: as `check_loop`.
+            CallError: The call failed. Unless `definite` is true, the method may have run.
+            RuntimeError: Called outside the host's or router's event loop.
         """
         check_options(options)
         return self._invoke(actor_type, actor_id, method, arguments, options, results)
@@ -216,27 +235,32 @@ class Client:
         return self._call(call, now_ms)
 
     def check_loop(self) -> None:
-        """Raise RuntimeError in another process, thread or event loop than that of the host or router."""
+        """Raise RuntimeError unless called in the host's or router's own process and event loop."""
         if _get_running_loop() is self.loop:
             return
         check_not_forked()
         if self.loop is None:
             return
         if self.loop.is_closed():
-            raise RuntimeError("the event loop of this host or router has ended: start another one in the present loop")
+            raise RuntimeError("the event loop of this host or router has ended: start a new one in the current loop")
         raise RuntimeError(self.other_loop)
 
     async def _call(self, call: Invocation, now_ms: int) -> bytes:
-        """Find the owner and call it. Retry after NotOwnerError and NotServedError, until the deadline.
+        """Find the owner and call it, retrying on NotOwnerError and NotServedError until the deadline.
 
-        A retry to the same host that exceeds its `RetryBudget` is put off for another pause.
-        The caller gets every other error at once, also of calls that surely did not run (`DefiniteOrUnknown`).
+        A retry that would exceed the host's `RetryBudget` waits for another backoff interval. Other errors propagate
+        immediately, even if the call definitely did not run (`DefiniteOrUnknown`).
+
+        Returns:
+            The encoded result.
 
         Raises:
-            CallError: its class says whether the method may have run.
+            NotServedError: The deadline passed, or the client is closed.
+            BusyError: The actor or its host is overloaded.
+            CallError: Any other failure.
         """
         until_ms = call.deadline_ms - compute_reply_margin_ms(call.deadline_ms - now_ms)
-        pause_ms, last = self.settings.pause_ms, "the deadline was over before the call was sent"
+        pause_ms, last = self.settings.pause_ms, "the deadline passed before the call was sent"
         at_turn: HostEntry | None = None
         tried: HostEntry | None = None
         nobody_since_ms = 0
@@ -278,10 +302,10 @@ class Client:
         raise NotServedError(last)
 
     def _explain_missing_owner(self, actor_type: str) -> str:
-        """Why the actor has no owner."""
+        """Explain why the actor has no owner."""
         view = self.tables.view
         if view is None:
-            return f"no placement server has said yet where actors are: {self.tables.last_error}"
+            return f"no placement table received yet: {self.tables.last_error}"
         if actor_type in view.tables and not view.hosts.keys().isdisjoint(view.tables[actor_type].owners):
             return f"no host owns the actor's slot: the hosts of {actor_type} are cordoned or draining"
         # The client builds this text at each retry, so it checks only the first slot of the other types.
@@ -290,13 +314,13 @@ class Client:
         return f"no host serves actor type {actor_type} in namespace {self.namespace}: {others}"
 
     def _warn(self, call: Invocation, reason: str, since_ms: int, now_ms: int) -> None:
-        """Log why a call waits. A host or router that has started logs by itself why it has no table."""
+        """Log why a call is waiting. A started host or router already logs why it has no table."""
         is_unsaid = self.tables.view is not None or NOT_STARTED in reason
         if now_ms - since_ms >= NOBODY_MS and is_unsaid and self._warned.is_due(call.actor_type, reason, now_ms / 1000):
-            log.warning("a call waits", call=f"{call.actor_type}.{call.method}", reason=reason)
+            log.warning("call is waiting for an owner", call=f"{call.actor_type}.{call.method}", reason=reason)
 
     def _find_owner(self, call: Invocation, view: TableView | None) -> HostEntry | None:
-        """Return the owner by the local table, unless a host with a newer table has named another one."""
+        """Return the owner from the local table, unless a redirect from a newer table overrides it."""
         if view is None:
             return None
         slot = _slot_of_called(call.actor_type, call.actor_id, view.slot_bits)
@@ -307,8 +331,7 @@ class Client:
         return view.hosts.get(view.tables[call.actor_type].owners[slot]) if call.actor_type in view.tables else None
 
     def _record_redirect(self, error: NotOwnerError, asked: HostEntry | None, call: Invocation) -> bool:
-        """Remember the owner that a host named, if its table is newer than ours. Returns whether to retry there at
-        once."""
+        """Cache a redirect that comes from a newer table, and return whether to follow it immediately."""
         view = self.tables.view
         if error.owner is None or view is None or error.version <= view.version:
             return False
@@ -325,7 +348,7 @@ class Client:
         return True
 
     def _attempt(self, owner: HostEntry, call: Invocation) -> Awaitable[bytes]:
-        """Have the owner run the call: by the runtime of this process, or by the owner's stream."""
+        """Send the call to the local runtime or over the owner's stream."""
         if self.local_call is not None and owner.incarnation == self.tables.incarnation:
             self.stats.local += 1
             return self.local_call(call)
@@ -333,16 +356,16 @@ class Client:
         return self.pool.send(owner, call)
 
     def set_cluster(self, cluster_id: str) -> None:
-        """Name the cluster that the tables come from. If it has changed, drop all hints and streams."""
+        """Set the cluster that the tables come from. If it has changed, drop all hints and streams."""
         if cluster_id != self.pool.cluster_id:
             self._hints.clear()
             self.pool.set_cluster(cluster_id)
 
     def follow(self, view: TableView, leave_ms: int, *, is_debugged: bool = False) -> None:
-        """Give up calls to hosts that are not in the new table, once their last turns must have ended.
+        """Adopt a new table, and schedule calls to removed hosts to be aborted.
 
-        `leave_ms`: how long turns may go on in a host that leaves. A host that was removed because it was silent may be
-        frozen: without this, its callers would wait until their deadline.
+        A removed host may be frozen, which would keep its callers waiting until their deadlines. Their calls are
+        aborted after `leave_ms`, the longest that a departing host's turns may run.
         """
         self.is_debugged = is_debugged
         self._retry_budgets.clear()
@@ -353,6 +376,6 @@ class Client:
         self.pool.keep_only((*view.hosts.values(), *(hint.owner for hint in self._hints.values())), leave_ms)
 
     async def close(self, grace_ms: int = 0) -> None:
-        """Refuse new calls, wait for `grace_ms` at most for those that run, and give up the rest. Idempotent."""
+        """Reject new calls, wait up to `grace_ms` for those in flight, and abort the rest. Idempotent."""
         self._closed = True
         await self.pool.close(grace_ms)

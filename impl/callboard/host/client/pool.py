@@ -25,9 +25,9 @@ from callboard.util.log_throttle import LogThrottle
 
 UNREACHED_S = 3.0
 GONE_MS = 500
-"""After a host has left, a call waits this much longer for its answer; then the call fails as "may have run"."""
+"""Extra time to wait for a departed host's reply before failing the call with an unknown outcome."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED})
-"""The codes with which a host refuses a call before it looks for the actor."""
+"""Status codes with which a host rejects a call before looking up the actor."""
 MISMATCHES = frozenset({Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
 """The codes with which another process at the host's address rejects a stream. The call is retried."""
 
@@ -53,9 +53,9 @@ class ConnectionPool:
         self._certificates = certificates
         self._stats = stats
         self._streams: dict[HostEntry, CallStream] = {}
-        """For each host the stream that takes new calls."""
+        """The stream for new calls to each host."""
         self._open: dict[CallStream, HostEntry] = {}
-        """All streams, also those that only wait for the replies of their last calls."""
+        """All streams, including retired ones that still await replies."""
         self._gone: dict[HostEntry, asyncio.TimerHandle] = {}
         self._unreached: dict[HostEntry, tuple[LogThrottle, str]] = {}
         self._mismatches = MismatchLog()
@@ -93,14 +93,14 @@ class ConnectionPool:
         self._unreached[owner] = problem, reason
 
     def list_unreachable(self) -> dict[str, str]:
-        """By name, the hosts that calls have not reached for UNREACHED_S, and why."""
+        """Return the last error, by host name, for hosts that have been unreachable for UNREACHED_S."""
         now_s = self._system.clock.now_ms() / 1000
         return {
             owner.name: reason for owner, (problem, reason) in self._unreached.items() if problem.is_persistent(now_s)
         }
 
     def _get_stream(self, owner: HostEntry) -> CallStream:
-        """The stream for new calls to a host; another one after the last has ended or the TLS files were renewed."""
+        """Return the host's stream, opening a new one if it has ended or the TLS files were renewed."""
         stream = self._streams.get(owner)
         certificates = self._certificates.current() if self._certificates is not None else None
         if stream is not None and not stream.over and stream.certificates is certificates:
@@ -131,7 +131,7 @@ class ConnectionPool:
         """Abandon calls to all other hosts, after the `leave_ms` for which their last turns may run."""
         stay = {_identify(each) for each in hosts}
         self._unreached = {owner: why for owner, why in self._unreached.items() if _identify(owner) in stay}
-        for owner in self._open.values():  # in this order, and not in a set's: a simulation is the same in each process
+        for owner in self._open.values():  # dict order, unlike set order, keeps simulations deterministic
             if _identify(owner) not in stay and owner not in self._gone:
                 self._schedule_abort(leave_ms + GONE_MS, owner)
 
@@ -159,8 +159,8 @@ def _convert_status(error: StatusError, owner: HostEntry) -> CallError:
     """Return the error for a call that ended with a gRPC status instead of the host's reply."""
     host = f"host {owner.name} at {owner.address}"
     if error.code in REJECTIONS:
-        return BadCallError(f"{host} refuses the call: {error.text}")
+        return BadCallError(f"{host} rejected the call: {error.text}")
     if error.sent:
         lost = f"the connection to {host} broke" if error.code is Code.UNAVAILABLE else f"{host}: {error.text}"
-        return OutcomeUnknownError(f"{lost}. Whether the method has run is not known")
+        return OutcomeUnknownError(f"{lost}. The method may or may not have run")
     return NotServedError(f"{host} cannot be reached: {error.text}")

@@ -18,17 +18,16 @@ Invoke = Callable[[str, str, str, bytes, CallOptions, Results | None], Coroutine
 
 
 class ActorProxy:
-    """Stands for an actor. `Client.actor` makes a subclass for each actor type, whose methods make calls.
+    """A reference to an actor. `Client.actor` generates one subclass per actor type.
 
-    Its own attributes begin with two underscores: Python gives them names that no method of an actor has.
+    Its own attributes are name-mangled, so they cannot collide with actor methods.
     """
 
     __kind: ActorType
     __target: tuple[Invoke, str, str, CallOptions]
 
     def __init_subclass__(cls, kind: ActorType) -> None:
-        """Give the class a method for each of the actor's. It has the name of that one, by which Python warns if an
-        `await` was forgotten."""
+        """Add a stub for each actor method, keeping its name for Python's "never awaited" warning."""
         cls.__kind = kind
         for name, called in kind.methods.items():
             makes_call = cls.__make_streaming_method(called) if called.streams else cls.__make_unary_method(called)
@@ -39,29 +38,31 @@ class ActorProxy:
         self.__dict__["_ActorProxy__target"] = invoke, self.__kind.name, actor_id, options  # without `__setattr__`
 
     def __setattr__(self, name: str, value: object) -> None:
-        """Refuse an assignment, which would not reach the actor. A test may replace a method."""
+        """Reject assignments, which would not reach the actor. Tests may still replace methods."""
         if name not in self.__kind.methods:
             raise AttributeError(f"a reference cannot set {self.__kind.name}.{name}: callers need a @method for that")
         super().__setattr__(name, value)
 
     def __getattr__(self, name: str) -> Any:
-        """Say what is wrong with a name that is no method of the actor."""
-        if name.startswith("__"):  # modules such as copy look for them, also before there are other attributes
+        """Raise an AttributeError that explains why `name` cannot be called."""
+        if name.startswith("__"):  # `copy` and others probe for these before the instance is initialized
             raise AttributeError(name)
         if hasattr(self.__kind.actor_class, name):
             if not callable(getattr(self.__kind.actor_class, name)):
-                raise AttributeError(f"{self.__kind.name}.{name} is no method: callers need a @method that returns it")
+                raise AttributeError(
+                    f"{self.__kind.name}.{name} is not a method: callers need a @method that returns it"
+                )
             is_hidden = getattr(getattr(self.__kind.actor_class, name), "__name__", name) != name
             why = "its decorator needs functools.wraps" if is_hidden else "only the actor itself can use it"
             raise AttributeError(f"{self.__kind.name}.{name} has no @method: {why}")
         raise AttributeError(f"actor type {self.__kind.name} has no method {name!r}")
 
     def __deepcopy__(self, _memo: object) -> ActorProxy:
-        """The same reference: it does not change, and `dataclasses.asdict` copies what it finds."""
+        """Return self: references are immutable, and `dataclasses.asdict` deep-copies its input."""
         return self
 
     def __dir__(self) -> list[str]:
-        """The actor's methods: Python completes names by them, and says which one was meant by a wrong one."""
+        """List the actor's methods, for tab completion and "did you mean" suggestions."""
         return list(self.__kind.methods)
 
     @staticmethod
@@ -75,7 +76,7 @@ class ActorProxy:
 
     @staticmethod
     def __make_streaming_method(called: Method) -> Callable[..., Any]:
-        """The call ends with the last result, or when the reader stops."""
+        """Build a stub whose call ends after the last item, or when the reader stops."""
 
         async def call(self: ActorProxy, /, *arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
             payload = called.encode_arguments(arguments, keywords)
@@ -99,7 +100,7 @@ class ActorProxy:
 
 
 def _decode_result(called: Method, result: bytes) -> Any:
-    """Raises ActorFailedError if the result does not fit the annotation, which may be another one in the host."""
+    """Decode a result, or raise ActorFailedError if it does not match the caller's version of the annotation."""
     try:
         value = called.decode_result(result)
     except ResultError as error:

@@ -15,12 +15,14 @@ PAYLOAD_BYTES_LIMIT = 1024 * 1024 * 1024
 
 @frozen
 class CallSettings:
-    """How a process calls actors.
+    """Timeouts, retry delays and size limits for actor calls.
 
-    `timeout_ms`: of a call whose reference has none. `pause_ms`: before the client retries a call that no host
-    served; doubled up to `pause_max_ms`. `payload_bytes_max`: of the arguments of a call that this process sends or
-    accepts, and of a result that it accepts. `dial`: by a host's address in the tables, another one to dial it at
-    (proxies, address translation).
+    Attributes:
+        timeout_ms: The default call timeout.
+        pause_ms: The initial delay before retrying a call that no host served. It doubles with each retry.
+        pause_max_ms: The maximum retry delay.
+        payload_bytes_max: The size limit for arguments that this process sends or accepts, and results that it accepts.
+        dial: Maps advertised host addresses to the addresses to dial instead, for proxies or NAT.
     """
 
     timeout_ms: int = 10_000

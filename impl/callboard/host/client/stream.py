@@ -1,12 +1,13 @@
-"""A process sends all its calls to one host over one gRPC stream: `CallStream` is the caller's end,
-`ServerCallStream` the host's.
+"""Multiplexes all calls to one host over a single gRPC stream.
+
+`CallStream` is the caller's end and `ServerCallStream` the host's.
 
 Each message carries the calls or replies that came together while the previous message was written. The host
 acknowledges messages, and the caller stays at most `MESSAGES_AHEAD` ahead. A busy host therefore gets fewer and larger
 messages, instead of a backlog in gRPC's buffers that it can neither see nor shed.
 
-`DefiniteOrUnknown`: a call surely did not run if the stream ended before the call was written, or if the host named an
-earlier call as the last one that it began. After any other end of the stream, nobody knows whether the call ran.
+`DefiniteOrUnknown`: a call definitely did not run if the stream ended before it was written, or if the host reported an
+earlier call as the last one it started. If the stream ends in any other way, the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -33,36 +34,36 @@ log = get_logger(__name__)
 
 EXCHANGE = "/callboard.actors.v1.Actors/Exchange"
 OPEN_MS = 1_000
-"""The longest wait for a host's first answer on a stream."""
+"""Timeout for the host's first response on a stream."""
 CALLS_MAX = 20_000
-"""The most calls that run at once over one stream."""
+"""The limit on concurrent calls per stream."""
 BATCH_BYTES = 64 * 1024
-"""Once a message has so many bytes, further calls or replies go into the next one."""
+"""Once a message reaches this size, further calls or replies go into the next one."""
 FAILURE_BYTES_MAX = 512 * 1024
-"""The size that a message may have besides the payload of a call: its chain, or an exception with its traceback."""
+"""Allowance per message, on top of the payload, for a call chain or an exception with its traceback."""
 REPLY_BYTES_MAX = 16 * 1024 * 1024
-"""The most bytes of replies that one stream keeps for its caller to read, with room for those of running calls."""
+"""The size of a stream's reply window, which covers unread replies and reservations for running calls."""
 DEPTHS_MAX = 4
-"""A stream keeps separate room for replies at each of so many depths of call chains; deeper calls share the last one.
-Outer calls hold their room while they wait for inner calls, so that one room for both could deadlock."""
+"""Each call chain depth up to this has its own reply window; deeper calls share the last. A single window could
+deadlock, because outer calls hold their reservations while waiting for inner calls."""
 ROOM_BYTES_MAX = REPLY_BYTES_MAX * 3 // 4
-"""The most room that a call takes before it begins. If it needed all, it would wait as long as any small call runs."""
+"""The largest reservation. A call that needed the whole window would be blocked by any running small call."""
 ARGUMENT_BYTES_MAX = 256 * 1024 * 1024
-"""The host reads no more calls of a stream while those that wait or run have more bytes."""
+"""The host stops reading a stream while its queued and running calls exceed this size."""
 SMALL_REPLY_BYTES = 4 * 1024
-"""Calls of methods whose last replies were smaller do not wait for room, as long as the caller reads: so slow calls
-with large replies do not hold them up."""
+"""Calls with a smaller expected reply skip the reservation queue while the caller keeps reading, so that slow calls
+with large replies cannot delay them."""
 SHRINKS_MAX = 16
 """A call reserves at least 1/SHRINKS_MAX of its method's largest reply. If all replies are suddenly that large again,
 a stream keeps up to SHRINKS_MAX * REPLY_BYTES_MAX bytes for each depth."""
 FIRST_CALLS_MS = 100
-"""How long a call of a method that has never returned holds room for the largest reply. If it held the room until it
-returned, a few such calls could wait for ever for others that get no room."""
+"""How long a call holds a worst-case reservation when its method's reply size is not known yet. Holding it until the
+call returned could deadlock with calls that cannot get a reservation."""
 UNREAD_MS = 10_000
-"""A stream ends when half of the room for replies is full, and its caller reads nothing for so long."""
+"""A stream is closed if its reply window is half full and the caller reads nothing for this long."""
 TAKEN_STEP = 16
-"""A reader reports the results that it has taken when they are so many, or after a quarter of the time that the turn
-waits for it; and at once for a result that came with a change of the actor's state."""
+"""A reader acknowledges streamed results in batches of this size, or after a quarter of the turn's timeout. It
+acknowledges immediately once it has caught up, since the turn may be waiting to save its state."""
 TIMEOUT_MS_MAX = 2**32 - 1
 MESSAGES_AHEAD = 4
 HOST_CLOCK_RATE = 1.001
@@ -70,27 +71,30 @@ HOST_CLOCK_RATE = 1.001
 
 
 def compute_message_limit(payload_bytes_max: int) -> int:
-    """The size of a message whose largest payload has so many bytes."""
+    """Return the message size limit for a given payload limit."""
     return payload_bytes_max + FAILURE_BYTES_MAX + BATCH_BYTES
 
 
 @define(eq=False)
 class _PendingCall:
-    """A call without its reply. `timer`: ends it at its deadline."""
+    """A call awaiting its reply. `timer` enforces its deadline."""
 
     reply: asyncio.Future[InvokeReply]
     results: Results | None
     timer: asyncio.TimerHandle
     taken: int = 0
-    """Streamed results that the reader has taken since it reported some."""
+    """Streamed results consumed since the last acknowledgement."""
     reported_s: float = 0.0
 
 
 class CallStream:
-    """The caller's end. It opens at the first call, and serves no new ones once `over`.
+    """The caller's end of a stream. It accepts no new calls once `over` is set.
 
-    `opening`: the first message, which names the intended host.
-    `certificates`: with which it was dialled. `ended`: called once, when nothing is left of it.
+    Args:
+        channel: The connection, which is closed with the stream.
+        opening: The first message, which names the intended host.
+        certificates: The certificates used to dial.
+        ended: Called once, when the stream has ended.
     """
 
     def __init__(
@@ -103,7 +107,7 @@ class CallStream:
         self.certificates = certificates
         self.over = False
         self.payload_bytes_max = opening.payload_bytes_max
-        """Of arguments that the host accepts, once the stream is open."""
+        """The host's argument size limit, once the stream is open."""
         self._channel = channel
         self._on_ended = ended
         self._opening = opening
@@ -112,7 +116,7 @@ class CallStream:
         self._written = 0
         """The number of the newest call that may have reached the host."""
         self._asked_s = math.inf
-        """When the first call was made since the host sent its last message."""
+        """The time of the first call since the host's last message."""
         self._unsent: deque[tuple[int, bytes]] = deque()
         self._given_up: list[int] = []
         self._taken: list[int] = []
@@ -126,16 +130,22 @@ class CallStream:
     # -- calls -------------------------------------------------------------------------------------------
 
     async def call(self, request: InvokeRequest, timeout_ms: int, results: Results | None = None) -> InvokeReply:
-        """Make one call. `results`: for those that the method streams. Cancelling this cancels the call. Raises
-        StatusError, whose `sent` says whether the call may have run."""
+        """Make one call, passing any streamed items to `results`. Cancellation propagates to the host.
+
+        Returns:
+            The host's final reply.
+
+        Raises:
+            StatusError: No reply arrived. If `sent` is true, the call may have run.
+        """
         ends = asyncio.get_running_loop().time() + timeout_ms / 1000
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
             if not self._opened.done():
-                raise _make_unsent_error("timed out connecting to the server")
+                raise _make_unsent_error("timed out connecting to the host")
         self._opened.result()
         if self.over:
-            raise _make_unsent_error("the host takes no more calls")
+            raise _make_unsent_error("the host no longer accepts calls")
         size = request.ByteSize()
         if len(request.arguments) > self.payload_bytes_max or size > self.payload_bytes_max + FAILURE_BYTES_MAX:
             text = f"the call has {size} bytes; the host accepts arguments of {self.payload_bytes_max}"
@@ -178,11 +188,14 @@ class CallStream:
     def _expire(self, number: int) -> None:
         call = self._waiting[number]
         if not call.reply.done():
-            fail(call.reply, StatusError(Code.DEADLINE_EXCEEDED, "no answer in time", sent=number <= self._written))
+            fail(
+                call.reply,
+                StatusError(Code.DEADLINE_EXCEEDED, "timed out waiting for a reply", sent=number <= self._written),
+            )
             self._abandon(number)
 
     def _take(self, number: int, call: _PendingCall, results: Results) -> None:
-        """The reader has taken a streamed result."""
+        """Record that the reader consumed a streamed result, and acknowledge it when due."""
         call.taken += 1
         if number in self._waiting:
             self._renew(number, call, results)
@@ -201,17 +214,17 @@ class CallStream:
     # -- the stream --------------------------------------------------------------------------------------
 
     def retire(self) -> None:
-        """Take no new calls, and end after the last one. Idempotent."""
+        """Stop accepting calls, and close after the last reply. Idempotent."""
         self.over = True
         self._news.set()
 
     def abort(self) -> None:
-        """End the stream at once: the calls that run fail with an unknown outcome. Idempotent."""
+        """Close immediately, failing calls in flight with an unknown outcome. Idempotent."""
         self.over = True
         self._task.cancel()
 
     async def close(self, grace_ms: int = 0) -> None:
-        """Take no new calls, wait for `grace_ms` at most for those that run, and give up the rest."""
+        """Stop accepting calls, wait up to `grace_ms` for those in flight, and abort the rest."""
         self.retire()
         if grace_ms:
             await asyncio.wait((self._task,), timeout=grace_ms / 1000)
@@ -219,7 +232,7 @@ class CallStream:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        end = StatusError(Code.CANCELLED, "the call was given up while it ran")
+        end = StatusError(Code.CANCELLED, "the call was abandoned in flight")
         try:
             await self._open_and_read()
             end = StatusError(Code.UNAVAILABLE, "the host ended the stream")
@@ -243,9 +256,9 @@ class CallStream:
                     await stream.write(self._opening.SerializeToString())
                     reply = await stream.read()
                 if reply is None:
-                    raise StatusError(Code.UNAVAILABLE, "the host takes no calls")
+                    raise StatusError(Code.UNAVAILABLE, "the host is not accepting calls")
             except TimeoutError:
-                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server") from None
+                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the host") from None
             except StatusError as error:
                 fail(self._opened, StatusError(error.code, error.text, sent=False, failure=error.failure))
                 raise
@@ -257,7 +270,7 @@ class CallStream:
             while (payload := await stream.read()) is not None:
                 self._handle_message(HostMessage.FromString(payload))
         except DecodeError:
-            raise StatusError(Code.INTERNAL, "the host sent what is no HostMessage") from None
+            raise StatusError(Code.INTERNAL, "the host sent a malformed HostMessage") from None
         finally:
             if writer is not None:
                 writer.cancel()
@@ -285,7 +298,7 @@ class CallStream:
             self.retire()
             for number, call in self._waiting.items():
                 if number > message.last_call:
-                    fail(call.reply, _make_unsent_error("the host takes no more calls"))
+                    fail(call.reply, _make_unsent_error("the host no longer accepts calls"))
 
     async def _write(self, stream: StreamCall) -> None:
         while self._waiting or not self.over:
@@ -307,7 +320,7 @@ class CallStream:
         while self._unsent and size < BATCH_BYTES:
             number, payload = self._unsent.popleft()
             call = self._waiting.get(number)
-            if call is not None and not call.reply.done():  # else its caller may have heard that it was not sent
+            if call is not None and not call.reply.done():  # otherwise it may have been reported as not sent
                 message.calls.append(payload)
                 size += len(payload)
                 self._written = number
@@ -321,8 +334,7 @@ def _make_unsent_error(text: str) -> StatusError:
 # -- the host's end ------------------------------------------------------------------------------------------------
 
 Reply = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
-"""Runs a call. Its arguments: the request, the size of the largest result that the caller accepts, and what takes
-streamed results."""
+"""Runs a call, given the request, the caller's result size limit, and a sink for streamed results."""
 
 
 class _RemoteSink(Sink):
@@ -342,42 +354,41 @@ class _RemoteSink(Sink):
 
 @define(eq=False)
 class _Reservation:
-    """Bytes that a call holds for its reply. `is_guess`: its method had never returned when the size was chosen."""
+    """Window space reserved for a reply. `is_guess` is true if the method's reply size was not known yet."""
 
     window: Permits
     size_bytes: int
     is_guess: bool
 
     def release(self) -> None:
-        """Give the room back. Idempotent."""
+        """Release the reserved bytes. Idempotent."""
         self.window.release(self.size_bytes)
         self.size_bytes = 0
 
 
 @define
 class ReplySize:
-    """The size that a host expects of the next reply of a method, and the size of the largest reply so far."""
+    """A method's expected reply size, and its largest reply so far."""
 
     expected_bytes: int = 0
     largest_bytes: int = 0
 
     def record(self, size_bytes: int) -> None:
-        """A larger reply raises the expected size at once. A smaller one halves it, down to a share of the largest."""
+        """Update the estimate, which grows immediately but shrinks by at most half per reply."""
         self.largest_bytes = max(self.largest_bytes, size_bytes)
         self.expected_bytes = max(size_bytes, self.expected_bytes // 2, self.largest_bytes // SHRINKS_MAX)
 
 
 ReplySizes: TypeAlias = "dict[tuple[str, str], ReplySize]"
-"""Of each method (actor type, method) that has run. Calls of unknown methods are refused, so that there are no more
-entries than the host's actor classes have methods."""
+"""Keyed by (actor type, method). Calls to unknown methods are rejected, so the size is bounded."""
 
 
 class ServerCallStream:
-    """The host's end. `reply` runs each call; it is cancelled if the caller gives the call up, or is gone.
+    """The host's end of a stream. It cancels a call if the caller abandons it or disconnects.
 
-    A call takes room for its reply before it begins, as much as the last replies of its method took (`sizes`, which all
-    streams of a host share), and waits if there is none: so a caller that does not read fills little memory. A call
-    that gets no room before its deadline fails as busy, as does one for which `screen` returns a reason.
+    Before a call starts, it reserves window space for its reply, estimated from the host-wide `sizes`. This bounds the
+    memory used for a caller that does not read. A call fails as busy if it gets no reservation before its deadline, or
+    if `screen` returns a reason.
     """
 
     def __init__(
@@ -399,7 +410,7 @@ class ServerCallStream:
         self._results = Permits("bytes of streamed results", REPLY_BYTES_MAX)
         """Streamed results have their own window: calls that fill `_replies` may wait for the turn that streams."""
         self._first_in_line = {window: asyncio.Lock() for window in self._replies}
-        """Held by the one call that waits for the window. Later calls learn their sizes when they are first in line."""
+        """Held by the call at the head of a window's queue. Each call estimates its size once it gets there."""
         self._argument_bytes = Permits("argument bytes", ARGUMENT_BYTES_MAX)
         self._reading_limit: asyncio.Timeout | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -409,24 +420,23 @@ class ServerCallStream:
         self._messages_acknowledged = 0
         self._retired = False
         self._complete = False
-        """No more messages come."""
+        """The caller has finished sending."""
         self._first = HostMessage(payload_bytes_max=payload_bytes_max)
         self._unsent: deque[tuple[bytes, Permits]] = deque()
         self._unread_bytes = Permits("unread reply bytes", REPLY_BYTES_MAX)
         self._news = asyncio.Event()
         self._less = asyncio.Event()
-        """Set when fewer arguments or unread replies are kept."""
+        """Set when buffered arguments or unread replies are released."""
 
     async def serve(self) -> Status:
-        """Serve calls until the caller ends the stream, or `retire` is called, and all running calls have replies. Give
-        up earlier if the caller reads no replies."""
+        """Serve calls until the stream is ended or retired and drained, or the caller stops reading."""
         try:
             async with TimeLimit(None) as self._reading_limit:
                 return await self._serve()
         except TimeoutError:
             if self._reading_limit is None or not self._reading_limit.expired():
                 raise
-            text = "a caller reads no replies: its calls are given up"
+            text = "caller is not reading replies; cancelling its calls"
             log.warning(
                 text, certificate=str(self._stream.peer or ""), unread_bytes=self._unread_bytes.held, ms=UNREAD_MS
             )
@@ -459,12 +469,12 @@ class ServerCallStream:
             await asyncio.gather(reader, *self._running.values(), return_exceptions=True)
 
     def retire(self) -> None:
-        """Take no more calls, and let the caller know which one was the last."""
+        """Stop accepting calls, and tell the caller which was the last one accepted."""
         self._retired = True
         self._news.set()
 
     async def _read(self) -> None:
-        """Raises StatusError for messages that no caller sends."""
+        """Read the caller's messages. Raises StatusError on a protocol violation."""
         try:
             while (payload := await self._stream.read()) is not None:
                 self._handle_message(CallerMessage.FromString(payload))
@@ -472,13 +482,13 @@ class ServerCallStream:
                     self._less.clear()
                     await self._less.wait()
         except DecodeError:
-            raise StatusError(Code.INVALID_ARGUMENT, "the caller sent what is no CallerMessage") from None
+            raise StatusError(Code.INVALID_ARGUMENT, "the caller sent a malformed CallerMessage") from None
         finally:
             self._complete = True
             self._news.set()
 
     def _owes_acknowledgement(self) -> bool:
-        """Replies carry acknowledgements, so one call at a time needs no extra message."""
+        """Return whether a separate acknowledgement is due. Sequential calls need none, as replies carry them."""
         return self._messages_read - self._messages_acknowledged >= MESSAGES_AHEAD // 2 and not self._complete
 
     def _stamp(self, message: HostMessage) -> bytes:
@@ -505,11 +515,13 @@ class ServerCallStream:
             raise StatusError(Code.INVALID_ARGUMENT, f"call {request.number} came after call {self._newest}")
         self._newest = request.number
         is_full = len(self._running) >= CALLS_MAX
-        reason = f"{len(self._running)} calls of this caller run already" if is_full else self._screen(request)
+        reason = (
+            f"{len(self._running)} calls from this caller are already running" if is_full else self._screen(request)
+        )
         if reason is None:
             self._argument_bytes.take(size)
             task = self._running[request.number] = asyncio.get_running_loop().create_task(self._handle_call(request))
-            # Not in a `finally` of the task: asyncio runs nothing of a task that is cancelled before its first step.
+            # A `finally` block would not run if the task were cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:
             busy = Failure(kind=Failure.BUSY, text=reason)
@@ -552,15 +564,15 @@ class ServerCallStream:
         return self._replies[min(request.depth, DEPTHS_MAX - 1)]
 
     def _estimate_reservation(self, request: InvokeRequest) -> _Reservation:
-        """Return the room that a call needs for its reply, not taken yet."""
-        if request.results_wait_ms:  # each streamed result waits for room of its own
+        """Return the reservation that a call needs, without acquiring it."""
+        if request.results_wait_ms:  # each streamed result reserves its own space
             return _Reservation(self._get_window(request), 0, is_guess=False)
         known = self._sizes.get((request.actor_type, request.method))
         size_bytes = self._caller_bytes_max if known is None else known.expected_bytes
         return _Reservation(self._get_window(request), min(size_bytes, ROOM_BYTES_MAX), is_guess=known is None)
 
     def _reserve_small(self, request: InvokeRequest) -> _Reservation | None:
-        """Return room for a small reply at once, as long as the caller reads; None if the call has to wait."""
+        """Reserve space for a small reply without waiting, or return None if the call has to queue."""
         room = self._estimate_reservation(request)
         if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes.overdrawn:
             return None
@@ -568,7 +580,7 @@ class ServerCallStream:
         return room
 
     async def _reserve(self, request: InvokeRequest) -> _Reservation | None:
-        """Return room for the reply, and take the wait off the call's timeout; None if the timeout ends first."""
+        """Wait for a reservation and deduct the wait from the call's timeout. Returns None on timeout."""
         loop = asyncio.get_running_loop()
         came_s, first_in_line = loop.time(), self._first_in_line[self._get_window(request)]
         try:
@@ -588,7 +600,7 @@ class ServerCallStream:
 
     def _make_busy_failure(self, request: InvokeRequest) -> Failure:
         text = (
-            f"{request.actor_type}.{request.method} got no room for its result before the deadline: it needs "
+            f"{request.actor_type}.{request.method} got no buffer space for its result before the deadline: it needs "
             f"{self._estimate_reservation(request).size_bytes} bytes, and this caller's other calls fill "
             f"{REPLY_BYTES_MAX}"
         )
@@ -615,7 +627,7 @@ class ServerCallStream:
             self._limit_reading()
 
     def _limit_reading(self) -> None:
-        """Give the caller UNREAD_MS to read the next message, if half of the room for replies is full."""
+        """Give the caller UNREAD_MS to read the next message, if the reply window is half full."""
         if self._reading_limit is not None and not self._reading_limit.expired():
             is_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
             self._reading_limit.reschedule(None if is_within else asyncio.get_running_loop().time() + UNREAD_MS / 1000)

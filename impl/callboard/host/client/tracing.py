@@ -1,6 +1,6 @@
-"""Spans of calls and turns, by OpenTelemetry's conventions for RPC, if the application has set up a tracer provider.
+"""OpenTelemetry spans for calls and turns, following the RPC semantic conventions.
 
-A call and its turn are two spans of one trace, also between processes: the call carries its context.
+Calls propagate their trace context, so a call and its turn share one trace even across processes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Result = TypeVar("Result")
 
 
 def is_enabled() -> bool:
-    """Whether the application has set up a tracer provider. Hosts and clients ask when they are made."""
+    """Return whether a tracer provider is configured. Hosts and clients check once, on construction."""
     try:
         from opentelemetry import trace
     except ImportError:  # the package is an extra: 'callboard[telemetry]'
@@ -30,7 +30,7 @@ def is_enabled() -> bool:
 
 
 async def trace_call(call: Invocation, attempts: Callable[[], Awaitable[Result]]) -> Result:
-    """Make a call in a span of its own. The call carries the span's context, by which the turn continues the trace."""
+    """Run a call in a client span, and attach the span's context to the call."""
     from opentelemetry import propagate
     from opentelemetry.trace import SpanKind
 
@@ -44,7 +44,7 @@ async def trace_call(call: Invocation, attempts: Callable[[], Awaitable[Result]]
 
 
 async def trace_turn(turn: Turn, work: Awaitable[Result]) -> Result:
-    """Run the work of a turn in a span of its own. Timers and reminders begin a trace."""
+    """Run a turn in a server span. Timers and reminders start a new trace."""
     from opentelemetry import propagate
     from opentelemetry.context import Context
     from opentelemetry.trace import SpanKind

@@ -1,8 +1,7 @@
-"""Errors of hosts, of state stores, and of calls to actors (`DefiniteOrUnknown`).
+"""Exceptions for hosts, state stores and actor calls (`DefiniteOrUnknown`).
 
-After a definite failure the method surely did not run: the call may be made again. The client does so by itself only if
-no host served the actor, until the call's deadline. After any other failure the method may have run, may still run, or
-ran and failed.
+A definite failure means that the method did not run, so retrying is safe. The client retries automatically, until the
+deadline, only if no host served the call. After any other failure, the method may have run or may still run.
 
 | what happened | error | definite |
 |---|---|---|
@@ -24,7 +23,11 @@ from callboard.util.log_throttle import NotYetError
 
 
 class CallError(Exception):
-    """A call did not return a result. `definite`: the method surely did not run."""
+    """Base class for failed actor calls.
+
+    Attributes:
+        definite: True if the method definitely did not run, so that retrying is safe.
+    """
 
     definite = False
 
@@ -33,15 +36,20 @@ class CallError(Exception):
 
 
 class NotServedError(CallError):
-    """No host could begin the method within the deadline. The message says why."""
+    """No host could start the method before the deadline. The message gives the reason."""
 
     definite = True
 
 
 class NotOwnerError(CallError):
-    """The called host does not serve the actor. `version`: of that host's table, which may be older or newer than the
-    caller's. `owner`: the actor's owner by that table, if the host named one. `at_turn`: `owner` is instead the host
-    where the actor, which has moved, finishes a turn, and this call may run within or beside that turn."""
+    """The called host does not own the actor.
+
+    Attributes:
+        version: That host's table version, which may be older or newer than the caller's.
+        owner: The owner according to that table, if known.
+        at_turn: If true, `owner` is instead the previous host, where the moved actor is still finishing a turn that
+            this call may re-enter or interleave with.
+    """
 
     definite = True
 
@@ -59,31 +67,33 @@ class BusyError(CallError):
 
 
 class BadCallError(CallError):
-    """The arguments do not fit or are too large, the host lacks the method, or it refuses this caller."""
+    """The arguments are invalid or too large, the method does not exist, or the host rejects this caller."""
 
     definite = True
 
 
 class ReentrancyError(CallError):
-    """A chain of calls came back to an actor that is not reentrant, or went too deep: waiting would last for ever."""
+    """A call chain returned to a non-reentrant actor, which would deadlock, or exceeded the depth limit."""
 
     definite = True
 
 
 class OutcomeUnknownError(CallError):
-    """The method may have run: the connection or the time ran out, or its host lost the right to answer."""
+    """The method may have run: the call timed out, the connection broke, or the host lost ownership of the actor."""
 
 
 class GrantLostError(OutcomeUnknownError):
-    """A turn went on after its host had lost the right to the actor, for example because the host was frozen."""
+    """A turn continued after its host had lost ownership of the actor, for example after a process pause."""
 
 
 class ActorFailedError(CallError):
-    """The method raised, its result does not fit its annotation, or the actor's state could not be saved.
+    """The method raised, its result does not match its annotation, or the actor's state could not be saved.
 
-    `__cause__` is an exception of the class that the method raised, if the caller's program has imported that class,
-    and None otherwise. `error_type` and `text` are its class and message, `traceback` is that of the turn in the
-    actor's host.
+    `__cause__` is a copy of the original exception if the caller has imported its class, and None otherwise.
+
+    Attributes:
+        error_type: The original exception's class name.
+        text: The original exception's message.
     """
 
     raised = SerializedException()
@@ -98,12 +108,12 @@ class ActorFailedError(CallError):
             self.add_note(f"Traceback in the actor's host:\n{self.traceback}")
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Process pools and task queues pickle the exceptions of their tasks."""
+        """Support pickling, which process pools and task queues rely on."""
         return type(self), (self.error_type, self.text, self.raised)
 
     @property
     def traceback(self) -> str:
-        """Of the turn in the actor's host."""
+        """The formatted traceback from the actor's host."""
         return self.raised.traceback
 
 
@@ -114,25 +124,26 @@ class ActivationFailedError(ActorFailedError):
 
 
 class ResultError(Exception):
-    """A method returned what does not fit its annotation, cannot be encoded, or is too large. Callers see an
-    ActorFailedError of this type."""
+    """A result does not match its annotation, cannot be encoded, or is too large.
+
+    Callers see an ActorFailedError with this `error_type`.
+    """
 
 
 class HostStoppedError(Exception):
-    """The host stopped before the program asked for that. The message says why, for example because another process
-    took its name."""
+    """The host stopped unexpectedly. The message gives the reason."""
 
 
 class StoreError(Exception):
-    """The state store refused an access, or could not do it."""
+    """A state store operation was rejected or failed."""
 
 
 class StaleFenceError(StoreError):
-    """Another host has used a higher fence for this actor: this one must not act for it any more."""
+    """Another host has used a higher fencing token for this actor, so this host must stop serving it."""
 
 
 class StoreTakenError(StaleFenceError):
-    """Another placement cluster has taken the store: no host of this one may use it any more."""
+    """Another placement cluster has taken over the store, so this cluster's hosts may no longer use it."""
 
 
 class VersionConflictError(StoreError):
@@ -140,9 +151,8 @@ class VersionConflictError(StoreError):
 
 
 class StoreUnavailableError(StoreError):
-    """The store cannot be reached, is full, or is damaged; the message names it and the reason. A write may have been
-    done all the same."""
+    """The store is unreachable, full or corrupt. A write may still have been applied."""
 
 
 class StoreNotYetError(NotYetError, StoreUnavailableError):
-    """The store cannot be opened yet, because its server does not answer. It may be later."""
+    """The store cannot be opened yet because its server is not responding. A retry may succeed."""

@@ -29,12 +29,12 @@ from callboard.protos.generated import actors_pb2
 from callboard.protos.generated.actors_pb2 import InvokeRequest
 
 PAYLOAD_BYTES_MAX = 1024 * 1024
-"""The size of the encoded arguments of one call, and of its encoded result, unless `CallSettings` say otherwise."""
+"""The default size limit for a call's encoded arguments, and for its result."""
 
 
 @frozen
 class Chain:
-    """The calls that led to a call: each was made in the turn of the one before."""
+    """The sequence of nested actor calls that led to a call."""
 
     chain_id: str = ""
     depth: int = 0
@@ -61,19 +61,23 @@ def check_options(options: CallOptions) -> None:
             )
     timeout_ms = options.get("timeout_ms")
     if timeout_ms is not None and not isinstance(timeout_ms, int):
-        raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not a whole number")
+        raise BadCallError(f"timeout_ms: {timeout_ms!r:.80} is not an integer")
 
 
 @define(eq=False)
 class Invocation:
-    """One call of an actor's method, from its caller to the turn that runs it.
+    """One actor method call, on its way from the caller to the turn that runs it.
 
-    `arguments`: encoded. `deadline_ms`: on the clock of the process that has this record. `chain`: to which the call
-    belongs. `result_bytes_max`: the largest result that the caller accepts. `results`: takes the results of a method
-    that streams them. `trace_context`: lets the turn continue the caller's trace (`callboard.host.client.tracing`).
-    `clock_error_ms`: how much earlier `deadline_ms` is than the caller's, so that a caller with a fast clock gets a
-    refusal in time. A method that has begun by then may run this much longer. `transit_ms`: the estimated time that the
-    call and its reply spend between the processes. It is part of `clock_error_ms`, as the estimate can be too high.
+    Attributes:
+        arguments: The encoded arguments.
+        deadline_ms: The deadline on this process's clock.
+        result_bytes_max: The largest result that the caller accepts.
+        results: Receives the items of a streaming method.
+        trace_context: Links the turn to the caller's trace.
+        clock_error_ms: How far `deadline_ms` was moved up so that a rejection reaches even a caller with a fast clock
+            in time. A method that has already started may run this much longer.
+        transit_ms: The estimated transit time of the call and its reply. It is included in `clock_error_ms`, because
+            the estimate can be too high.
     """
 
     actor_type: str
@@ -92,7 +96,7 @@ class Invocation:
     def from_request(
         cls, request: InvokeRequest, deadline_ms: int, clock_error_ms: int, result_bytes_max: int, results: Sink | None
     ) -> Invocation:
-        """Make the record of a call from another process, whose deadline is converted to this process's clock."""
+        """Build an invocation from a remote request. `deadline_ms` must be on the local clock."""
         chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
         return cls(
             request.actor_type,
@@ -108,7 +112,7 @@ class Invocation:
         )
 
     def to_request(self) -> InvokeRequest:
-        """The call on its way to another process."""
+        """Convert the invocation to its protobuf request."""
         return InvokeRequest(
             actor_type=self.actor_type,
             actor_id=self.actor_id,
@@ -130,7 +134,7 @@ _ERRORS: dict[int, type[CallError]] = {
 
 
 def decode_failure(failure: actors_pb2.Failure) -> CallError:
-    """The error that a failure on the wire stands for."""
+    """Convert a protobuf failure to an exception."""
     if failure.kind == actors_pb2.Failure.NOT_OWNER:
         owner = HostEntry(failure.owner, failure.owner_name, failure.owner_address) if failure.owner else None
         return NotOwnerError(failure.text, failure.version, owner, at_turn=failure.at_turn)
@@ -142,7 +146,7 @@ def decode_failure(failure: actors_pb2.Failure) -> CallError:
 
 
 def encode_failure(error: CallError) -> actors_pb2.Failure:
-    """The inverse of `decode_failure`."""
+    """Convert an exception to a protobuf failure."""
     if isinstance(error, NotOwnerError):
         failure = actors_pb2.Failure(kind=actors_pb2.Failure.NOT_OWNER, text=str(error), version=error.version)
         if error.owner is not None:

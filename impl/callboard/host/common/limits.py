@@ -1,4 +1,4 @@
-"""Bounds of one host, and what it counts."""
+"""Host resource limits and counters."""
 
 from __future__ import annotations
 
@@ -29,39 +29,45 @@ FAILURES: dict[type[Exception], str] = {
     BadCallError: "bad_call",
     ReentrancyError: "bad_call",
 }
-"""The reasons by which a host counts failed calls."""
+"""The metric label for each kind of failed call."""
 SHED_REASONS = {
     "cpu": "the host is overloaded: calls arrive faster than its CPU runs them",
     "store": "the host is overloaded: calls arrive faster than its state store serves them",
     "actor": "the actor is overloaded: calls arrive faster than it runs them",
     "deadline": "the call waited so long that its method would not end before the deadline",
 }
-"""The reasons by which a host counts shed calls, and the messages of their errors."""
+"""The error message for each load shedding reason, by metric label."""
 REPLY_MS = 50
 LOST_MAX_MS = 3_600_000
-"""The longest pause after lost attempts."""
+"""The maximum backoff after host crashes during a reminder's delivery."""
 
 
 def compute_reply_margin_ms(timeout_ms: int) -> int:
-    """How long before a call's deadline the host answers, whatever the outcome, and the caller stops retrying: a later
-    attempt could only end with an unknown outcome."""
+    """Return how long before a call's deadline the host must reply and the caller must stop retrying.
+
+    A later attempt could only end with an unknown outcome.
+    """
     return REPLY_MS if timeout_ms > 10 * REPLY_MS else timeout_ms // 10
 
 
 def shorten_for_drift(duration_ms: int, rate_error_ppm: int) -> int:
-    """Return a shorter duration, which is over by this process's clock before `duration_ms` is over by another's."""
+    """Shorten a duration so that it elapses locally before the original elapses on another process's clock."""
     return duration_ms * (PARTS_PER_MILLION - rate_error_ppm) // (PARTS_PER_MILLION + rate_error_ppm)
 
 
 @frozen
 class ReminderSettings:
-    """How a host finds and delivers reminders.
+    """Settings for finding and delivering reminders.
 
-    `scan_ms`: the first pause between two scans of the store, doubled each time up to an hour. A scan reads `page`
-    reminders at a time. `loaded_max`: how many reminders the host keeps in memory; others wait for a later scan.
-    `deliveries_max`: how many handlers run at once. `waiting_max`: how many more may wait for their actors, or have run
-    for more than 10 s. `accesses_max`: no delivery begins while so many wait for the store, which leaves capacity
-    for calls. `retry_ms`: the pause after a failed delivery, doubled each time up to `retry_max_ms`.
+    Attributes:
+        scan_ms: The initial interval between store scans. It doubles each time, up to an hour.
+        page: How many reminders a scan reads per query.
+        loaded_max: How many reminders are kept in memory. The rest wait for a later scan.
+        deliveries_max: How many handlers run concurrently.
+        accesses_max: No delivery starts while this many are waiting for the store, which leaves capacity for calls.
+        waiting_max: How many additional deliveries may be waiting for their actors or running for over 10 s.
+        retry_ms: The initial delay after a failed delivery. It doubles with each failure.
+        retry_max_ms: The maximum retry delay.
     """
 
     scan_ms: int = 60_000
@@ -78,20 +84,23 @@ class ReminderSettings:
         check_numbers(self, above_0=("scan_ms", "retry_ms", *counts))
 
     def compute_crash_backoff_ms(self, attempts: int) -> int:
-        """The pause before a reminder is delivered again, after its host went away during so many attempts in a row."""
+        """Return the redelivery delay after `attempts` consecutive deliveries were lost with their hosts."""
         return min(self.retry_ms << min(4 * (attempts - 1), 32), LOST_MAX_MS) if attempts else 0
 
 
 @frozen
 class RuntimeLimits:
-    """Bounds of one host.
+    """Resource limits for one host.
 
-    `activations_max`: active actors. At the limit, a new one evicts the least recently used idle one; if none is idle,
-    its call raises BusyError.
-    `early_calls_max`: calls that wait for a
-    slot that is this host's but not granted yet. `early_wait_ms`: how long they wait, before their callers look for the
-    owner anew. `retain_ms`: how long a turn may go on when its actor has moved. `idle_check_ms`: the shortest time
-    between two searches for idle actors.
+    Attributes:
+        activations_max: The limit on active actors. At the limit, a new actor evicts the least recently used idle one;
+            if none is idle, the call raises BusyError.
+        early_calls_max: How many calls may wait for slots that are assigned to this host but not yet granted.
+        early_wait_ms: How long such a call waits before its caller looks up the owner again.
+        retain_ms: How long a turn may continue after its actor has moved.
+        idle_check_ms: The minimum interval between scans for idle actors.
+        timers_per_actor_max: How many timers one actor may have.
+        reminders: Reminder delivery settings.
     """
 
     activations_max: int = 250_000
@@ -112,7 +121,7 @@ class RuntimeLimits:
 
 @define
 class Stats:
-    """Counts of one host since its start. `types`: all actor types of the host, by name."""
+    """Host counters since startup."""
 
     types: dict[str, TypeStats] = field(factory=dict)
     deactivations: dict[str, int] = field(factory=dict)
@@ -120,7 +129,7 @@ class Stats:
     stale_rejected: int = 0
     cancelled: int = 0
     failed_calls: Counter[str] = field(factory=lambda: Counter(dict.fromkeys(FAILURES.values(), 0)))
-    """Calls that this host answered with an error, by reason."""
+    """Calls for which this host returned an error, by reason."""
     shed_calls: dict[str, int] = field(factory=lambda: dict.fromkeys(SHED_REASONS, 0))
     last_failed: dict[str, tuple[str, str]] = field(factory=dict)
     """For each reason: method and error class of the last such call."""
@@ -130,7 +139,7 @@ class Stats:
     """Whether that access failed because another cluster owns the store."""
 
     def record_failed_call(self, method: str, error: CallError) -> None:
-        """Count a failed call of TYPE.METHOD, unless its caller tries again by itself."""
+        """Count a failed call to TYPE.METHOD, unless the client retries it automatically."""
         reason = next((FAILURES[each] for each in type(error).__mro__ if each in FAILURES), None)
         if reason is not None:
             name = error.error_type if isinstance(error, ActorFailedError) else type(error).__name__
@@ -138,11 +147,11 @@ class Stats:
             self.record_failure(method, reason, name)
 
     def record_failure(self, method: str, reason: str, name: str) -> None:
-        """Count a failed call. `reason`: a value of `FAILURES`. `name`: the class of the error."""
+        """Count a failed call under a reason from `FAILURES`. `name` is the error's class name."""
         self.failed_calls[reason] += 1
         self.last_failed[reason] = method[:200], name
 
     @property
     def turns(self) -> int:
-        """Turns of all actors that have ended."""
+        """The number of completed turns, across all actors."""
         return sum(sum(method.runs.counts) for kind in self.types.values() for method in kind.methods.values())

@@ -29,13 +29,15 @@ class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
 
 
 def get_logger(name: str) -> Any:
-    """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
+    """Return a standard logger, wrapped to accept fields as keyword arguments."""
     return _FieldsLogger(logging.getLogger(name), {})
 
 
 class _LastResort(logging.Handler):
-    """Prints callboard's warnings with time and level while the application has set up no handler. Python's own last
-    resort prints the bare message, and blocks on a full pipe."""
+    """Prints warnings with a timestamp and level if the application has configured no handler.
+
+    Python's own last-resort handler prints the bare message and blocks on a full pipe.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
         logger: logging.Logger | None = logging.getLogger(record.name)
@@ -57,20 +59,23 @@ log = get_logger(__name__)
 
 @define(eq=False)
 class TurnWarnings:
-    """Logs what is wrong with turns of actors: WARNINGS_PER_MINUTE at most, and how many more there were."""
+    """Rate-limits warnings about turns to WARNINGS_PER_MINUTE, and reports how many were suppressed."""
 
     _count: int = field(init=False, default=0)
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
     _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
 
     def log_failure(self, turn: str, error: BaseException) -> None:
-        """Log the exception that ended a turn. A lost right and an unavailable store are no bugs of the actor: their
-        lines have no traceback. The store fails many turns for one cause, which is logged once a minute."""
+        """Log the exception that ended a turn.
+
+        Lost ownership and store outages are not actor bugs, so they get no traceback. An outage fails many turns, and
+        is logged once a minute.
+        """
         if isinstance(error, StoreUnavailableError):
             if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
         elif isinstance(error, GrantLostError | StaleFenceError):
-            self.warn("a turn went on after its host had lost the actor", turn=turn, error=str(error))
+            self.warn("a turn continued after its host had lost the actor", turn=turn, error=str(error))
         else:
             self.warn("an actor raised an exception", turn=turn, traceback_of=error)
 
@@ -83,12 +88,12 @@ class TurnWarnings:
             log.warning(text, **fields)
 
     def flush(self) -> None:
-        """Log how many warnings were left out since the minute began, and begin anew. Idempotent."""
+        """Log the number of suppressed warnings and reset the rate limit. Idempotent."""
         if self._minute is not None:
             self._minute.cancel()
         left_out, self._count, self._minute = self._count - WARNINGS_PER_MINUTE, 0, None
         if left_out > 0:
-            log.warning("there were more warnings about turns than are logged in a minute", left_out=left_out)
+            log.warning("suppressed further warnings about turns in the last minute", left_out=left_out)
 
 
 MISMATCHES_KEPT = 1000

@@ -13,7 +13,7 @@ from callboard.transport.tls import CertificateReloader
 
 AWAIT_QUORUM = "/callboard.host.v1.Placement/AwaitQuorum"
 SLACK_MS = 500
-"""A replica that is not overloaded rejects a probe within this time after its hold, and a dead one without a hold."""
+"""Time allowed for a response on top of PROBE_HOLD_MS. Only an overloaded replica takes longer."""
 RETRY_PAUSE_S = 2.0
 
 

@@ -1,7 +1,7 @@
-"""How an exception that an actor raises travels to the caller: as its class, its text, its values and its traceback.
+"""Serializes an actor's exception for the caller: its class, message, attributes and traceback.
 
-A caller gets an exception of the same class if its program has imported that class. Nothing is imported or unpickled,
-and no `__init__` of an application runs, for what another process sent.
+The caller gets an exception of the same class if it has already imported that class. Remote data never triggers an
+import, unpickling, or an application's `__init__`.
 """
 
 from __future__ import annotations
@@ -24,24 +24,26 @@ from attrs import frozen
 
 TEXT_BYTES_MAX = 64 * 1024
 STATE_BYTES_MAX = 64 * 1024
-"""The size of the encoded arguments and attributes of an exception."""
+"""The size limit for an exception's encoded arguments and attributes."""
 TRACEBACK_CHARACTERS_MAX = 16 * 1024
 _CONTAINERS = (tuple, set, frozenset, dict)
 _SCALARS = (Decimal, UUID, datetime, date, time, timedelta)
-"""Values of these classes, and members of enums, travel with the name of their class: no annotation names it."""
+"""These types and enum members are tagged with their class name, since no annotation supplies it."""
 
 
 def sanitize_text(text: str) -> str:
-    """The text as it can be sent: valid Unicode, and cut after TEXT_BYTES_MAX."""
+    """Return `text` as valid Unicode, truncated to TEXT_BYTES_MAX."""
     return text.encode(errors="backslashreplace")[:TEXT_BYTES_MAX].decode(errors="ignore")
 
 
 @frozen
 class SerializedException:
-    """An exception of an actor, as it travels.
+    """An actor's exception in wire form.
 
-    `class_name`: "module:Class". `state`: its arguments and its attributes, as msgpack. `traceback`: of the turn, as
-    text.
+    Attributes:
+        class_name: "module:Class".
+        state: The exception's arguments and attributes, as msgpack.
+        traceback: The formatted traceback.
     """
 
     class_name: str = ""
@@ -49,8 +51,7 @@ class SerializedException:
     traceback: str = ""
 
     def to_exception(self) -> BaseException | None:
-        """An exception of the same class, arguments and attributes; None if this program has not imported the class, or
-        could not print the exception."""
+        """Rebuild the exception, or return None if its class is not imported or the result cannot be printed."""
         found = _find_class(self.class_name)
         if found is None or not issubclass(found, BaseException):
             return None
@@ -61,7 +62,7 @@ class SerializedException:
                     SerializedException(*part).to_exception() or Exception(part[0]) for part in arguments[1]
                 ]
             error = found.__new__(found, *arguments)
-            with suppress(TypeError):  # OSError, for instance, keeps what its text needs in fields of its own
+            with suppress(TypeError):  # builtins such as OSError format their message from internal fields
                 _find_builtin_base(found).__init__(error, *arguments)
             slots = _list_slots(found)
             for name, value in attributes.items():
@@ -73,21 +74,21 @@ class SerializedException:
             hasattr(error, "__notes__")
             traceback.format_exception(error)
             str(error)  # `format_exception` hides a failure of `__str__`
-        except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that did not travel
+        except Exception:  # noqa: BLE001  # the class needs other arguments, or an attribute that was not sent
             return None
         return error
 
 
 def format_message(error: BaseException) -> str:
-    """What `str` gives for an exception, also if the application's class cannot say what it is."""
+    """Return `str(error)`, or a placeholder if that raises."""
     try:
         return str(error)
     except Exception as failure:  # noqa: BLE001
-        return f"its text cannot be made: {type(failure).__name__}"
+        return f"cannot format the message: {type(failure).__name__}"
 
 
 def serialize_exception(error: BaseException, text: str) -> SerializedException:
-    """The exception as it travels. `text`: what `str` gives for it."""
+    """Serialize an exception whose message is `text`."""
     kind = type(error)
     attributes = dict(getattr(error, "__dict__", {}))
     for name, slot in _list_slots(kind).items():
@@ -109,18 +110,18 @@ def serialize_exception(error: BaseException, text: str) -> SerializedException:
 
 
 def _describe_lost_attributes(names: set[str]) -> dict[str, list[str]]:
-    """Return the attribute with which an exception names its lost attributes when it is printed."""
+    """Return a `__notes__` attribute that lists the attributes that could not be sent."""
     note = f"The actor's host could not send these attributes: {', '.join(sorted(map(str, names))):.1000}"
     return {"__notes__": [sanitize_text(note)]} if names else {}
 
 
 def _find_builtin_base(kind: type[BaseException]) -> Any:
-    """The class of Python that an exception class extends."""
+    """Return the exception class's nearest built-in base."""
     return next(each for each in kind.__mro__ if each.__module__ == "builtins")
 
 
 def _list_slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
-    """The attributes that an exception class of an application keeps in `__slots__`, as `attrs.define` makes it do."""
+    """Return the class's `__slots__` descriptors, such as those created by `attrs.define`."""
     members = (item for each in kind.__mro__[::-1] if "__slots__" in vars(each) for item in vars(each).items())
     return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
 
@@ -130,12 +131,13 @@ def _encode_value(value: Any) -> bytes:
     try:
         payload = msgspec.msgpack.encode(_tag(value, iter(range(STATE_BYTES_MAX))))
         return payload if len(payload) <= STATE_BYTES_MAX and _decode(payload) == value else b""
-    except Exception:  # noqa: BLE001  # no msgpack for it, no UTF-8, too many parts, an application's __eq__
+    except Exception:  # noqa: BLE001  # unsupported type, invalid UTF-8, too many parts, or a failing __eq__
         return b""
 
 
 def _tag(value: Any, budget: Iterator[int]) -> Any:
-    """Add the name of its class to each part of a value that msgpack would change. Each part uses one of `budget`."""
+    """Tag the parts of a value that msgpack would alter with their class names. Each part consumes one `budget`
+    item."""
     next(budget)
     kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
     if isinstance(value, Enum):
@@ -154,7 +156,7 @@ def _tag(value: Any, budget: Iterator[int]) -> Any:
 
 
 def _untag(_code: int, content: memoryview) -> Any:
-    """Reverse `_tag`. A member of an enum arrives as its value if this program does not have the member."""
+    """Reverse `_tag`. Unknown enum members decode to their plain values."""
     name, value = _decode(content)
     kind: Any = _find_class(name)
     if kind is ZoneInfo:
@@ -173,7 +175,7 @@ def _decode(payload: bytes | memoryview) -> Any:
 
 
 def format_traceback(error: BaseException) -> str:
-    """The traceback from the actor's own code on; the end of a long one."""
+    """Format a traceback without the leading library frames, keeping only the end if it is too long."""
     step = error.__traceback__
     while step is not None and step.tb_next is not None and _is_library_module(step.tb_frame.f_globals.get("__name__")):
         step = step.tb_next
@@ -189,7 +191,7 @@ def _is_library_module(module: str | None) -> bool:
 
 
 def _find_class(name: str) -> type | None:
-    """The class "module:Class", if that module is imported here."""
+    """Look up "module:Class" among the modules that are already imported."""
     module_name, _, path = name.partition(":")
     main = sys.modules.get("__main__")
     # A console script often has the name of the module that it imports.
@@ -213,7 +215,7 @@ def _format_class_name(kind: type) -> str:
 
 
 def _find_main_module_name(main: ModuleType) -> str:
-    """The name under which others import the program that Python was started with."""
+    """Return the importable name of the `__main__` module."""
     if main.__spec__ is not None:
         return main.__spec__.name
     return Path(getattr(main, "__file__", None) or "__main__").stem

@@ -1,7 +1,8 @@
-"""Streamed results of one call, on their way from the turn to the reader.
+"""Flow control for streamed results.
 
-A turn is at most AHEAD_MAX results ahead of its reader. It saves a change of the actor's state only when the reader has
-taken all earlier results, and asks for more: a reader that takes one ticket and leaves the loop has used up one.
+A turn runs at most AHEAD_MAX results ahead of its reader. It saves a state change only after the reader has consumed
+all earlier results and asked for more. For example, a reader that takes one ticket from a stream and stops has used up
+only one.
 """
 
 from __future__ import annotations
@@ -11,15 +12,20 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 
+from typing_extensions import override
+
 from callboard.transport import Code, StatusError
 
 AHEAD_MAX = 32
-"""When the reader of a call has not taken so many results yet, the turn waits."""
+"""The number of unread results at which the turn blocks."""
 
 
 class Sink(ABC):
-    """Takes the results of a turn, and counts how far the turn is ahead of the reader. `wait_ms`: how long turn and
-    reader wait for each other at most."""
+    """Receives a turn's streamed results and tracks how many are unread.
+
+    Attributes:
+        wait_ms: How long the turn and the reader wait for each other.
+    """
 
     def __init__(self, wait_ms: int) -> None:
         self.wait_ms = wait_ms
@@ -29,31 +35,28 @@ class Sink(ABC):
 
     @abstractmethod
     async def put(self, result: bytes) -> None:
-        """Hand over an encoded result. Returns when there is room for it."""
+        """Send an encoded result, waiting for capacity if necessary."""
 
     async def wait_for_capacity(self) -> None:
-        """Return when the turn may put another result."""
+        """Wait until the turn may put another result."""
         while self.ahead >= AHEAD_MAX:
             await self._wait_for_reader()
 
     async def wait_until_read(self, on_taken: Callable[[], object]) -> None:
-        """Return when the reader has taken all results, and asks for another one.
-
-        Calls `on_taken` whenever the reader has taken results meanwhile.
-        """
+        """Wait until the reader has consumed all results and asks for more, calling `on_taken` as it progresses."""
         while self.ahead:
             await self._wait_for_reader()
             on_taken()
 
     def count(self) -> None:
-        """Note that the turn has put a result. Raises StatusError if the reader has no room for it."""
+        """Count a new result, or raise StatusError if the reader's buffer is full."""
         if self.ahead >= AHEAD_MAX:
             raise StatusError(Code.INTERNAL, f"the host sent more than {AHEAD_MAX} results before the reader took them")
         self.ahead += 1
 
     def mark_taken(self) -> None:
-        """Note that the reader has taken a result, and asks for another one."""
-        self.ahead = max(0, self.ahead - 1)  # whatever the other process reports
+        """Record that the reader has consumed a result and wants the next."""
+        self.ahead = max(0, self.ahead - 1)  # the remote count is untrusted
         self._read.set()
 
     async def _wait_for_reader(self) -> None:
@@ -62,7 +65,7 @@ class Sink(ABC):
 
 
 class Results(Sink):
-    """Keeps results for the reader. Turns in the same process put them here, and `CallStream` those of other hosts."""
+    """The reader's buffer, filled by a local turn or by a `CallStream`."""
 
     def __init__(self, wait_ms: int) -> None:
         super().__init__(wait_ms)
@@ -73,23 +76,24 @@ class Results(Sink):
         self._ended = False
         self._reads = False
 
+    @override
     async def put(self, result: bytes) -> None:
         await self.wait_for_capacity()
         self.put_nowait(result)
 
     def put_nowait(self, result: bytes) -> None:
-        """Keep a result until it is taken. Raises StatusError if its host sends more than the reader has room for."""
+        """Buffer a result, or raise StatusError if the buffer is full."""
         self.count()
         self._unread.append(result)
         self._news.set()
 
     def end(self) -> None:
-        """No more results come."""
+        """Mark the end of the stream."""
         self._ended = True
         self._news.set()
 
     async def take(self) -> bytes | None:
-        """The next result; None after the last one."""
+        """Return the next result, or None at the end of the stream."""
         if self._reads:
             self.mark_taken()
             self.report()

@@ -20,11 +20,12 @@ class Histogram:
     total_s: float = 0.0
 
     def add(self, seconds: float) -> None:
+        """Record one observation."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.total_s += seconds
 
     def list_buckets(self) -> list[tuple[str, float]]:
-        """Upper bounds, and how many times are not above each."""
+        """Return each bucket's upper bound and cumulative count."""
         return list(zip((*map(str, BOUNDS_S), "+Inf"), map(float, accumulate(self.counts)), strict=True))
 
 
@@ -38,8 +39,13 @@ class MethodStats:
 
 @define
 class TypeStats:
-    """Actors of one type. `active`: now. `waiting`: calls, timers and reminders that wait for their turn now. `waits`:
-    how long those that had to wait did. `methods`: by name; those of timers and reminders are "timer" and "reminder".
+    """Statistics for one actor type.
+
+    Attributes:
+        active: The current number of activations.
+        waiting: The current number of queued calls, timers and reminders.
+        waits: Queueing times of the turns that had to wait.
+        methods: Statistics by method name, including "timer" and "reminder".
     """
 
     active: int = 0
@@ -50,8 +56,7 @@ class TypeStats:
 
 @define
 class CallStats:
-    """Counts of one client since its start. `healed`: calls that a host redirected to the owner, because the table here
-    was older."""
+    """Client counters since startup. `healed` counts calls that were redirected because the local table was stale."""
 
     local: int = 0
     remote: int = 0
