@@ -134,11 +134,11 @@ class Order(Actor):
         if not self.purchase.status:
             self.context.actor(Account, customer)  # an invalid id, such as "", raises before anything changes
             self.context.actor(Stock, article)
-            await self.context.remind("go on", due_ms=AGAIN_MS)  # if this host dies, or a call below fails
+            await self.context.remind("resume", due_ms=AGAIN_MS)  # if this host dies, or a call below fails
             self.purchase = Purchase(customer, article, pieces, "placed")
             await self.context.save_state()
         await self._go_on()
-        await self.context.cancel_reminder("go on")
+        await self.context.cancel_reminder("resume")
         return self.purchase.status
 
     async def on_reminder(self, name: str, payload: bytes) -> None:

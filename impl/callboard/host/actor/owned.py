@@ -112,7 +112,7 @@ def owned(
 
 
 def collect_keys(keys: object) -> tuple[str, ...]:
-    """Copy a collection of keys, without validating its items.
+    """Return the keys as a tuple, without validating them.
 
     Raises:
         TypeError: `keys` is not iterable, or is a single string.

@@ -142,16 +142,16 @@ class CallStream:
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
             if not self._opened.done():
-                raise _make_unsent_error("timed out connecting to the host")
+                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the host", sent=False)
         self._opened.result()
         if self.over:
-            raise _make_unsent_error("the host no longer accepts calls")
+            raise StatusError(Code.UNAVAILABLE, "the host no longer accepts calls", sent=False)
         size = request.ByteSize()
         if len(request.arguments) > self.payload_bytes_max or size > self.payload_bytes_max + FAILURE_BYTES_MAX:
             text = f"the call has {size} bytes; the host accepts arguments of {self.payload_bytes_max}"
             raise StatusError(Code.INVALID_ARGUMENT, text, sent=False)
         if len(self._waiting) >= CALLS_MAX:
-            raise _make_unsent_error(f"{len(self._waiting)} calls are open already")
+            raise StatusError(Code.UNAVAILABLE, f"{len(self._waiting)} calls are open already", sent=False)
         return await self._exchange(request, ends, results)
 
     async def _exchange(self, request: InvokeRequest, ends: float, results: Results | None) -> InvokeReply:

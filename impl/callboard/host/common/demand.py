@@ -92,7 +92,7 @@ class Ticket:
         self.cost.commit_share = 1.0
 
     def is_late(self, now_ms: int, load_ms: float = 0) -> bool:
-        """Whether waiting has left too little time for the turn, after a state load of `load_ms`.
+        """Return whether waiting has left too little time for the turn, after a state load of `load_ms`.
 
         A call always runs if it has hardly waited, or only for the network or its actor's activation. Otherwise an
         estimate that is too high would never be corrected.
@@ -143,7 +143,7 @@ class OverloadMeter:
         return self._excess_ms >= BURST_MS_MIN and self._backlog_ms >= timeout_ms
 
     def is_full(self, length: int, waited_ms: float, timeout_ms: int) -> bool:
-        """Whether an overloaded queue of `length` calls, whose oldest has waited `waited_ms`, must reject another.
+        """Return whether an overloaded queue must reject a call, given its length and its oldest call's wait.
 
         The length matters because calls arrive in groups, which the delay alone would admit as a whole.
         """

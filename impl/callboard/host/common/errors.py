@@ -5,14 +5,14 @@ deadline, only if no host served the call. After any other failure, the method m
 
 | what happened | error | definite |
 |---|---|---|
-| the arguments do not fit, or the host's release of the class lacks the method | BadCallError | yes |
+| the arguments are invalid, or the host's version of the class lacks the method | BadCallError | yes |
 | the actor or its host is overloaded | BusyError | yes |
-| a chain of calls came back to an actor that is not reentrant | ReentrancyError | yes |
-| no host began the method before the deadline, or none has the actor's class | NotServedError | yes |
+| a call chain returned to a non-reentrant actor | ReentrancyError | yes |
+| no host started the method before the deadline, or none serves the actor type | NotServedError | yes |
 | `on_activate` or the actor's `__init__` raised, or its state could not be loaded | ActivationFailedError | yes |
 | the method raised, or the actor's state could not be saved | ActorFailedError | no |
-| the method returned what does not fit its annotation, or is too large | ActorFailedError, of type ResultError | no |
-| the method had begun when the deadline, the connection or its host's right ended | OutcomeUnknownError | no |
+| the result does not match its annotation, or is too large | ActorFailedError, of type ResultError | no |
+| the method started, then timed out, lost its connection, or its host lost the actor | OutcomeUnknownError | no |
 """
 
 from __future__ import annotations

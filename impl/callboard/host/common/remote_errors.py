@@ -136,8 +136,7 @@ def _encode_value(value: Any) -> bytes:
 
 
 def _tag(value: Any, budget: Iterator[int]) -> Any:
-    """Tag the parts of a value that msgpack would alter with their class names. Each part consumes one `budget`
-    item."""
+    """Tag the parts of a value that msgpack would alter with their class names. `budget` limits the part count."""
     next(budget)
     kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
     if isinstance(value, Enum):

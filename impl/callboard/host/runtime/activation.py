@@ -24,16 +24,16 @@ from callboard.host.stores.base import ActorKey, Finish, Reminder, ReminderChang
 from callboard.util.futures import Latch, fail
 
 Body: TypeAlias = Callable[[], Awaitable[None]]
-"""What a turn runs. It leaves its result in the turn."""
+"""The work of a turn. It stores its result in `Turn.result`."""
 
 STAYING = frozenset({DeactivationReason.IDLE, DeactivationReason.STORE, DeactivationReason.REQUESTED})
-"""If an activation ends for one of these reasons, its host keeps the actor: calls that wait get a new activation."""
+"""Deactivation reasons after which the host still owns the actor, so queued calls get a new activation."""
 NAMED_MAX = 10
-"""The most turns that one line of the log names."""
+"""The maximum number of turns listed in one log line."""
 
 
 class ActivationEndedError(NotOwnerError):
-    """The activation ended before a turn could begin. The host still serves the actor, and makes another activation."""
+    """The activation ended before the turn started. The host still owns the actor and can reactivate it."""
 
 
 @define(eq=False)
@@ -132,7 +132,7 @@ class Transaction(Protocol):
 
 @define(eq=False)
 class Activation:
-    """One instance of an actor, with at most one turn `running` (`TurnBased`). `stats`: those of its actor type."""
+    """One instance of an actor, with at most one turn `running` (`TurnBased`)."""
 
     key: ActorKey
     slot: int
@@ -142,16 +142,15 @@ class Activation:
     stats: TypeStats
     last_used_ms: int
     variables: contextvars.Context
-    """The context variables with which each turn begins: the host's, and what `__init__` and `on_activate` have set."""
+    """The context variables that each turn starts with: the host's, plus those set by `__init__` and `on_activate`."""
     loop: asyncio.AbstractEventLoop = field(factory=asyncio.get_running_loop)
     running: Turn | None = None
     turns: dict[Turn, None] = field(factory=dict)
-    """The turn that runs, and the reentrant calls within it. No set: a simulation cancels them in the same order each
-    time."""
+    """The running turn and its reentrant calls. Ordered, so that simulations cancel them deterministically."""
     beside: dict[Turn, bool] = field(factory=dict)
-    """Turns of methods that interleave, and whether they stream results."""
+    """Running interleaved turns, mapped to whether they stream."""
     waiting: dict[Turn, tuple[Body, float]] = field(factory=dict)
-    """The mailbox, in order of arrival: turns with what they run, and since when they wait (event loop's clock)."""
+    """The mailbox in arrival order: each turn with its body and enqueue time on the event loop's clock."""
     meter: OverloadMeter | None = None
     """Measures the mailbox, once calls have queued in it."""
     cancelled_ms: int | None = None
@@ -159,9 +158,9 @@ class Activation:
     activated: bool = False
     closing: DeactivationReason | None = None
     deactivates: bool = False
-    """`on_deactivate` is the turn that runs."""
+    """Whether the running turn is `on_deactivate`."""
     last_turn_ends_ms: int | None = None
-    """When `on_deactivate` must be over, because the gate shuts soon."""
+    """The deadline for `on_deactivate` when the grant is about to expire."""
     timers: dict[str, Timer] = field(factory=dict)
     tasks: dict[asyncio.Task[Any], None] = field(factory=dict)
     """The running tasks of `start_task`, in the order of their start."""
@@ -175,15 +174,14 @@ class Activation:
     deleted: bool = False
     """The actor has deleted its state: this activation must store nothing more."""
     outdated: bool = False
-    """The persistent attribute may have changes of a turn or transaction that failed, or lack those of one that
-    succeeded: this activation must store nothing more."""
+    """The persistent attribute may have diverged from the committed state, so this activation must not write again."""
     preparing: str | None = None
     """The name of the reminder whose turn began last. None if the actor has cancelled or replaced it since then."""
     delivery: Delivery | None = None
 
     @property
     def name(self) -> str:
-        """As in the paths of chains: "type/id"."""
+        """The actor as "type/id", the form used in call chains."""
         return f"{self.key.actor_type}/{self.key.actor_id}"
 
     @property
@@ -202,27 +200,26 @@ class Activation:
 
     @property
     def busy_with(self) -> Turn | None:
-        """The turn for which the activation's end has to wait: `running`, or else the oldest turn of an interleaving
-        method that does not stream. None if there is no such turn."""
+        """The turn that deactivation must wait for: `running`, else the oldest non-streaming interleaved turn."""
         return self.running or next((turn for turn, streams in self.beside.items() if not streams), None)
 
     @property
     def method(self) -> str:
-        """The method that runs, for messages."""
+        """The running method's name, for messages."""
         turn = self.busy_with or next(iter(self.beside), None)
         return turn.what if self.activated and turn is not None else "on_activate"
 
     @property
     def turn_name(self) -> str:
-        """The actor and the method that runs, for messages."""
+        """The actor key and running method, for messages."""
         return f"{self.key}.{self.method}"
 
     def defers(self, called: Method, chain: Chain) -> bool:
-        """Whether an interleaving call has to wait for the actor's next activation, because this one is ending.
+        """Return whether an interleaved call must wait for the next activation because this one is ending.
 
-        A deleted actor would store nothing that the call changes. An actor that has moved takes calls beside its last
-        interleaving turns, so that a caller can stop these; but no further calls of their methods, and none beside
-        late turns alone: calls that overlap would delay the move, or prevent it.
+        A deleted actor would not store the call's changes. A moved actor still accepts calls while its last interleaved
+        turns run, so that a caller can stop them. It defers further calls to those same methods, and all calls once
+        only late turns remain, because overlapping calls could delay the move indefinitely.
         """
         if self.closing is None:
             return False
@@ -235,7 +232,7 @@ class Activation:
         return not has_moved or not last or called.name in last or called.streams
 
     def is_waited_for_by(self, chain: Chain) -> bool:
-        """Whether the turn that runs waits for a call of this chain."""
+        """Return whether the running turn is waiting for a call in this chain."""
         if not chain.chain_id or self.running is None or self.running.chain.chain_id != chain.chain_id:
             return False
         if self.kind.actor_class.reentrant:  # all branches of the chain enter, so that they cannot deadlock here
@@ -244,21 +241,24 @@ class Activation:
         return chain.path[: len(through)] == through
 
     def accepts_during_turn(self, called: Method, chain: Chain) -> bool:
-        """Whether a call belongs within or beside a turn that runs, also if the actor has moved."""
+        """Return whether a call may re-enter or interleave with a running turn, even if the actor has moved."""
         if self.busy_with is None or self.deactivates:
             return False
         return not self.defers(called, chain) if called.interleaves else self.is_waited_for_by(chain)
 
     def reenters(self, chain: Chain) -> bool:
-        """Whether a call of this chain may run within the running turn, which waits for it. Raises ReentrancyError if
-        the turn waits, but the actor is not reentrant or not activated yet, or the chain is too deep."""
+        """Return whether a call re-enters the running turn, which is waiting for it.
+
+        Raises:
+            ReentrancyError: It would, but the actor is not reentrant or still activating, or the chain is too deep.
+        """
         if not self.is_waited_for_by(chain):
             return False
         actor = self.kind.actor_class
         if not actor.reentrant:
-            raise ReentrancyError(f"{self.name} is called by a chain of calls that it waits for, and is not reentrant")
+            raise ReentrancyError(f"call cycle: {self.name} is waiting for this call, and is not reentrant")
         if not self.activated:
-            raise ReentrancyError(f"{self.name} is called by a chain of calls that its on_activate waits for")
+            raise ReentrancyError(f"call cycle: on_activate of {self.name} is waiting for this call")
         if chain.depth > actor.reentrancy_depth_max:
             raise ReentrancyError(
                 f"{self.name} is called at depth {chain.depth}; the limit is {actor.reentrancy_depth_max}"
@@ -266,8 +266,10 @@ class Activation:
         return True
 
     def has_other_turns(self) -> bool:
-        """Whether other turns than the present task's run. Interleaving methods that stream do not count: they may last
-        as long as the activation. Nor do turns that have not begun: they may yet be shed."""
+        """Return whether any turn other than the current task's is running.
+
+        Interleaved streams do not count, as they may never end. Nor do unstarted turns, which may still be shed.
+        """
         beside = (turn for turn, streams in self.beside.items() if not streams)
         present = get_current_turn()
         return any(turn.began and turn is not present for turn in (*self.turns, *beside))
@@ -278,14 +280,14 @@ class Activation:
         return is_old and all(turn.is_timer for turn in (*self.turns, *self.beside, *self.waiting))
 
     def cancel(self) -> int:
-        """Cancel the turns that run. Returns how many these are."""
+        """Cancel all running turns, and return how many there were."""
         running = [*self.turns, *self.beside]
         for turn in running:
             turn.cancel()
         return len(running)
 
     def can_start(self, turn: Turn) -> bool:
-        """Whether a turn may begin at once, and need not wait in the mailbox. Raises ReentrancyError."""
+        """Return whether a turn may start immediately, bypassing the mailbox. Raises ReentrancyError."""
         return (self.running is None and self.closing is None) or self.reenters(turn.chain)
 
     def can_batch(self, count: int) -> bool:
@@ -295,14 +297,16 @@ class Activation:
         return all(turn.what in self.kind.batched for turn in islice(self.waiting, count))
 
     def queue(self, turn: Turn, body: Body, timeout_s: float | None) -> None:
-        """Put a turn into the mailbox. Its caller gets NotServedError if it still waits there after `timeout_s`.
+        """Add a turn to the mailbox. Its call fails if it is still queued after `timeout_s`.
 
-        Raises BusyError for calls beyond the bound. Timers and reminders, of which an actor has only so many, always
-        get a place. They have no `timeout_s`.
+        Timers and reminders have no timeout and are always accepted, since their number per actor is bounded.
+
+        Raises:
+            BusyError: The mailbox is full.
         """
         if timeout_s is not None:
             if len(self.waiting) >= self.kind.actor_class.mailbox_max:
-                raise BusyError(f"{len(self.waiting)} calls wait for {self.name}")
+                raise BusyError(f"mailbox full: {len(self.waiting)} calls are waiting for {self.name}")
             turn.timer = self.loop.call_later(timeout_s, self._expire, turn)
         if turn.ticket is not None:
             turn.ticket.has_queued = True
@@ -310,15 +314,15 @@ class Activation:
         self.stats.waiting += 1
 
     def _expire(self, turn: Turn) -> None:
-        text = f"{self.name} had other calls to run until the deadline, last {self.turn_name}"
+        text = f"{self.name} was busy with other calls until the deadline, most recently {self.turn_name}"
         if not self.activated:
-            text = f"{self.name} was not activated until the deadline: it waited for its state, or for on_activate"
+            text = f"{self.name} was not activated before the deadline: it was waiting for its state or on_activate"
         self.dequeue(turn)
         is_throttled = self.running and self.running.ticket and self.running.ticket.waiter
         fail(turn.reply, BusyError(text) if is_throttled else NotServedError(text))
 
     def dequeue(self, turn: Turn) -> Body:
-        """Take a turn out of the mailbox. Returns what it runs."""
+        """Remove a turn from the mailbox and return its body."""
         body, since_s = self.waiting.pop(turn)
         turn.stop_timer()
         self.stats.waiting -= 1
@@ -326,20 +330,22 @@ class Activation:
         return body
 
     def mark_closing(self, reason: DeactivationReason) -> None:
-        """Record why the activation ends, and wake those who wait for that."""
+        """Record the deactivation reason and wake `wait_until_closing`."""
         self.closing = reason
         if self._leaving is not None:
             self._leaving.set()
 
     async def wait_until_closing(self) -> None:
-        """Return once the activation has begun to end."""
+        """Wait until deactivation starts."""
         if self.closing is None:
             self._leaving = self._leaving or asyncio.Event()
             await self._leaving.wait()
 
     def break_cycles(self) -> None:
-        """Let reference counting free this ended activation, unless code still runs in it. The garbage collector would
-        free all actors of a handoff in one long pause."""
+        """Let reference counting free this ended activation, unless code is still running in it.
+
+        The garbage collector would otherwise free all actors of a handoff in one long pause.
+        """
         if not self.turns and not self.beside and not self.tasks and self.transaction.is_settled:
             self.transaction.detach()
             del self.actor
@@ -352,7 +358,7 @@ class Activation:
             task.cancel()
 
     def reject_waiting(self, error: Exception) -> None:
-        """Fail all calls that wait for a turn."""
+        """Fail all queued calls."""
         for turn in tuple(self.waiting):
             self.dequeue(turn)
             fail(turn.reply, error)
@@ -365,7 +371,7 @@ class Activation:
 
 
 def describe_turns(activations: Iterable[Activation]) -> str:
-    """Return the names of turns that run in these activations, NAMED_MAX at most."""
+    """Format the names of up to NAMED_MAX turns running in these activations."""
     names = [activation.turn_name for activation in activations if activation.busy_with is not None]
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     return ", ".join(names[:NAMED_MAX]) + more

@@ -53,7 +53,7 @@ class Admission:
         return self._placement.protocol.retained_by(actor_type, slot, actor_id)
 
     def may_begin(self, activation: Activation) -> bool:
-        """Whether this activation may begin a turn now: its host still has the right under which it was made."""
+        """Return whether a turn may start: the activation is not closing, and its grant is still current."""
         admitted = self._placement.protocol.admit(activation.key.actor_type, activation.slot, self._clock.now_ms())
         return admitted is activation.grant and activation.closing is None
 
@@ -66,11 +66,11 @@ class Admission:
         if not self.passes_lease_check(activation, now_ms):
             self._stats.failed_lease_checks += 1
             raise GrantLostError(
-                f"{activation.name} ran, but its host had lost the actor meanwhile: perhaps its changes are not saved"
+                f"{activation.name} ran, but its host had lost the actor meanwhile: its changes may not be saved"
             )
 
     def lease_remaining_ms(self) -> int | None:
-        """How long the gate stays open without another renewal; None for ever."""
+        """Return the time until the lease expires unless it is renewed, or None if there is no limit."""
         return self._placement.protocol.lease_remaining_ms(self._clock.now_ms())
 
 

@@ -72,7 +72,7 @@ class TurnBatch:
             turn.task = None  # a caller that gives up must not cancel the commit of the others
 
     def reply(self, commit_error: Exception | None) -> None:
-        """Answer every held call. `commit_error` replaces all outcomes, and must not be a definite error."""
+        """Reply to every held call. `commit_error` replaces all outcomes, and must not be a definite error."""
         for turn, error in self.held.items():
             if commit_error is not None:
                 fail(turn.reply, copy(commit_error))

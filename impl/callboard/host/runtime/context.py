@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar, Unpack
 
 from attrs import frozen
+from typing_extensions import override
 
 from callboard.host.actor.base import Actor, ActorContext, DeactivationReason
 from callboard.host.actor.scope import Scope, check_scope, require_scope
@@ -52,27 +53,33 @@ class ActivationContext(ActorContext):
         self._transaction = transaction
 
     @property
+    @override
     def namespace(self) -> str:
         return self._activation.key.namespace
 
     @property
+    @override
     def actor_type(self) -> str:
         return self._activation.key.actor_type
 
     @property
+    @override
     def actor_id(self) -> str:
         return self._activation.key.actor_id
 
     @property
+    @override
     def fence(self) -> int:
         check_scope(self._activation.key)
         return self._activation.grant.fence
 
     @property
+    @override
     def due(self) -> datetime:
         return datetime.fromtimestamp(self._require_delivery("context.due").reminder.due_at_ms / 1000, UTC)
 
     @property
+    @override
     def attempt(self) -> int:
         return self._require_delivery("context.attempt").reminder.attempts
 
@@ -83,7 +90,7 @@ class ActivationContext(ActorContext):
     def _require_delivery(self, what: str) -> Delivery:
         delivery = self._activation.delivery
         if delivery is None or get_current_turn() in self._activation.beside:
-            raise RuntimeError(f"{what} is only for on_reminder, and {self._activation.key} is not in it")
+            raise RuntimeError(f"{what} is only available in on_reminder, which {self._activation.key} is not running")
         return delivery
 
     def _begin_finish(self) -> Finish:
@@ -91,13 +98,16 @@ class ActivationContext(ActorContext):
         return self._transaction.begin_finish(self._require_delivery("finish"))
 
     @property
+    @override
     def leaving(self) -> bool:
         return self._activation.closing is not None
 
+    @override
     async def wait_until_leaving(self) -> None:
         self._check_caller()
         await self._activation.wait_until_closing()
 
+    @override
     def start_task(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         if not isinstance(work, Coroutine):
             raise TypeError(f"work: {work!r:.80} is not a coroutine: write start_task(function())")
@@ -108,51 +118,62 @@ class ActivationContext(ActorContext):
             work.close()
             raise
 
+    @override
     def now(self) -> datetime:
         return datetime.fromtimestamp(self._services.clock.wall_ms() / 1000, UTC)
 
+    @override
     def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
         check_scope(self._activation.key)
         return self._services.client.actor(actor_class, actor_id, **options)
 
+    @override
     def lease_remaining_ms(self) -> int | None:
         return self._services.admission.lease_remaining_ms()
 
+    @override
     async def load(self) -> bytes | None:
         scope = self._check_caller()
         return None if scope is not None and scope.deletes else await self._transaction.load()
 
+    @override
     async def save(self, value: bytes) -> None:
         self._check_caller()
         if self._activation.attribute is not None:
-            text = f"save would replace the persistent attribute of actor type {self.actor_type}: save_state saves it"
+            text = f"save would replace the persistent attribute of actor type {self.actor_type}: use save_state"
             raise TypeError(text)
         await self._transaction.save(value)
 
+    @override
     async def save_state(self) -> None:
         self._check_caller()
         if self._activation.attribute is None:
             raise TypeError(f"actor type {self.actor_type} has no persistent attribute: `save` stores bytes")
         await self._transaction.commit()
 
+    @override
     async def delete(self) -> None:
         self._check_caller()
         if not self._activation.activated:
             raise RuntimeError(f"{self._activation.key} cannot be deleted in on_activate: reset its state instead")
         await self._transaction.delete()
 
+    @override
     def deactivate(self) -> None:
         self._check_caller()
         self._services.executor.begin_closing(self._activation, DeactivationReason.REQUESTED)
 
+    @override
     def start_timer(self, name: str, callback: Callable[[], Any], *, due_ms: int, period_ms: int | None = None) -> None:
         self._check_caller()
         self._services.timers.start(self._activation, name, callback, due_ms, period_ms)
 
+    @override
     def cancel_timer(self, name: str) -> None:
         self._check_caller()
         self._services.timers.cancel(self._activation, name)
 
+    @override
     async def remind(
         self,
         name: str,
@@ -167,10 +188,12 @@ class ActivationContext(ActorContext):
             self._activation, name, ReminderTiming(due_ms, period_ms, schedule), payload
         )
 
+    @override
     async def reminders(self) -> tuple[Reminder, ...]:
         self._check_caller()
         return await self._services.reminders.list_for(self._activation)
 
+    @override
     async def cancel_reminder(self, name: str) -> bool:
         self._check_caller()
         return await self._services.reminders.cancel(self._activation, name)

@@ -1,7 +1,7 @@
-"""Times by the calendar, as cron has them, in any time zone: `pip install 'callboard[calendar]'`.
+"""Cron schedules in any time zone: `pip install 'callboard[calendar]'`.
 
-A time that the clock leaves out in spring becomes the next one that it has. A time that comes twice in autumn counts
-once. Neither holds if the minute or the hour begins with `*`: such rules go by the time that passes.
+A time that daylight saving skips moves to the next valid time, and a repeated time fires once. Neither applies if the
+minute or hour field starts with `*`: such schedules follow elapsed time.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ FIELDS = 5
 
 
 def compute_next_time_ms(schedule: str, after_ms: int) -> int:
-    """The first time of a schedule after `after_ms` (milliseconds since 1970).
+    """Return a schedule's next occurrence, in Unix milliseconds.
 
-    `schedule`: the five fields of cron and the name of a time zone, as in "0 9 * * MON-FRI Europe/Berlin".
+    Args:
+        schedule: Five cron fields and a time zone, as in "0 9 * * MON-FRI Europe/Berlin".
+        after_ms: The result is later than this Unix time.
 
     Raises:
-        ValueError: it is no schedule, or never comes.
-        RuntimeError: packages are missing.
+        ValueError: The schedule is invalid or never fires.
+        RuntimeError: The `calendar` extra is not installed.
     """
     try:
         from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -33,10 +35,10 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
     try:
         after = datetime.fromtimestamp(after_ms / 1000, UTC).astimezone(ZoneInfo(zone))
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        text = f"schedule {schedule!r}: {zone!r} is no time zone; write five fields and a zone, as in '0 9 1 * * UTC'"
+        text = f"schedule {schedule!r}: {zone!r} is not a time zone; use five fields and a zone, as in '0 9 1 * * UTC'"
         raise ValueError(text) from None
-    if len(cron.split()) != FIELDS:  # CronSim knows a sixth one, of seconds, which stands first
-        raise ValueError(f"schedule {schedule!r}: {len(cron.split())} fields stand before the time zone, not {FIELDS}")
+    if len(cron.split()) != FIELDS:  # CronSim would also accept a leading seconds field
+        raise ValueError(f"schedule {schedule!r}: {len(cron.split())} fields before the time zone, not {FIELDS}")
     try:
         times: Iterator[datetime] = CronSim(cron, after)
     except CronSimError as error:
@@ -48,13 +50,13 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
         times = _localize(CronSim(cron, start.replace(tzinfo=None)), after)
     for time in times:
         time_ms = round(time.timestamp() * 1000)
-        if time_ms > after_ms:  # in an hour that comes for the second time, the iterator begins with the first one
+        if time_ms > after_ms:  # during a repeated hour, the iterator starts at its first occurrence
             return time_ms
-    raise ValueError(f"schedule {schedule!r} never comes")
+    raise ValueError(f"schedule {schedule!r} never fires")
 
 
 def _localize(times: Iterator[datetime], after: datetime) -> Iterator[datetime]:
-    """Return the instants at which the clocks of `after` show naive `times`, in order, including the first after it."""
+    """Convert naive `times` in the zone of `after` to sorted instants, up to at least the first one after it."""
     found: list[datetime] = []
     for time in times:
         first, second = (time.replace(tzinfo=after.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))

@@ -31,7 +31,7 @@ from callboard.system import Clock
 from callboard.util.futures import TimeLimit
 
 CHAIN_MAX = 1_000
-"""The most turns that may wait for one call. Each call of a chain carries the names of all of them."""
+"""The maximum call chain length. Each call carries the names of all actors in its chain."""
 
 
 class Dispatcher:
@@ -63,7 +63,7 @@ class Dispatcher:
         self._shedder = shedder
 
     def screen(self, actor_type: str, actor_id: str, method: str, timeout_ms: int, path: Sequence[str]) -> str | None:
-        """Return why an arriving call is shed, or None if it goes on to `call`.
+        """Return why an arriving call is shed, or None if it may proceed to `call`.
 
         This is a separate step because most calls end here under overload: it needs no task, decoding or exception.
         """
@@ -73,9 +73,17 @@ class Dispatcher:
         return self._shedder.screen(kind, called, self._table.get(actor_type, actor_id), timeout_ms, path)
 
     async def call(self, call: Invocation) -> bytes:
-        """Run one method as a turn and return its encoded result. The turn is cancelled if the task that awaits `call`
-        is, and at the call's deadline, which each streamed result moves. Raises CallError; its class says whether the
-        method may have run."""
+        """Run a method as a turn.
+
+        The turn is cancelled if the awaiting task is, or at the call's deadline. Each streamed result extends the
+        deadline.
+
+        Returns:
+            The encoded result.
+
+        Raises:
+            CallError: The call failed. Unless `definite` is true, the method may have run.
+        """
         try:
             called = self._resolve_method(call)
             ticket = self._shedder.issue_ticket(call, called)
@@ -98,7 +106,7 @@ class Dispatcher:
             raise
 
     def _resolve_method(self, call: Invocation) -> Method:
-        """The method of a call. Raises BadCallError, ReentrancyError for a call that no host runs."""
+        """Validate a call and return its method. Raises BadCallError or ReentrancyError."""
         if len(call.actor_id) > ID_BYTES_MAX:
             raise BadCallError(f"an actor id has {len(call.actor_id)} characters; the limit is {ID_BYTES_MAX}")
         if len(call.chain.path) > CHAIN_MAX:
@@ -115,17 +123,22 @@ class Dispatcher:
         return called
 
     def _find_activation(self, call: Invocation, called: Method) -> Activation | NotAdmitted:
-        """Return the activation that may run this call now: the actor's present one, which may be about to end, or a
-        new one. If this host owns the slot but may not serve the actor yet, return why.
+        """Return the activation that may run this call now, or the reason to wait for a grant.
 
-        While an actor that has moved finishes its last turn, that turn's host also runs the calls within or beside it.
+        The activation may be new, or about to end. While a moved actor finishes its last turn, its previous host also
+        runs the reentrant and interleaved calls.
+
+        Raises:
+            NotOwnerError: Another host must run the call.
+            NotServedError: This host has stopped.
+            ReentrancyError: The actor's `on_deactivate` is waiting for this call.
         """
         if self._table.is_closed:
             raise NotServedError("this host has stopped")
         kind, actor_id, now_ms = call.actor_type, call.actor_id, self._clock.now_ms()
         present = self._table.get(kind, actor_id)
         if present is not None and present.deactivates and present.name in call.chain.path:
-            raise ReentrancyError(f"{present.name} is called by a chain of calls that its on_deactivate waits for")
+            raise ReentrancyError(f"call cycle: on_deactivate of {present.name} is waiting for this call")
         slot = slot_of(kind, actor_id, self._placement.slot_bits) if present is None else present.slot
         admitted = self._admission.admit(kind, slot, now_ms, actor_id)
         if isinstance(admitted, HeldGrant):
@@ -144,8 +157,14 @@ class Dispatcher:
         return admitted
 
     async def _wait_for_grant(self, call: Invocation, called: Method) -> Activation:
-        """Return the actor's activation once this host may serve it. Wait for `early_wait_ms` at most: the slot may
-        have moved again, and the caller may learn the new owner sooner than this host, which may be cut off."""
+        """Return the actor's activation once this host may serve it.
+
+        The wait is bounded because the slot may have moved again. If this host is partitioned, the caller can learn the
+        new owner first.
+
+        Raises:
+            NotServedError: No grant arrived within `early_wait_ms` or before the deadline.
+        """
         kind, slot = call.actor_type, slot_of(call.actor_type, call.actor_id, self._placement.slot_bits)
         now_ms = self._clock.now_ms()
         until_ms = min(call.deadline_ms, now_ms + self._limits.early_wait_ms)
@@ -157,12 +176,17 @@ class Dispatcher:
         return found
 
     async def _wait_until_activated(self, activation: Activation, call: Invocation, called: Method) -> None:
-        """Wait until the actor is activated, so that an interleaving method may begin. Activate it if no other call
-        does. Raises BusyError if `mailbox_max` such calls run by then, and ActivationEndedError if the activation ends
-        first: the caller has to make another one."""
+        """Wait until an interleaved method may start, activating the actor if no other call is doing so.
+
+        Raises:
+            BusyError: `mailbox_max` interleaved calls are already running.
+            ActivationEndedError: The activation ended first. Retry with a new one.
+            NotServedError: The deadline passed, or `on_activate` deactivated the actor.
+            ReentrancyError: `on_activate` is waiting for this call.
+        """
         while not activation.activated or activation.defers(called, call.chain):
             if not activation.activated and activation.is_waited_for_by(call.chain):
-                raise ReentrancyError(f"{activation.name} is called by a chain of calls that its on_activate waits for")
+                raise ReentrancyError(f"call cycle: on_activate of {activation.name} is waiting for this call")
             if activation.running is None and activation.closing is None:
                 turn = Turn(activation.key, "on_activate", call.chain, call.deadline_ms)
                 await self._executor.run(activation, turn, do_nothing)
@@ -173,12 +197,12 @@ class Dispatcher:
                 async with TimeLimit((call.deadline_ms - self._clock.now_ms()) / 1000):
                     await (activation.closed if activation.activated else activation.ready).wait()
             except TimeoutError:
-                why = "still ran its last turns at" if activation.activated else "was not activated until"
+                why = "was still running its last turns at" if activation.activated else "was not activated before"
                 raise NotServedError(f"{activation.name} {why} the deadline") from None
             if activation.closed.is_set():
                 raise ActivationEndedError(f"{activation.key} was deactivated")
         if len(activation.beside) >= activation.kind.actor_class.mailbox_max:
-            raise BusyError(f"{len(activation.beside)} calls run beside the turns of {activation.name}")
+            raise BusyError(f"{len(activation.beside)} interleaved calls are already running in {activation.name}")
 
     def activate(self, actor_type: str, actor_id: str) -> Activation:
         """Return the actor's activation, for a reminder. Raises CallError if this host may not serve the actor now."""

@@ -1,7 +1,7 @@
-"""Runs `Connection`, which keeps a host a member: gives it time and messages, and carries out its effects.
+"""The I/O layer for `Connection`, the state machine that maintains a host's membership.
 
-`Connection` (core) decides which replica to dial and when, when to leave it, and what to send. This module opens the
-streams and accesses the host's state store. It passes effects on actors to the host.
+`Connection` (in core) decides which replica to dial, when to switch, and what to send. This module feeds it time and
+messages, opens the streams, accesses the state store, and forwards actor effects to the host.
 """
 
 from __future__ import annotations
@@ -76,21 +76,21 @@ Result = TypeVar("Result")
 HOST_STREAM = "/callboard.host.v1.Placement/Session"
 OUTGOING_MAX = 1024
 CUT_OFF_MS = 2000
-"""How long a host that leaves waits for the turns that it has cancelled."""
+"""How long a departing host waits for turns after cancelling them."""
 DEREGISTER_TIMEOUT_MS = 5000
-"""How long a host that leaves waits for the answer to its farewell: longer than an election takes."""
+"""How long a departing host waits for its deregistration to be confirmed. Longer than an election."""
 POLLS_PER_LEASE = 3
-"""How often a host asks who owns its store. A new owner waits for one lease, so the host has to notice it sooner."""
+"""Store ownership checks per lease. A new owner waits only one lease, so the host must notice sooner."""
 FINAL = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
-"""The codes of refusals that a retry would not change."""
+"""Status codes of permanent rejections."""
 
 
 class HostRefusedError(Exception):
-    """Every replica refused this host, and retries would not help. The message has the last reason."""
+    """Every replica rejected this host, and retrying would not help. The message gives the last reason."""
 
 
 class HostRunner:
-    """Keeps one host a member. `start`, then `leave` or `stop`."""
+    """Maintains one host's membership. Call `start`, then `leave` or `stop`."""
 
     def __init__(
         self,
@@ -108,30 +108,43 @@ class HostRunner:
         departed_hello: Hello | None = None,
         cluster_id: str = "",
     ) -> None:
-        """`apply_effect` gets all effects except those on streams, in their order; it may call `handle` with new
-        events. `load` returns the host's load, which replicas show to operators. `departed_hello`: see
-        `Connection`. `cluster_id`: the cluster that the host has belonged to, if any."""
+        """Create the runner.
+
+        Args:
+            cluster: The replica addresses.
+            namespace: The namespace to join.
+            policy: The namespace's placement policy.
+            record: The host's description.
+            apply_effect: Receives all effects, in order, except those on streams. It may call `handle`.
+            load: Returns the load report for operators.
+            store: The state store whose ownership to check.
+            certificates: Credentials for mutual TLS.
+            system: The clock, transport and randomness.
+            trace: Receives protocol trace events.
+            departed_hello: The last hello of a dead host to deregister. See `Connection`.
+            cluster_id: The cluster that the host previously belonged to, if any.
+        """
         self._carry_out_in_host = apply_effect
         self._load = load
         self._store = store
         self._certificates = certificates
         self._system = system or System()
-        # Hosts begin at different replicas, so that one that is frozen takes a share of them at most.
+        # Hosts start at different replicas, so that a frozen one delays only some of them.
         replicas = ReplicaAddresses(cluster, zlib.crc32(record.name.encode("utf-8", "surrogatepass")), cluster_id)
         token, random = self._system.generate_token, self._system.random.random
         self.connection = Connection(namespace, policy, record, replicas, token, random, trace, departed_hello)
         self.deregistration_confirmed = False
-        """Whether a leader has confirmed that this host is no member any more."""
+        """Whether a leader has confirmed that this host is no longer a member."""
         self.for_development = False
         """Whether the last welcome came from `callboard dev`."""
         self._events = deque[ConnectionEvent]()
-        """The event whose effects `handle` is carrying out, then the events that came meanwhile."""
+        """The event being handled, followed by those that arrived meanwhile."""
         self._changes = ChangeNotifier()
         self._timer = TickTimer(self._tick)
         self._late_timers = StallDetector(self._system)
         self._speaks_for_dead = departed_hello is not None
         self.no_contact = ""
-        """Why the last stream ended, as long as no replica has welcomed this host since."""
+        """Why the last stream ended. Cleared when contact is restored."""
         self.store_error = ""
         """Why this host's own last access to the state store failed; empty if it succeeded."""
         self._talking: asyncio.Task[Disconnected] | None = None
@@ -160,7 +173,7 @@ class HostRunner:
 
     @property
     def protocol(self) -> HostProtocol:
-        """The protocol of the present incarnation."""
+        """The current incarnation's state machine."""
         return self.connection.host
 
     @property
@@ -171,7 +184,7 @@ class HostRunner:
     # -- life cycle --------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Connect and become a member. Raises HostRefusedError, also if another process took the name meanwhile."""
+        """Connect and join. Raises HostRefusedError if rejected, or if another process takes the name meanwhile."""
         self.handle(Tick())
         await self._wait_until(lambda: self._has_joined or self._is_over())
         if not self._has_joined and self.connection.over is not None:
@@ -181,10 +194,13 @@ class HostRunner:
             self._schedule_poll(self._store)
 
     async def leave(self, timeout_ms: int) -> bool:
-        """Let turns finish, release all slots, send the farewell, and wait until a leader confirms it.
+        """Let turns finish, release all slots, and deregister.
 
-        Cancels the turns that still run after `timeout_ms` or at `hurry`, and returns whether there were none. Waits
-        DEREGISTER_TIMEOUT_MS at most for the leader, and not at all if every replica refuses connections.
+        Turns still running after `timeout_ms` or `skip_drain` are cancelled. The wait for the leader's confirmation is
+        limited to DEREGISTER_TIMEOUT_MS, and skipped if every replica refuses connections.
+
+        Returns:
+            Whether all turns finished without being cancelled.
         """
         self.handle(LeaveRequested("the application stops"))
         await self._wait_until(lambda: self._is_hurried or self._is_over(), timeout_ms)
@@ -199,24 +215,24 @@ class HostRunner:
         return done
 
     async def deregister(self, timeout_ms: int) -> None:
-        """Wait until a leader has confirmed this host's farewell, or every replica refuses connections."""
+        """Wait until a leader confirms the deregistration, or every replica refuses connections."""
         await self._wait_until(lambda: self.connection.has_left, timeout_ms)
         if not self.connection.has_left:
-            log.info("nobody answered the farewell", host=self.connection.record.name)
+            log.info("deregistration was not confirmed", host=self.connection.record.name)
 
     def skip_drain(self) -> None:
-        """Have `leave` cancel turns instead of waiting for them. Idempotent."""
+        """Make `leave` cancel turns instead of waiting for them. Idempotent."""
         self._is_hurried = True
         self._changes.notify()
 
     async def stopped(self) -> Stopped:
-        """Return why this host is out for good, once it has left or must not serve any more. Cancel-safe."""
+        """Wait until this host has left or must stop serving permanently, and return the reason. Cancel-safe."""
         await self._wait_until(self._is_over)
         assert self.connection.over is not None
         return self.connection.over
 
     async def stop(self) -> None:
-        """End the stream. Without a farewell, other hosts get the slots only when the lease is over. Idempotent."""
+        """Disconnect. Unless the host has deregistered, its slots move only after its lease expires. Idempotent."""
         self._is_stopped = True
         self._timer.cancel()
         if self._poll_timer is not None:
@@ -230,7 +246,7 @@ class HostRunner:
         return self.connection.over is not None
 
     async def _wait_until(self, condition: Callable[[], bool], timeout_ms: int | None = None) -> None:
-        """Wait until the condition holds, or the time is over."""
+        """Wait until the condition holds or the timeout expires."""
         with suppress(TimeoutError):
             async with TimeLimit(None if timeout_ms is None else timeout_ms / 1000):
                 while not condition():
@@ -239,8 +255,10 @@ class HostRunner:
     # -- the protocol ------------------------------------------------------------------------------------
 
     def handle(self, event: ConnectionEvent) -> None:
-        """Give an event to the protocol, and carry out its effects in their order; none of them blocks. If an effect
-        causes another event, as the runtime's reports do, handle this event after all effects of the first."""
+        """Pass an event to the protocol and apply its effects in order, without blocking.
+
+        An event caused by one of these effects is handled after all of them.
+        """
         if self._is_stopped:
             return
         self._events.append(event)
@@ -287,10 +305,10 @@ class HostRunner:
             case LeaseRenewed() if self.no_contact:
                 self._record_contact()
             case Stopped(reason, returns=True):
-                log.warning("this host is no member any more, and joins again", host=name, reason=reason)
+                log.warning("this host is no longer a member; rejoining", host=name, reason=reason)
             case Stopped(reason, replaced=replaced):
                 say = log.error if self._has_joined and not self.connection.is_stopping else log.info
-                text = "this host is out until its name is free" if replaced else "this host is out"
+                text = "this host stopped serving until its name is free" if replaced else "this host stopped"
                 say(text, host=name, reason=reason)
             case Left(is_heard):
                 self.deregistration_confirmed = is_heard
@@ -310,7 +328,7 @@ class HostRunner:
         try:
             self._outgoing.put_nowait(message)
         except asyncio.QueueFull:
-            self._end_stream(f"{OUTGOING_MAX} messages wait to be sent")
+            self._end_stream(f"send queue is full ({OUTGOING_MAX} messages)")
 
     def _end_stream(self, reason: str) -> None:
         if self._outgoing is not None and self._talking is not None:
@@ -322,7 +340,7 @@ class HostRunner:
         self.handle(ReplicaFound(probe.connection, address))
 
     async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
-        """Open a stream to a replica, and take in messages until the replica ends it. Returns its reason."""
+        """Open a stream to a replica, process its messages, and return why it ended."""
         ownership = None
         if self._store is not None and self.connection.joins:
             ownership = await self._retry_store(
@@ -346,7 +364,7 @@ class HostRunner:
                     if isinstance(event, WelcomeReceived):
                         check_ownership(event.welcome, self._system.clock.wall_ms())
                 except ValueError as error:
-                    return Disconnected(dial.connection, f"the replica sent what no replica sends: {error}")
+                    return Disconnected(dial.connection, f"the replica sent an invalid message: {error}")
                 if mismatch := self._check_cluster(dial, message):
                     return Disconnected(dial.connection, mismatch)
                 if isinstance(event, WelcomeReceived):
@@ -368,25 +386,25 @@ class HostRunner:
             await channel.close()
 
     def _check_cluster(self, dial: Dial, message: host_pb2.ServerMessage) -> str | None:
-        """Return why the stream has to end, if the message names another cluster than this host's."""
+        """Return why the stream has to end, if the message names a cluster other than this host's."""
         if message.WhichOneof("message") not in {"cluster_id", "welcome"}:
             return None
         mismatch = find_cluster_mismatch(message.cluster_id or message.welcome.cluster_id, self.cluster_id)
         if mismatch is not None:
             self._mismatches.report(dial.address, mismatch)
-            self._outgoing = None  # the stream ends by itself: a cancellation would interrupt its cleanup
+            self._outgoing = None  # let the stream end normally: cancelling it would interrupt its cleanup
         if message.cluster_id:
             self.handle(ClusterNamed(dial.connection, message.cluster_id))
         return mismatch
 
     def _warn_of_older_leader(self, epoch: int) -> None:
-        """The protocol ignores a leader of an older epoch. Without this warning, the lease would end in silence."""
+        """Warn that the protocol is ignoring a stale leader, so that the lease does not expire silently."""
         if epoch < self.protocol.epoch and self._older_leader.record_failure(self._system.clock.now_ms() / 1000):
             log.warning(
-                "this host ignores a leader of an older epoch",
+                "ignoring a leader with an older epoch",
                 host=self.connection.record.name,
                 replica=self.connection.address,
-                reason=f"epoch {epoch} after {self.protocol.epoch}. If this lasts, the replicas' data went back: "
+                reason=f"epoch {epoch} after {self.protocol.epoch}. If this persists, the replicas were rolled back: "
                 "restore a backup with `callboard restore` before you restart this host",
             )
 
@@ -400,14 +418,14 @@ class HostRunner:
             return
         name, error = self.connection.record.name, None if talking.cancelled() else talking.exception()
         if error is not None:
-            log.error("a fault in callboard ends this host", host=name, traceback_of=error)
-            self.handle(Failed(f"a fault in callboard: {error!r}"))
+            log.error("stopping this host after an internal error in callboard", host=name, traceback_of=error)
+            self.handle(Failed(f"internal error in callboard: {error!r}"))
             return
         end = Disconnected(dial.connection, self._ending) if talking.cancelled() else talking.result()
         log.info("a stream to a replica ended", host=name, replica=dial.address, reason=end.reason)
         self.no_contact = f"{dial.address}: {end.reason}"
         self.handle(end)
-        # A member waits longer for each silent replica, so that its lease ends long before it has tried them all.
+        # A member waits longer for each silent replica, so its lease may expire before it has tried them all.
         is_member = self.protocol.incarnation != NO_INCARNATION and self.connection.over is None
         is_cut_off = (
             talking.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
@@ -415,25 +433,27 @@ class HostRunner:
         waits = (self.connection.has_tried_all_replicas or is_cut_off) and not self.connection.has_left
         is_cause = (
             end.is_rejection or not self.connection.is_rejected
-        )  # a replica that is down is not, if others refuse
+        )  # a rejection explains more than an unreachable replica
         if waits and is_cause:
             self._warn_of_no_contact(dial.address, end.reason)
 
     def _warn_of_no_contact(self, address: str, reason: str) -> None:
         if self._unheard.record_failure(self._system.clock.now_ms() / 1000):
             name = self.connection.record.name
-            log.warning("no replica takes this host", host=name, replica=address, reason=add_advice(reason))
+            log.warning(
+                "cannot register with the placement service", host=name, replica=address, reason=add_advice(reason)
+            )
 
     def _record_contact(self) -> None:
         self.no_contact = ""
         if self._unheard.record_success():
             name = self.connection.record.name
-            log.warning("a replica takes this host now", host=name, replica=self.connection.address)
+            log.warning("registered with the placement service", host=name, replica=self.connection.address)
 
     # -- the state store ---------------------------------------------------------------------------------
 
     async def _take_ownership(self, event: WelcomeReceived) -> WelcomeReceived | GoneReceived:
-        """Before a joining host takes in its welcome, set the floor that this names in the state store."""
+        """Write the welcome's ownership record to the store before a joining host processes the welcome."""
         if self._store is not None and self.connection.joins:
             self.handle(StoreAwaited(event.connection))
             if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):
@@ -461,7 +481,7 @@ class HostRunner:
             return
         process = self.protocol.record.process
         read = partial(store.get_ownership, self.protocol.namespace)
-        found = await self._try_store(read, "the state store of this host does not answer")
+        found = await self._try_store(read, "the state store is not responding")
         if isinstance(found, Exception) or found.owner == expected.owner or process != self.protocol.record.process:
             return
         if FAILOVER in found.owner:
@@ -470,7 +490,7 @@ class HostRunner:
             self.handle(Evicted(f"the state store was taken by cluster {parse_owner_cluster(found)!r}"))
 
     async def _retry_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
-        """Repeat an access to the state store until the store answers."""
+        """Retry a state store operation until it succeeds."""
         while True:
             result = await self._try_store(access, "this host cannot join without its state store")
             if not isinstance(result, Exception):
@@ -478,27 +498,35 @@ class HostRunner:
             await asyncio.sleep(LONGEST_PAUSE_MS / 1000)
 
     async def _try_store(self, access: Callable[[], Awaitable[Result]], warning: str) -> Result | Exception:
-        """Return the result of an access to the state store, or its error, which the log and `doctor` then report."""
+        """Return a store operation's result, or its error after recording it for the log and `doctor`."""
         try:
             result = await access()
-        except Exception as error:  # noqa: BLE001  # a store of the application may raise what it likes
+        except Exception as error:  # noqa: BLE001  # a custom store may raise anything
             self.store_error = repr(error)
             if self._store_throttle.record_failure(self._system.clock.now_ms() / 1000):
                 log.warning(warning, host=self.connection.record.name, reason=repr(error))
             return error
         self.store_error = ""
         if self._store_throttle.record_success():
-            log.warning("the state store of this host answers now", host=self.connection.record.name)
+            log.warning("the state store is responding again", host=self.connection.record.name)
         return result
 
 
 async def deregister(
     hello: Hello, *, cluster: Sequence[str], certificates: CertificateReloader | None, timeout_ms: int
 ) -> bool:
-    """Send the farewell of a host that is dead, and return whether a leader confirmed it in time.
+    """Deregister a dead host.
 
-    `hello`: the host's last one, with the token that proves the farewell. The caller must know that the host's process
-    is dead, because other hosts get its slots without a wait for its lease.
+    The caller must be certain that the process is dead, because its slots move without waiting for its lease.
+
+    Args:
+        hello: The host's last hello, whose token authorizes the request.
+        cluster: The replica addresses.
+        certificates: Credentials for mutual TLS.
+        timeout_ms: How long to wait for confirmation.
+
+    Returns:
+        Whether a leader confirmed the deregistration in time.
     """
     runner = HostRunner(
         cluster=cluster,
@@ -517,8 +545,8 @@ async def deregister(
 
 
 def _decode_message(payload: bytes) -> host_pb2.ServerMessage:
-    """Raises ValueError for bytes that are no ServerMessage."""
+    """Decode a ServerMessage, or raise ValueError."""
     try:
         return host_pb2.ServerMessage.FromString(payload)
     except DecodeError:
-        raise ValueError(f"{len(payload)} bytes are no ServerMessage") from None
+        raise ValueError(f"{len(payload)} bytes are not a ServerMessage") from None

@@ -1,4 +1,4 @@
-"""Lets calls wait, within their deadlines and a bound, that came before their slot was granted."""
+"""Holds calls that arrive before their slot is granted."""
 
 from __future__ import annotations
 
@@ -10,17 +10,16 @@ from callboard.util.permits import Permits
 
 
 class EarlyCalls:
-    """Calls that wait until their slot is granted, in the order in which they came. `limit`: the most that may wait at
-    once."""
+    """Up to `limit` calls waiting for slot grants, in arrival order."""
 
     def __init__(self, limit: int) -> None:
         self.permits = Permits("early calls", limit)
         self._waiting: dict[tuple[str, int], dict[asyncio.Future[None], None]] = {}
 
     async def wait(self, actor_type: str, slot: int, timeout_ms: int) -> None:
-        """Return at the next `wake`, or when the time is over. Raises BusyError if too many calls wait already."""
+        """Wait for the next `wake` or the timeout. Raises BusyError if too many calls are already waiting."""
         if self.permits.exhausted:
-            raise BusyError(f"{self.permits.held} calls wait here for actors that may still run at earlier hosts")
+            raise BusyError(f"{self.permits.held} calls are already waiting for actors to move to this host")
         changed = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault((actor_type, slot), {})
         waiting[changed] = None
@@ -37,7 +36,7 @@ class EarlyCalls:
                 del self._waiting[actor_type, slot]
 
     def wake(self) -> None:
-        """Wake all waiting calls, so that they look again: grants, tables or leases have changed."""
+        """Wake all waiting calls, after a change to grants, tables or the lease."""
         for waiting in self._waiting.values():
             for changed in waiting:
                 if not changed.done():

@@ -1,9 +1,9 @@
 """Runs turns: mailboxes, deadlines, and the activation and deactivation hooks.
 
-An activation runs one turn at a time (`TurnBased`). Beside it run only methods that are declared to interleave. If the
-turn waits for a call that comes back to its actor, this call runs within the turn if the actor is reentrant, and else
-raises ReentrancyError. The host's protocol admits each turn under a right to the actor's slot, and checks this right
-again at the gate: before each access to the store, and before the reply.
+An activation runs one turn at a time (`TurnBased`); only methods declared to interleave run concurrently with it. A
+call chain that returns to a waiting actor runs inside its turn if the actor is reentrant, and raises ReentrancyError
+otherwise. Each turn is admitted under a grant for the actor's slot. The grant and lease are checked again before every
+store operation and before the reply.
 """
 
 from __future__ import annotations
@@ -49,17 +49,17 @@ log = get_logger(__name__)
 Result = TypeVar("Result")
 
 OVERDUE_MS = 10_000
-"""How long a turn may run after the deadline of its call, or that of a timer in all, before the host logs its name."""
+"""The host logs a turn that overruns its deadline by this much, or a timer callback that runs this long."""
 HOOK_MS = 600_000
-"""The longest time for `on_activate`, and for `on_deactivate`: the actor's calls wait meanwhile."""
+"""Timeout for `on_activate` and `on_deactivate`, which block the actor's calls."""
 LOADS_MAX = 100
-"""The most actors that load their persistent attribute at once. A store serves accesses in order: if all loads of a
-burst of calls waited there, no save would be served before the deadlines of these calls."""
+"""The limit on concurrent state loads. Stores serve operations in order, so an unbounded burst of loads would delay
+every save past its call's deadline."""
 CLOSE_GRACE_MS = 1_000
 
 
 class TurnExecutor:
-    """Runs each turn in its own task. `call_timeout_ms`: the time that a turn gets after a breakpoint."""
+    """Runs each turn in its own task. After a breakpoint, a turn gets another `call_timeout_ms`."""
 
     def __init__(
         self,
@@ -89,18 +89,32 @@ class TurnExecutor:
 
     @types.coroutine
     def run(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> Generator[Any, None, Any]:
-        """Run a turn, at once or after those in the mailbox, and return its result. If the caller gives up, the turn is
-        cancelled, but may take a while to end. `beside`: run it at once beside other turns, as its method interleaves.
+        """Run a turn, queueing it if necessary. This is a generator-based coroutine: await it.
+
+        If the caller gives up, the turn is cancelled, but may take a while to end.
+
+        Args:
+            activation: The actor's activation.
+            turn: The turn to run.
+            body: Its work.
+            beside: Start immediately, concurrently with other turns.
+
+        Returns:
+            The turn's result.
+
+        Yields:
+            Control to the event loop.
 
         Raises:
-            CallError: its class says whether `body` may have run.
-            ActivationEndedError: the activation ended before the turn began; the caller has to make another one.
+            CallError: The turn failed. Unless `definite` is true, `body` may have run.
+            ActivationEndedError: The activation ended before the turn started. Retry with a new one.
+            asyncio.CancelledError: The caller was cancelled.
         """
         turn.reply = reply = activation.loop.create_future()
         try:
             if beside or activation.can_start(turn):
                 self._start(activation, turn, body, beside=beside)
-                yield  # as `asyncio.sleep(0)`: the turn's task runs first, and has the reply if it waits for nothing
+                yield  # like `asyncio.sleep(0)`: a turn that never suspends has replied by the time this resumes
             else:
                 limit_s = None if turn.deadline_ms is None else (turn.deadline_ms - self._clock.now_ms()) / 1000
                 activation.queue(turn, body, limit_s)
@@ -114,7 +128,7 @@ class TurnExecutor:
     async def run_internal_turn(
         self, activation: Activation, what: str, body: Callable[[], Awaitable[Result]]
     ) -> Result:
-        """Run `body` as a turn for a timer or reminder. `what`: the turn's name in messages. Raises CallError."""
+        """Run `body` as a timer or reminder turn, labeled `what` in messages. Raises CallError."""
         if activation.closing in STAYING:  # nothing has moved: the next activation takes the turn
             await activation.closed.wait()
             raise ActivationEndedError(f"{activation.key} was deactivated: {activation.closing}")
@@ -132,7 +146,7 @@ class TurnExecutor:
     async def run_method(
         self, turn: Turn, activation: Activation, called: Method, arguments: dict[str, Any], call: Invocation
     ) -> None:
-        """Run a method, and leave its encoded result in the turn, or stream its results."""
+        """Run a method, and store its encoded result in the turn or stream its items."""
         work = called.function(activation.actor, **arguments)
         if call.clock_error_ms:
             turn.extend(call.deadline_ms + call.clock_error_ms)
@@ -147,8 +161,8 @@ class TurnExecutor:
             return turn.extend(self._clock.now_ms() + results.wait_ms)
 
         async def end_unread() -> None:
-            await asyncio.sleep(0)  # a reader that has left just now cancels the turn: the actor has not failed
-            raise OutcomeUnknownError(f"nobody reads the results of {activation.key} any more")
+            await asyncio.sleep(0)  # let a reader that just left cancel the turn, so it is not a failure
+            raise OutcomeUnknownError(f"the caller stopped reading the results of {activation.key}")
 
         async with aclosing(work) as items:
             async for item in items:
@@ -172,7 +186,7 @@ class TurnExecutor:
             await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
 
     def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
-        """Begin a turn, in a task that has the context variables of the activation, and none of the caller."""
+        """Start a turn in a task with the activation's context variables, not the caller's."""
         if beside:
             activation.beside[turn] = activation.kind.methods[turn.method].streams
             turn.is_late = activation.closing is not None and activation.running is None
@@ -184,9 +198,9 @@ class TurnExecutor:
         )
 
     async def _run_turn(self, activation: Activation, turn: Turn, body: Body) -> None:
-        """Run a turn, give its caller the result or the error, and begin the actor's next turn."""
+        """Run a turn, deliver its result or error, and start the actor's next turn."""
         if activation.loop.get_task_factory() is not None:
-            await asyncio.sleep(0)  # an eager task would run within `_start`, so each turn within the one before
+            await asyncio.sleep(0)  # eager tasks would otherwise nest each turn inside the previous one
         enter_turn(turn)
         turn.task = asyncio.current_task(activation.loop)
         turn.since_ms = began_ms = self._clock.now_ms()
@@ -213,7 +227,7 @@ class TurnExecutor:
         self._on_turn_ended(activation, turn)
 
     async def _run_batch(self, activation: Activation, turn: Turn) -> None:
-        """Run queued turns within `turn`, commit once, and only then answer their callers."""
+        """Run queued turns within `turn`, commit once, and only then reply to their callers."""
         if turn.over:
             return
         await self._shedder.admit_batch(activation, turn)
@@ -245,7 +259,7 @@ class TurnExecutor:
         return tracing.trace_turn(turn, work) if self._traced else work
 
     async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
-        """Activate the actor if need be, and run `body`."""
+        """Activate the actor if necessary, and run `body`."""
         ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
         if ticket and not turn.over and not self._shedder.try_acquire_store(activation, ticket, began_ms):
             await self._wait_for_store(activation, ticket)
@@ -306,19 +320,23 @@ class TurnExecutor:
         raise failed
 
     def _arm_deadline(self, turn: Turn) -> None:
-        """Start the timer for the call's deadline, as the turn waits for something. Most turns never do. The turn of an
-        actor's timer has no deadline, and is only logged if it lasts long."""
+        """Start the deadline timer when a turn suspends, which most turns never do.
+
+        Timer callbacks have no deadline, and are only logged if they are slow.
+        """
         if turn.timer is None and turn.deadline_ms is not None:
             left_s = (turn.deadline_ms - self._clock.now_ms()) / 1000
             turn.timer = asyncio.get_running_loop().call_later(left_s, self._expire, turn)
         elif turn.timer is None and turn.is_timer:
-            text = "the turn of a timer runs for long: the actor's calls wait meanwhile"
+            text = "a slow timer callback is blocking the actor's calls"
             warn = partial(self._warnings.warn, text, turn=turn.name, ms=OVERDUE_MS)
             turn.timer = asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, warn)
 
     def _extend_after_breakpoint(self, turn: Turn) -> bool:
-        """At a turn's deadline: under `callboard dev`, give the turn the time of a whole call after the last stall of
-        its event loop, as at a breakpoint. Returns whether the turn has a new deadline."""
+        """Return whether the turn's deadline was extended because of a likely breakpoint.
+
+        Under `callboard dev`, a turn gets a full call timeout after the last event loop stall.
+        """
         now_ms = self._clock.now_ms()
         stalls = list_recent_stalls(now_ms) if self._placement.is_debugged else []
         if not stalls or stalls[-1].ended_ms <= turn.since_ms:
@@ -331,10 +349,10 @@ class TurnExecutor:
             self._arm_deadline(turn)
             return
         if turn.began:
-            text = f"{turn.name} still ran at the call's deadline, and was cancelled"
+            text = f"{turn.name} was still running at the call's deadline, and was cancelled"
             called = self._kinds[turn.key.actor_type].methods.get(turn.method)
             if called is not None and called.streams:
-                text += ": it gave no result in time, or its reader took none"
+                text += ": no result was produced or read in time"
             fail(turn.reply, OutcomeUnknownError(text))
             asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, self._check_ended, turn)
         else:
@@ -375,19 +393,19 @@ class TurnExecutor:
         activation.ready.set()
 
     def _check_ended(self, turn: Turn) -> None:
-        """Log the turn and cancel it once more if it still runs, OVERDUE_MS after the deadline of its call."""
+        """Log the turn and cancel it again if it is still running OVERDUE_MS after its deadline."""
         if not turn.over and not self._table.is_closed:
-            text = "a turn still runs long after the deadline of its call: the host cancels it once more"
+            text = "a turn is still running long after its deadline; cancelling it again"
             self._warnings.warn(text, turn=turn.name, ms=OVERDUE_MS)
             turn.cancel()
 
     def _make_deadline_error(self, turn: Turn) -> NotServedError | BusyError:
         if turn.ticket is not None and turn.ticket.waiter is not None:
             return self._shedder.reject("deadline")
-        return NotServedError(f"{turn.name} had not begun at the call's deadline")
+        return NotServedError(f"{turn.name} did not start before the call's deadline")
 
     def _make_moved_error(self, turn: Turn) -> NotOwnerError:
-        return NotOwnerError(f"{turn.name} did not begin: its host may not serve the actor any more")
+        return NotOwnerError(f"{turn.name} did not start: its host may no longer serve the actor")
 
     def _make_cancelled_error(self, activation: Activation, turn: Turn) -> NotOwnerError | OutcomeUnknownError:
         """Return the error that the caller gets after this host cancelled the turn."""
@@ -395,7 +413,7 @@ class TurnExecutor:
             return self._make_moved_error(turn)
         cause = "its activation ended" if activation.closing in STAYING else "the actor has moved to another host"
         if self.is_leaving:
-            cause = "its host stops"
+            cause = "its host is stopping"
         elif turn.lease_ends or activation.closing is DeactivationReason.LEASE:
             cause = "its host could not renew its lease"
         cause = cause if activation.cancelled_ms is None else "an operator cancelled the turn"
@@ -414,7 +432,7 @@ class TurnExecutor:
             self._release(activation)
 
     def _release(self, activation: Activation) -> None:
-        """The turn is over: begin the next one, or end the activation."""
+        """Start the next queued turn, or finish deactivating."""
         activation.running = None
         activation.turns.clear()  # an emptied dict keeps its memory otherwise
         if not activation.waiting:
@@ -431,7 +449,7 @@ class TurnExecutor:
             activation.reject_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
 
     def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
-        """Begin no more turns of this activation, and end it after the one that runs."""
+        """Stop starting turns, and end the activation after the running one."""
         was_closing = activation.closing is not None
         activation.mark_closing(activation.closing or reason)
         if reason not in STAYING:
@@ -452,12 +470,12 @@ class TurnExecutor:
             self.begin_closing(activation, reason)
 
     def _finish(self, activation: Activation) -> None:
-        """Run `on_deactivate` as the last turn, once no interleaving method runs. Those that stream are cancelled."""
+        """Cancel interleaved streams, and run `on_deactivate` once no interleaved turn is left."""
         if activation.closed.is_set() or activation.deactivates:
             return
         if activation.beside:
             for turn, streams in activation.beside.items():
-                if streams and not turn.cancelled:  # a second cancellation would break off its `finally`
+                if streams and not turn.cancelled:  # a second cancellation would interrupt its `finally`
                     turn.cancel()
             return
         activation.deactivates = True
@@ -489,25 +507,25 @@ class TurnExecutor:
             await self._run_hook(
                 turn, "on_deactivate", last, HOOK_MS if ends_ms is None else ends_ms - self._clock.now_ms()
             )
-        except BaseException as error:  # noqa: BLE001  # an actor does not end its host
+        except BaseException as error:  # noqa: BLE001  # an actor must not crash its host
             self._failures.record(turn, error)
 
     async def _run_hook(self, turn: Turn, name: str, hook: Awaitable[None], limit_ms: int) -> None:
-        """Run a hook of an actor. Cancel it after `limit_ms`, and raise a TimeoutError that says so."""
+        """Run an actor hook. After `limit_ms`, cancel it and raise a descriptive TimeoutError."""
         try:
             async with TimeLimit(limit_ms / 1000) as limit:
                 await self._monitor(hook, turn, self._clock.now_ms())
         except TimeoutError as error:
             if not limit.expired():
                 raise
-            raise TimeoutError(f"{turn.key}.{name} still ran after {limit_ms} ms, and was cancelled") from error
+            raise TimeoutError(f"{turn.key}.{name} was still running after {limit_ms} ms, and was cancelled") from error
 
     def begin_leaving(self) -> None:
-        """The host leaves: from here on `on_deactivate` gets the reason LEAVING."""
+        """Mark the host as shutting down, so that `on_deactivate` receives LEAVING."""
         self.is_leaving = True
 
     async def close(self, spared: Container[Activation] = ()) -> None:
-        """End all activations except `spared`, and wait up to `CLOSE_GRACE_MS` for turns that resist. Idempotent."""
+        """End all activations except `spared`, and wait up to `CLOSE_GRACE_MS` for cancelled turns. Idempotent."""
         tasks: list[asyncio.Task[Any]] = []
         for activation in self._table:
             activation.cancel_timers()
@@ -528,4 +546,4 @@ class TurnExecutor:
 
 
 async def do_nothing() -> None:
-    """The body of a turn that only activates or deactivates its actor."""
+    """Do nothing, as the body of a turn that only activates or deactivates its actor."""

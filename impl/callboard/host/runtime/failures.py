@@ -19,16 +19,23 @@ class TurnFailures:
         self._warnings = warnings
 
     def convert(self, kind: type[ActorFailedError], turn: Turn, error: BaseException) -> ActorFailedError:
-        """Return the error that the caller gets after the actor raised `error`. It has a copy of `error`, also within
-        one process: raise it outside of `except`, or Python adds the original. Raises what `record` does."""
+        """Return the caller's error for an actor's exception, after passing the exception to `record`.
+
+        The result holds a copy of `error`, even for local calls. Raise it outside the `except` block, or Python chains
+        the original to it.
+        """
         text = self.record(turn, error)
         return kind(type(error).__name__, text, serialize_exception(error, text))
 
     def record(self, turn: Turn, error: BaseException) -> str:
-        """Log an exception that an actor raised, and return its text. Raises it again if it ends the turn from outside:
-        if this host has cancelled the turn, or Python closes the task's coroutine because the event loop has ended.
+        """Count and log an actor's exception.
 
-        A SystemExit, which libraries for command lines raise, counts as any other: one actor does not end its host."""
+        It is re-raised instead if the host cancelled the turn or the event loop has ended. SystemExit, which CLI
+        libraries raise, counts as an ordinary failure, so that an actor cannot stop its host.
+
+        Returns:
+            The exception's message.
+        """
         task = turn.task
         if isinstance(error, asyncio.CancelledError) and turn.cancelled:
             raise error

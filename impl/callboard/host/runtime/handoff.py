@@ -1,8 +1,8 @@
-"""Applies changes of slot ownership to activations.
+"""Applies slot ownership changes to activations.
 
-When a slot moves, `stop_admitting` lets running turns finish; callers of waiting ones retry at the new owner. If
-turns take too long, `retain` moves all actors but the busy ones, or `cancel` cancels the turns. When a lease is
-about to end, `cancel` comes first. Last comes `drop_slots`: the gate is shut, and turns that still run are cut off.
+When a slot moves, `stop_admitting` lets running turns finish, and queued calls retry at the new owner. If turns take
+too long, either `retain` moves all but the busy actors, or `cancel` cancels the turns. When the lease is about to
+expire, `cancel` comes first. Finally, `drop_slots` aborts any remaining turns once the grant has ended.
 
 Busy activations are handled immediately, and idle ones slot by slot in bounded slices.
 """
@@ -43,9 +43,9 @@ from callboard.system import Clock
 log = get_logger(__name__)
 
 MOVED_NAMED_MAX = 100
-"""The most turns of moved actors that a host reports to operators."""
+"""The maximum number of moved actors' turns in one operator report."""
 CANCEL_RETRY_MS = 60_000
-"""How long after its cancellation the turn of a retained actor is cancelled again."""
+"""Retry interval for cancelling a turn that ignores cancellation."""
 
 
 class Handoff:
@@ -81,11 +81,10 @@ class Handoff:
         self._is_paused = False
         self._unreported: set[HeldGrant] = set()
         self._retained: dict[HeldGrant, asyncio.TimerHandle] = {}
-        """Former rights to slots, each kept alive only by actors whose last turn still runs here, with the timer that
-        cancels these turns."""
+        """Released grants whose actors are still running their last turn, each with its cancellation timer."""
 
     def handle_grant(self, effect: Granted) -> None:
-        """Begin to serve these slots."""
+        """Start serving newly granted slots."""
         self._scanner.add_spans(effect.spans)
         self._early.wake()
 
@@ -135,27 +134,25 @@ class Handoff:
         self._placement.handle(TurnsLeft(grant, tuple(each.key.actor_id for each in self._table.list_under(grant))))
 
     def retain(self, effect: Retained) -> None:
-        """This host has released a slot except for its busy actors: cancel their turns after `retain_ms`."""
+        """Keep a released slot's busy actors, and cancel their turns after `retain_ms`."""
         grant = effect.grant
         self._draining.discard(grant)
         self._schedule_cancellation(grant, self._limits.retain_ms)
         turns = ", ".join(each.turn_name for each in self._table.list_under(grant)[:NAMED_MAX])
-        log.info("actors move when their turns are over, and the others of their slot now", turns=turns)
+        log.info("slot released; its busy actors will move when their turns end", turns=turns)
 
     def _schedule_cancellation(self, grant: HeldGrant, delay_ms: int) -> None:
         self._retained[grant] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, grant)
 
     def _cancel_retained(self, grant: HeldGrant) -> None:
-        """These actors have moved to other hosts, but their last turns here have run too long: cancel them, and again
-        later if they resist."""
+        """Cancel the overdue turns of moved actors, and schedule a retry in case they ignore it."""
         for activation in self._table.list_under(grant):
-            log.warning("an actor has moved, and its turn is cancelled: it took too long", turn=activation.turn_name)
+            log.warning("cancelling a moved actor's turn: it took too long", turn=activation.turn_name)
             self._stats.cancelled += activation.cancel()
         self._schedule_cancellation(grant, CANCEL_RETRY_MS)
 
     def list_moved_turns(self) -> list[tuple[str, str, str, int]]:
-        """Turns that still run here although their actors have moved, the longest first: actor type and id, method, and
-        milliseconds since it began."""
+        """Return the running turns of moved actors as (type, id, method, elapsed ms), longest first."""
         now_ms = self._clock.now_ms()
         moved = [
             (now_ms - turn.since_ms, each)
@@ -168,24 +165,25 @@ class Handoff:
         return [(each.key.actor_type, each.key.actor_id, each.method, runs_ms) for runs_ms, each in longest]
 
     def cancel_turn(self, actor_type: str, actor_id: str) -> None:
-        """Cancel the turn of an actor that has moved, because an operator asks for it. A turn that resists is cancelled
-        again."""
+        """Cancel a moved actor's turn at an operator's request, at most once per CANCEL_RETRY_MS."""
         activation, now = self._table.get(actor_type, actor_id), self._clock.now_ms()
         if activation is None or activation.grant not in self._retained:
             return
         if activation.cancelled_ms is None or now >= activation.cancelled_ms + CANCEL_RETRY_MS:
             activation.cancelled_ms = now
-            log.warning("an operator cancels the turn of an actor that has moved", turn=activation.turn_name)
+            log.warning("cancelling a moved actor's turn at an operator's request", turn=activation.turn_name)
             self._stats.cancelled += activation.cancel()
 
     def cancel(self, effect: CancelTurns) -> None:
-        """Cancel the turns that still run in these slots. In activations that are ending, `on_deactivate` then has half
-        of the time until the gate shuts."""
+        """Cancel the turns running in these slots.
+
+        In closing activations, `on_deactivate` gets half the time that remains until the grant expires.
+        """
         now = self._clock.now_ms()
         activations = self._table.list_busy(self._select_grants(effect.spans, effect.turns_of))
         turns = describe_turns(activations)
         for activation in activations:
-            if activation.closing is not None:  # the others live on if the lease is renewed after all
+            if activation.closing is not None:  # the others survive if the lease is renewed in time
                 activation.last_turn_ends_ms = now + (effect.lease_expires_at_ms - now) // 2
                 if isinstance(activation.actor, KeyActor):
                     self._cleaning_up.add(activation)
@@ -193,11 +191,11 @@ class Handoff:
                 turn.lease_ends = effect.turns_of is TurnScope.ALL
             self._stats.cancelled += activation.cancel()
         if turns:
-            log.warning("turns are cancelled: their time in this host is over", turns=turns)
+            log.warning("turns are cancelled: this host is about to lose their actors", turns=turns)
         self._update_pause()
 
     def drop_slots(self, effect: Ended) -> None:
-        """The gate of these slots is shut: cancel running turns, and drop the activations without `on_deactivate`."""
+        """Cancel running turns and drop the activations of ended grants, without `on_deactivate`."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEASE if effect.reason is EndReason.LEASE else DeactivationReason.MOVED
         turns_of = TurnScope.DRAINING if effect.reason is EndReason.RELEASED else TurnScope.ALL

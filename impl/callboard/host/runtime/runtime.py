@@ -197,7 +197,7 @@ class Runtime:
                 self.early.wake()
 
     async def close(self) -> None:
-        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for those that resist. Idempotent."""
+        """Cancel all turns, and wait up to `CLOSE_GRACE_MS` for them to end. Idempotent."""
         self.executor.begin_leaving()
         self.table.close()
         self.early.wake()

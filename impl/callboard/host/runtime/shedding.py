@@ -53,9 +53,12 @@ class LoadShedder:
     def screen(
         self, kind: ActorType, called: Method, activation: Activation | None, timeout_ms: int, path: Sequence[str]
     ) -> str | None:
-        """Count an arriving call. If a queue that it needs is overloaded, return the message for its BusyError.
+        """Count an arriving call, and check the queues that it needs.
 
-        `path`: the actors whose turns wait for this call.
+        `path` lists the actors whose turns are waiting for this call.
+
+        Returns:
+            The BusyError message if the call is shed, otherwise None.
         """
         if not (self.cpu.waiting or self.commits.waiting or self.loads.waiting or (activation and activation.waiting)):
             return None
@@ -120,9 +123,12 @@ class LoadShedder:
         return not _may_commit(activation.kind, ticket.cost) or self.commits.try_acquire(ticket, now_ms)
 
     async def wait_for_store(self, activation: Activation, ticket: Ticket) -> None:
-        """Wait until the store has room for the turn's commit and load. Raises CallError.
+        """Wait until the store has capacity for the turn's commit and load.
 
         The commit comes first: a store that is busy with commits must not load state for calls that are then shed.
+
+        Raises:
+            BusyError: The call was shed.
         """
         if _may_commit(activation.kind, ticket.cost) and not self.commits.try_acquire(ticket, self._clock.now_ms()):
             await self.commits.acquire(ticket)
@@ -174,14 +180,14 @@ class LoadShedder:
             activation.meter.started += 1
 
     def record_step(self, turn: Turn, cpu_ms: int, resumed: bool) -> None:
-        """Count the time for which a turn held the event loop. `resumed`: it had suspended before."""
+        """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
         self.cpu.charge(cpu_ms)
         if turn.ticket is not None:
             turn.ticket.cpu_ms += cpu_ms
             turn.ticket.deferred_cpu_ms += cpu_ms * resumed
 
     def finish(self, activation: Activation, turn: Turn, ended_ms: int) -> None:
-        """Release the places of a turn that has ended, and record its cost if it ran."""
+        """Release the reservations of a turn that has ended, and record its cost if it ran."""
         if (ticket := turn.ticket) is None:
             return
         if activation.attribute is not None or ticket.cost.commits:

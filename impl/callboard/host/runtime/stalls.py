@@ -1,4 +1,4 @@
-"""Logs and remembers what blocks the event loop: the host does nothing else meanwhile, and renews no lease."""
+"""Detects, logs and records event loop stalls, during which the host cannot serve calls or renew its lease."""
 
 from __future__ import annotations
 
@@ -23,20 +23,23 @@ _ENDED = object()
 STALLS_KEPT = 100
 STALLS_KEPT_MS = 600_000
 COMPUTING_SHARE = 0.1
-"""A stall in which the process used this share of the time, or more, is one of code that computes. On a busy computer
-such code gets no whole processor."""
+"""The CPU share at which a stall counts as computation. It is low because a busy machine may not spare a full core."""
 CAUSES = {
     "turn": "a turn held the event loop",
-    "computing": "code outside of turns computes in the event loop",
-    "paused": "the process was frozen or got no processor, or code outside of turns waits in a blocking call",
+    "computing": "CPU-bound code outside of turns blocked the event loop",
+    "paused": "the process was frozen or starved of CPU, or code outside of turns made a blocking call",
 }
 """The causes of stalls, and what each means."""
 
 
 @frozen
 class Stall:
-    """An event loop stood still for `ms`, until `ended_ms`. `method`: TYPE.METHOD, if the cause is a turn. Else
-    `cpu_ms` is the processor time that the loop used meanwhile."""
+    """An event loop stall that lasted `ms` and ended at `ended_ms`.
+
+    Attributes:
+        method: TYPE.METHOD, if a turn caused the stall.
+        cpu_ms: Otherwise, the CPU time used during the stall.
+    """
 
     ended_ms: int
     ms: int
@@ -47,12 +50,13 @@ class Stall:
 
 @define
 class Stalls:
-    """The stalls of one event loop: the newest ones, and the milliseconds of all by cause."""
+    """One event loop's most recent stalls, and its total stall time by cause."""
 
     newest: deque[Stall] = field(factory=lambda: deque(maxlen=STALLS_KEPT))
     total_ms: dict[str, int] = field(factory=lambda: dict.fromkeys(CAUSES, 0))
 
     def add(self, stall: Stall) -> None:
+        """Record a stall."""
         self.newest.append(stall)
         self.total_ms[stall.cause] += stall.ms
 
@@ -61,27 +65,27 @@ _of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Stalls] = WeakKeyDiction
 
 
 def get_loop_stalls() -> Stalls:
-    """The stalls of the running event loop, which several hosts may share."""
+    """Return the stalls of the running event loop, which several hosts may share."""
     return _of_loops.setdefault(asyncio.get_running_loop(), Stalls())
 
 
 def list_recent_stalls(now_ms: int) -> list[Stall]:
-    """The running event loop's stalls within STALLS_KEPT_MS, the oldest first."""
+    """Return the running event loop's stalls from the last STALLS_KEPT_MS, oldest first."""
     return [each for each in get_loop_stalls().newest if 0 <= now_ms - each.ended_ms < STALLS_KEPT_MS]
 
 
 class StallDetector:
-    """Notices stalls outside of turns by a timer of the host, and tells their causes apart by the processor time."""
+    """Detects stalls outside turns from late timers, and classifies them by CPU time."""
 
     def __init__(self, system: System) -> None:
         self._system = system
         self._fired_ms: int | None = None
         self._used_ms = 0.0
         self._usual_share = 0.0
-        """Of a processor, between the last two timers that were on time."""
+        """CPU utilization during the last interval whose timer fired on time."""
 
     def record_tick(self, due_ms: int, host: str) -> None:
-        """Log and remember a stall if the timer fired BLOCKED_MS late or later, and no turn was the cause."""
+        """Record a stall if the timer fired at least BLOCKED_MS late and no turn caused it."""
         now_ms, total_ms = self._system.clock.now_ms(), 1000 * self._system.cpu_s()
         before_ms, used_ms = self._fired_ms, total_ms - self._used_ms
         self._fired_ms, self._used_ms = now_ms, total_ms
@@ -98,7 +102,7 @@ class StallDetector:
         cause = "computing" if used_ms >= COMPUTING_SHARE * late_ms else "paused"
         stalls.add(Stall(now_ms, late_ms, cause, cpu_ms=round(used_ms)))
         log.warning(
-            "the event loop stood still",
+            "the event loop stalled",
             host=host,
             at_least_seconds=round(late_ms / 1000, 1),  # the stall may have begun before the timer was due
             cpu_seconds=round(used_ms / 1000, 1),
@@ -117,9 +121,19 @@ def monitor_stalls(
     waits: Callable[[Turn], None],
     ran: Callable[[Turn, int, bool], None],
 ) -> Generator[Any, Any, None]:
-    """Await `work` of a turn, and log it if it runs for BLOCKED_MS or longer between two waits. Calls `waits` each time
-    that the work begins to wait for something. `now_ms`: the present time, by `clock`. Calls `ran` with the
-    milliseconds of each step that took any, and whether the work had waited before."""
+    """Await a turn's work, and log any step that holds the event loop for BLOCKED_MS or longer.
+
+    Args:
+        work: The awaitable to drive.
+        turn: The turn that it belongs to.
+        now_ms: The current time on `clock`.
+        clock: Times each step.
+        waits: Called whenever the work suspends.
+        ran: Called with each step's duration in milliseconds, if nonzero, and whether the work had suspended before.
+
+    Yields:
+        The futures that `work` waits for.
+    """
     steps: Any = work.__await__()
     thrown: BaseException | None = None
     resumed = False
@@ -136,13 +150,13 @@ def monitor_stalls(
             if turn.stepped_ms - now_ms >= BLOCKED_MS:
                 method = f"{turn.key.actor_type}.{turn.method}"
                 get_loop_stalls().add(Stall(turn.stepped_ms, turn.stepped_ms - now_ms, "turn", method))
-                text = "a turn held the event loop, so that its host did nothing else (asyncio.to_thread avoids that)"
+                text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
                 log.warning(text, turn=turn.name, ms=turn.stepped_ms - now_ms)
         if waits_for is _ENDED:
             return
         waits(turn)
         try:
             thrown = yield waits_for  # asyncio sends None
-        except BaseException as error:  # noqa: BLE001  # also a cancellation goes on into the work
+        except BaseException as error:  # noqa: BLE001  # forward everything, including cancellation
             thrown = error
         now_ms, resumed = clock.now_ms(), True

@@ -1,4 +1,4 @@
-"""The time of day for reminders: the wall clock, without jumps that last only for a moment."""
+"""A wall clock for reminders that ignores transient jumps."""
 
 from __future__ import annotations
 
@@ -13,33 +13,34 @@ from callboard.system import Clock
 log = get_logger(__name__)
 
 STEP_MS = 2_000
-"""A host follows smaller changes of its wall clock at once."""
+"""Wall clock adjustments up to this size take effect immediately."""
 DOUBT_MS = 300_000
-"""The longest time for which a host ignores a jump of its wall clock."""
+"""The longest that a wall clock jump is ignored."""
 CLOCK_CHECK_MS = 5_000
-"""The longest time between two looks at the wall clock while something waits for it."""
+"""The maximum interval between wall clock checks while waiting for a due time."""
 
 
 @define(eq=False)
 class SteadyClock:
-    """Counts on from the former time when the wall clock jumps, until the new time has lasted for DOUBT_MS, or for as
-    long as the former time had: a host may have started with a wrong clock. Then it calls `jumped`.
+    """A wall clock that follows a jump only after it has persisted, and then calls `jumped`.
 
-    A host that followed each jump would deliver next week's reminders while a time server says "next year".
+    A jump is accepted after DOUBT_MS. It is accepted sooner once it has lasted as long as the previous setting, since
+    the host may have started with a wrong clock. Following every jump would deliver next week's reminders whenever a
+    time server briefly reported next year.
     """
 
     clock: Clock
     jumped: Callable[[], None]
     _offset_ms: int | None = field(init=False, default=None)
-    """The time of day less the monotonic time."""
+    """Wall time minus monotonic time."""
     _since_ms: int = field(init=False, default=0)
-    """The monotonic time at which the wall clock began to have this offset."""
+    """The monotonic time at which this offset first appeared."""
     _doubted: tuple[int, int] | None = field(init=False, default=None)
-    """Another offset that the wall clock has now, and since when."""
+    """An offset that is not accepted yet, and when it first appeared."""
     _check: asyncio.TimerHandle | None = field(init=False, default=None)
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970."""
+        """Return the Unix time in milliseconds."""
         now_ms = self.clock.now_ms()
         offset_ms = self.clock.wall_ms() - now_ms
         if self._offset_ms is None:
@@ -49,7 +50,7 @@ class SteadyClock:
         elif self._doubted is None or abs(offset_ms - self._doubted[0]) > STEP_MS:
             self._doubted = offset_ms, now_ms
             ahead_s = round((offset_ms - self._offset_ms) / 1000)
-            log.warning("the clock has jumped: reminders follow it only if it stays so", ahead_s=ahead_s)
+            log.warning("the clock has jumped: reminders follow it only if it persists", ahead_s=ahead_s)
             self._schedule_check()
         return now_ms + self._offset_ms
 
@@ -65,11 +66,11 @@ class SteadyClock:
         if self.clock.now_ms() - doubted_ms < min(DOUBT_MS, doubted_ms - self._since_ms):
             self._schedule_check()
             return
-        log.warning("the clock has stayed as it was set: reminders follow it now")
+        log.warning("the clock jump has persisted: reminders follow it now")
         self._offset_ms, self._since_ms, self._doubted = offset_ms, doubted_ms, None
         self.jumped()
 
     def close(self) -> None:
-        """Stop looking at a clock that has jumped."""
+        """Cancel the pending check."""
         if self._check is not None:
             self._check.cancel()

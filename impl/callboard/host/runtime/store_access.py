@@ -44,14 +44,18 @@ class StoreAccess:
         self._executor = executor
         self._commits = commits
         self._rejected_generation: int | None = None
-        """The generation whose fences the store refuses, because another cluster has taken the store."""
+        """The generation whose tokens are rejected because another cluster has taken over the store."""
 
     def get_checked_store(self, activation: Activation) -> StateStore:
-        """Return the store, for one access now. Raises OutcomeUnknownError if the gate is shut, StoreError if the
-        activation has ended or the actor has deleted its state."""
+        """Return the store for one immediate operation, after checking the lease.
+
+        Raises:
+            GrantLostError: The grant or lease is no longer valid.
+            StoreError: The activation has ended or diverged from the store, or the actor was deleted.
+        """
         self._admission.check_lease(activation, self._clock.now_ms())
         if activation.closed.is_set():
-            raise StoreError(f"{activation.key}: this activation has ended, so that its tasks cannot use the store")
+            raise StoreError(f"{activation.key}: this activation has ended, so its tasks cannot use the store")
         if activation.outdated:
             text = "a turn or the transaction of its reminder may have failed, and its changes cannot be undone"
             raise StoreError(f"{activation.key}: {text}: only its next activation can store anything")
@@ -60,10 +64,12 @@ class StoreAccess:
         return self._store
 
     async def run(self, activation: Activation, access: Awaitable[Result]) -> Result:
-        """Await a store operation and return its result. If it fails, memory and store may differ from then on.
+        """Await a store operation, and handle failures that may leave memory and store inconsistent.
 
-        Only a plain StoreError (a key or value beyond a limit) says that nothing has changed. An access that was
-        cancelled may still be carried out.
+        Only a plain StoreError (an exceeded limit) is harmless. A cancelled operation may still be applied.
+
+        Returns:
+            The operation's result.
         """
         try:
             return await access
@@ -85,8 +91,11 @@ class StoreAccess:
             self._commits.end_access(ticket, *access)
 
     def _handle_failure(self, activation: Activation, error: BaseException) -> None:
-        """An access to the store failed: end the activation after its turn, as its memory may differ from the store. If
-        only the store's answer is missing, a persistent attribute stays: the next turn resolves the doubt."""
+        """Record a failed store operation, and end the activation after its turn because its memory may be stale.
+
+        An actor with a persistent attribute stays active if only the response was lost; its next turn resolves the
+        outcome.
+        """
         if isinstance(error, StaleFenceError):
             self._stats.stale_rejected += 1
         if isinstance(error, StoreTakenError) and self._rejected_generation is None:

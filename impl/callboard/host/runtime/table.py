@@ -60,8 +60,8 @@ class ActivationTable:
         self._on_idle = on_idle
         self._on_removed = on_removed
         self._variables = copy_context()
-        """The context variables (`contextvars`) of the program that started the host. Turns begin with these, and not
-        with those of the caller, which may be in another process."""
+        """The context variables of the task that started the host. Turns inherit these rather than the caller's, since
+        the caller may be in another process."""
         self._activations: OrderedDict[tuple[str, str], Activation] = OrderedDict()
         """Least recently used first."""
         self._evicted: set[Activation] = set()
@@ -70,7 +70,7 @@ class ActivationTable:
         self._dropped: dict[HeldGrant, DeactivationReason] = {}
         """Ended grants whose idle activations await removal. Lookups never return these."""
         self._late_writers: dict[ActorKey, None] = {}
-        """Actors whose last activation ended with a save that may still arrive: the newest `activations_max`."""
+        """Up to `activations_max` actors whose last activation ended with a save that may still arrive."""
         self._by_slot: dict[tuple[str, int], dict[HeldGrant, dict[Activation, None]]] = {}
         self.is_closed = False
         self._idle_check: asyncio.TimerHandle | None = None
@@ -122,12 +122,12 @@ class ActivationTable:
         return found
 
     def get_or_create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
-        """The actor's activation under this right, made if there is none. It may be about to end."""
+        """Return the actor's activation under this grant, creating it if necessary. It may be about to end."""
         activation = self.get(kind.name, actor_id)
         if activation is None:
             return self._create(kind, actor_id, slot, grant)
         if activation.grant is not grant:
-            raise NotOwnerError(f"{activation.name} has moved away and back, and still ends its last turn")
+            raise NotOwnerError(f"{activation.name} has moved away and back, and is still finishing its last turn")
         return activation
 
     def _create(self, kind: ActorType, actor_id: str, slot: int, grant: HeldGrant) -> Activation:
@@ -233,7 +233,7 @@ class ActivationTable:
         activation.break_cycles()
 
     def _schedule_idle_check(self, in_ms: float) -> None:
-        """Plan to look for idle activations in `in_ms`, unless an earlier look is planned."""
+        """Schedule an idle sweep in `in_ms`, unless an earlier one is scheduled."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + max(in_ms, self._limits.idle_check_ms) / 1000
         if self.is_closed or (self._idle_check is not None and self._idle_check.when() <= due_s):
@@ -255,7 +255,7 @@ class ActivationTable:
                 due_ms = min(due_ms, activation.last_used_ms + timeout_ms)
             elif activation.running is None and not activation.beside:
                 self._on_idle(activation)
-            else:  # a long turn or stream, which must not cause a look through all activations every few seconds
+            else:  # a long turn or stream, which must not cause a full sweep every few seconds
                 due_ms = min(due_ms, began_ms + timeout_ms)
             yield activation
         self._idle_check = None

@@ -29,7 +29,7 @@ With iterations shorter than that interval, gRPC's thread can wait for seconds, 
 GIL_HANDOFF_S = 20e-6
 """A real sleep after each slice, for iterations that are even shorter than `SWITCH_INTERVAL_S`."""
 STORE_QUEUE_MS = 500
-"""The most work that calls queue in the store, unless a quarter of their timeout is less."""
+"""The maximum backlog that calls may build up in the store, capped at a quarter of their timeout."""
 ACCESSES_MIN = 2
 ACCESSES_INITIAL = 64
 """The concurrency limit until the store has been measured."""

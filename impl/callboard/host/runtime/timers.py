@@ -1,4 +1,4 @@
-"""Timers of actors: kept in memory, fired as turns of their own, gone with the activation."""
+"""In-memory actor timers, which fire as turns and end with the activation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from callboard.host.runtime.activation import Activation, Timer
 log = get_logger(__name__)
 
 AGAIN_MS = 200
-"""A timer without a period waits so long for its next attempt, if its turn could not begin."""
+"""Retry delay for a one-shot timer whose turn could not start."""
 
 
 @define(eq=False)
@@ -45,10 +45,10 @@ class _TimerUndo:
 
 @define(eq=False)
 class Timers:
-    """Starts timers. `run_internal_turn`: see `TurnExecutor`. `per_actor_max`: the most timers of one actor.
+    """Starts and cancels actor timers.
 
-    A periodic timer starts anew when its turn is over, so that its turns never pile up. If no turn may begin when the
-    timer fires (the lease is nearly over), that turn is left out; a timer without a period tries again after AGAIN_MS.
+    A periodic timer is rearmed after its turn ends, so its turns never pile up. If a turn cannot start because the
+    lease is about to expire, a periodic timer skips it and a one-shot timer retries after AGAIN_MS.
     """
 
     run_internal_turn: Callable[[Activation, str, Callable[[], Awaitable[None]]], Awaitable[None]]
@@ -58,13 +58,14 @@ class Timers:
     def start(
         self, activation: Activation, name: str, callback: Callable[[], Any], due_ms: int, period_ms: int | None
     ) -> None:
+        """Implement `ActorContext.start_timer`."""
         problem = find_number_problem("due_ms", due_ms, 0) or (
             period_ms is not None and find_number_problem("period_ms", period_ms, 1)
         )
         if problem:
             raise ValueError(f"timer {name!r} of {activation.key}: {problem}")
         if not callable(callback):
-            raise TypeError(f"timer {name!r} of {activation.key}: {callback!r:.80} is no function")
+            raise TypeError(f"timer {name!r} of {activation.key}: {callback!r:.80} is not callable")
         if activation.closing is not None:
             return
         if name not in activation.timers and len(activation.timers) >= self.per_actor_max:
@@ -74,7 +75,7 @@ class Timers:
         self._arm(activation, name, timer, due_ms / 1000)
 
     def cancel(self, activation: Activation, name: str) -> None:
-        """Cancel the timer of this name, if there is one."""
+        """Cancel the named timer, if it exists."""
         self._replace(activation, name, None)
 
     def _replace(self, activation: Activation, name: str, timer: Timer | None) -> None:
@@ -128,7 +129,7 @@ class Timers:
                 self._arm(activation, name, timer, again_ms / 1000)
 
     async def close(self) -> None:
-        """Cancel the turns that timers have begun."""
+        """Cancel all timer turns in progress."""
         for task in self._firing:
             task.cancel()
         await asyncio.gather(*self._firing, return_exceptions=True)

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from attrs import evolve
+from typing_extensions import override
 
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.forwarding import set_field_sources
@@ -23,7 +24,7 @@ from callboard.host.actor.scope import Scope, check_scope, enter_scope
 from callboard.host.actor.state import MARK, StateError
 from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import OutcomeUnknownError, StoreError, StoreUnavailableError, VersionConflictError
-from callboard.host.runtime.activation import Activation, Delivery
+from callboard.host.runtime.activation import Activation, Delivery, Transaction
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.store_access import StoreAccess
@@ -44,8 +45,8 @@ TURN_WAIT_MS = 10_000
 """How long a background task's `save_state` waits for the running turn, which may itself be waiting for the task."""
 
 
-class ActivationTransaction:
-    """Implements `Transaction` for one activation. `in_doubt`: a commit of the previous activation may still arrive."""
+class ActivationTransaction(Transaction):
+    """Implements `Transaction`. Set `in_doubt` if a commit from the previous activation may still arrive."""
 
     def __init__(
         self,
@@ -82,20 +83,24 @@ class ActivationTransaction:
         self.rollbacks = 0
 
     @property
+    @override
     def in_doubt(self) -> bool:
         # Without a fence, another host may have raised the version. `StoreAccess` ends such an activation instead.
         return (self._unconfirmed is not None or self._inherited_doubt) and self._activation.grant.fence > 0
 
     @property
+    @override
     def is_stale(self) -> bool:
         return self._rolled_back or self._inherited_doubt
 
     @property
+    @override
     def is_settled(self) -> bool:
         return self._unconfirmed is None and not self.is_stale
 
     # -- turns
 
+    @override
     async def run(self, turn: Turn, body: Callable[[], Awaitable[None]]) -> None:
         activation, scope = self._activation, Scope(self._activation.key)
         attribute = activation.attribute
@@ -132,8 +137,10 @@ class ActivationTransaction:
         enter_scope(None)
 
     def _ends_without_store(self, scope: Scope) -> bool:
-        """Whether `on_deactivate` changed nothing in an activation that has lost its store access. Committing would
-        only blame the actor for a failure that is already logged."""
+        """Return whether `on_deactivate` changed nothing in an activation that has lost its store access.
+
+        Committing would only blame the actor for a failure that is already logged.
+        """
         activation, attribute = self._activation, self._activation.attribute
         if not (activation.deactivates and activation.outdated):
             return False
@@ -163,15 +170,18 @@ class ActivationTransaction:
                 self.abandon()
                 raise
 
+    @override
     def detach(self) -> None:
         self._activation = weakref.proxy(self._activation)  # every caller holds the activation itself
 
+    @override
     def abandon(self) -> None:
         self._activation.outdated = True
         self._executor.begin_closing(self._activation, DeactivationReason.STORE)
 
     # -- batches
 
+    @override
     async def run_batch(self, turn: Turn, run_turns: Callable[[], None]) -> None:
         attribute = self._activation.attribute
         assert attribute is not None, "checked at registration"
@@ -209,6 +219,7 @@ class ActivationTransaction:
 
     # -- pending changes
 
+    @override
     def has_changes(self) -> bool:
         scope, attribute = check_scope(self._activation.key), self._activation.attribute
         if self._activation.deleted:
@@ -217,6 +228,7 @@ class ActivationTransaction:
             return True
         return attribute is not None and (self.in_doubt or attribute.has_changed())
 
+    @override
     def get_reminder_changes(self, scope: Scope | None) -> dict[str, ReminderChange]:
         changes = {name: change for name, (change, _) in self._pending.items()}
         delivery = self._activation.delivery
@@ -228,6 +240,7 @@ class ActivationTransaction:
                 changes.setdefault(delivery.completion.name, delivery.completion)
         return changes
 
+    @override
     async def change_reminder(self, change: ReminderChange) -> None:
         await self._leave_batch()
         scope, delivery = self._check_writable(), self._activation.delivery
@@ -278,6 +291,7 @@ class ActivationTransaction:
 
     # -- loads and commits
 
+    @override
     async def load(self) -> bytes | None:
         activation = self._activation
         async with self._lock:
@@ -297,13 +311,14 @@ class ActivationTransaction:
         """Commit raw state, together with the calling turn's reminder changes."""
         scope, key = self._check_writable(), self._activation.key
         if not isinstance(value, bytes):
-            raise StoreError(f"state of {key} is of type {type(value).__name__}: stores keep bytes")
+            raise StoreError(f"state of {key} is of type {type(value).__name__}, not bytes")
         if self._activation.deactivates and self._save_failed:
             raise StoreError(
                 f"{key}: the last access to its state failed: on_deactivate must not replace what is stored"
             )
         await self._commit(scope, value=value, only=() if scope is None else None)
 
+    @override
     async def commit(self) -> None:
         await self._leave_batch()
         scope, rollbacks = check_scope(self._activation.key), self.rollbacks
@@ -407,6 +422,7 @@ class ActivationTransaction:
 
     # -- commits in doubt
 
+    @override
     async def synchronize(self) -> None:
         async with self._lock:
             await self._synchronize()
@@ -448,7 +464,7 @@ class ActivationTransaction:
                     return Stored(stored.value, version), True
         return stored, False
 
-    # -- commits in a transaction of the application
+    # -- commits in an application's own transaction
 
     def begin_finish(self, delivery: Delivery) -> Finish:
         """Return what `finish` must write. The application may commit it at any time until `resolve_finish`."""
@@ -470,6 +486,7 @@ class ActivationTransaction:
         delivery.resolved.clear()
         return delivery.offers[-1]
 
+    @override
     async def resolve_finish(self, delivery: Delivery) -> None:
         activation = self._activation
         async with self._lock:

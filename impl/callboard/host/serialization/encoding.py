@@ -1,10 +1,10 @@
-"""Encodes state, arguments and results as msgpack, and decodes them by their annotations.
+"""Encodes state, arguments and results as msgpack, and decodes them according to their annotations.
 
-msgspec does most of the work. This module adds pydantic's models and types, types that are written as text (paths and
-addresses), regular expressions, and whole numbers beyond 64 bits.
+msgspec does most of the work. This module adds pydantic models and types, string-encoded types (paths and addresses),
+regular expressions, and integers beyond 64 bits.
 
-A pydantic model is encoded with its fields under their own names. Its aliases, serializers and `exclude` are ignored:
-they are for output to others. Its validators run when it is decoded.
+A pydantic model is encoded by field name. Aliases, serializers and `exclude` are ignored, because they are meant for
+external output. Validators run on decoding.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from callboard.host.serialization.type_hints import Shape, build_shape, is_model
 
 Payload = bytes | msgspec.Raw
 SIMPLE: tuple[Any, ...] = (str, int, float)
-"""Objects of subclasses of these types, such as numpy's numbers, are encoded as the text or number that they are."""
+"""Subclasses of these types, such as numpy scalars, are encoded as plain strings or numbers."""
 TEXTS = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network, Fraction, complex, ZoneInfo)
-"""Types whose values are encoded as their text."""
+"""Types whose values are encoded as strings."""
 _LARGE_NUMBER, _PATTERN = 1, 2
-"""Codes of msgpack's extension types."""
+"""msgpack extension type codes."""
 _ENCODED_INPUT = frozenset({"Json", "EncodedStr", "EncodedBytes"})
-"""With these marks of pydantic a field takes JSON or base64, and keeps what that stands for."""
+"""pydantic markers for fields that accept JSON or base64 and hold the decoded value."""
 
 
 def encode(value: Any) -> bytes:
-    """Encode a state. Raises an exception if the value, or a part of it, cannot be encoded."""
+    """Encode actor state, or raise if any part of it is unsupported."""
     try:
         return _encode(value)
     except OverflowError:
@@ -47,8 +47,14 @@ def encode(value: Any) -> bytes:
 
 
 def encode_message(value: Any) -> bytes:
-    """Encode arguments or a result. Unlike `encode`, this keeps optional fields of pydantic models unset, so that a
-    method can apply `model_dump(exclude_unset=True)` to a partial update."""
+    """Encode arguments or a result.
+
+    Unlike `encode`, this leaves optional pydantic fields unset, so that a method can apply a partial update with
+    `model_dump(exclude_unset=True)`.
+
+    Returns:
+        The msgpack bytes.
+    """
     try:
         return _encode_message(value)
     except OverflowError:
@@ -56,9 +62,10 @@ def encode_message(value: Any) -> bytes:
 
 
 def make_decoder(shape: Shape) -> Callable[[Payload], Any]:
-    """Return a function that decodes values of an annotation, and raises an exception if a payload does not fit.
+    """Return a validating decoder for an annotation.
 
-    Raises TypeError if the annotation cannot be decoded: a union whose members look alike, for instance.
+    Raises:
+        TypeError: The annotation cannot be decoded, for example because it is an ambiguous union.
     """
     if needs_pydantic(shape):
         return lambda payload: _validate(shape.annotation, decode_plain(payload))
@@ -81,8 +88,11 @@ def make_shallow_decoder(annotation: Any) -> Callable[[Payload], Any]:
 
 
 def needs_pydantic(shape: Shape) -> bool:
-    """Whether pydantic decodes the whole annotation, because msgspec cannot, as with a union of models or
-    `AwareDatetime`, or would ignore a rule of pydantic."""
+    """Return whether pydantic must decode the whole annotation.
+
+    This is the case if msgspec would ignore a pydantic rule, or does not support the type (a union of models,
+    `AwareDatetime`).
+    """
     parts = list(shape.walk(models=False))
     own = [each.kind for each in parts if has_pydantic_schema(each.kind)]
     if all(map(is_model, own)) and not any(map(has_pydantic_rules, parts)):
@@ -93,19 +103,19 @@ def needs_pydantic(shape: Shape) -> bool:
             return False
     try:
         get_adapter(shape.annotation)
-    except Exception:  # noqa: BLE001  # the annotation has a class of attrs or msgspec, too
+    except Exception:  # noqa: BLE001  # the annotation also contains an attrs or msgspec class
         return False
     return True
 
 
 def has_pydantic_rules(shape: Shape) -> bool:
-    """Whether an annotation that is no model has constraints, validators or defaults that only pydantic applies."""
+    """Return whether a non-model annotation has constraints, validators or defaults that only pydantic applies."""
     is_dataclass = hasattr(shape.kind, "__pydantic_validator__") and not is_model(shape.kind)
     return is_dataclass or ("pydantic" in sys.modules and any(map(_is_rule, shape.metadata)))
 
 
 def _is_rule(mark: Any) -> bool:
-    """Whether pydantic checks values by this argument of `Annotated`."""
+    """Return whether pydantic uses this `Annotated` argument for validation."""
     kind = type(mark)
     if kind.__name__ == "FieldInfo":
         return any(map(_is_rule, mark.metadata))
@@ -116,15 +126,15 @@ def _is_rule(mark: Any) -> bool:
 
 
 def has_pydantic_schema(kind: Any) -> bool:
-    """Whether a class tells pydantic how its values are made."""
+    """Return whether a class defines a pydantic core schema."""
     return hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules
 
 
 def get_adapter(annotation: Any) -> Any:
-    """Pydantic's `TypeAdapter`. Only annotations of pydantic need one, so the application has imported pydantic."""
+    """Return a pydantic `TypeAdapter`. The application must already have imported pydantic."""
     try:
         return _create_adapter(annotation)
-    except TypeError:  # metadata without a hash
+    except TypeError:  # unhashable metadata
         return _create_adapter.__wrapped__(annotation)
 
 
@@ -134,32 +144,32 @@ def _create_adapter(annotation: Any) -> Any:
 
 
 def format_error(name: str, error: BaseException | str) -> str:
-    """The error's text, with `name` in place of the `$` by which msgspec calls the whole value."""
+    """Return the error message with `name` in place of msgspec's `$` root placeholder."""
     return str(error).replace("`$", f"`{name}")
 
 
 def _validate(annotation: Any, plain: Any) -> Any:
-    """Have pydantic make a value. It is not `strict`, because times and decimal numbers arrive as text."""
+    """Build a value with pydantic, in lax mode because times and decimals arrive as strings."""
     validator = annotation.__pydantic_validator__ if is_model(annotation) else get_adapter(annotation)
     try:
         return validator.validate_python(plain, strict=False, by_alias=False, by_name=True)
-    except sys.modules["pydantic"].ValidationError as error:  # whose own text has many lines, and secrets
+    except sys.modules["pydantic"].ValidationError as error:  # its own message is long and may contain secrets
         first = error.errors()[0]
         raise ValueError(f"{'.'.join(map(str, (error.title, *first['loc'])))}: {first['msg']}") from None
 
 
 def _make_object(annotation: Any, plain: Any) -> Any:
-    """Make a value of a type that msgspec does not know."""
+    """Build a value of a type that msgspec does not support."""
     kind = get_origin(annotation) or annotation
     if has_pydantic_schema(kind):
         return _validate(annotation, plain)
     if not isinstance(plain, kind) and is_subclass(kind, TEXTS + SIMPLE):
         return kind(plain)
-    return plain  # msgspec refuses a value of another type
+    return plain  # msgspec rejects it if the type is wrong
 
 
 def _to_plain(value: Any) -> Any:
-    """What msgspec can encode in place of a value that it cannot."""
+    """Convert an unsupported value to one that msgspec can encode."""
     return _make_converter(value.__class__)(value)
 
 
@@ -177,7 +187,7 @@ def _to_plain_in_message(value: Any) -> Any:
 
 @cache
 def _make_converter(kind: Any) -> Callable[[Any], Any]:
-    """The function that `_to_plain` uses for the objects of a class. A large state has thousands of one class."""
+    """Return the `_to_plain` converter for a class. Cached, since a state may hold thousands of instances."""
     if is_model(kind):
         return _make_field_getter(kind)
     if kind is re.Pattern:
@@ -199,7 +209,7 @@ def _make_converter(kind: Any) -> Callable[[Any], Any]:
 
 
 def _make_field_getter(model: Any) -> Callable[[Any], Any]:
-    """The function that returns the fields of an object of a pydantic model."""
+    """Return a function that extracts the fields of a pydantic model instance."""
     parts = build_shape(model).parts
     dumps = {
         name: partial(get_adapter(part.annotation).dump_python, round_trip=True, by_alias=False, warnings=False)
@@ -229,7 +239,7 @@ def _reject(value: Any) -> Any:
 
 
 def _encode_large_integers(value: Any, hook: Callable[[Any], Any]) -> bytes:
-    """Encode a value that has whole numbers beyond the 64 bits of msgpack."""
+    """Encode a value that contains integers beyond msgpack's 64 bits."""
 
     def extended(part: Any) -> Any:
         if isinstance(part, int) and not -(2**63) <= part < 2**64:
@@ -244,7 +254,7 @@ def _encode_large_integers(value: Any, hook: Callable[[Any], Any]) -> bytes:
 
 
 class _Key:
-    """Stands for a key of a dict whose encoding has no hash."""
+    """Wraps a dict key whose encoded form is unhashable."""
 
     def __init__(self, plain: Any) -> None:
         self.plain = plain
@@ -261,4 +271,4 @@ def _decode_extension(code: int, content: memoryview) -> Any:
 _encode = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 _encode_message = msgspec.msgpack.Encoder(enc_hook=_to_plain_in_message).encode
 decode_plain = msgspec.msgpack.Decoder(ext_hook=_decode_extension).decode
-"""Decodes a value without an annotation: as dicts, lists, texts and numbers."""
+"""Decodes a value without an annotation, into dicts, lists, strings and numbers."""

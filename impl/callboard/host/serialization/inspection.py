@@ -29,9 +29,12 @@ def find_stray_attribute(value: Any, shape: Shape) -> str | None:
 
 
 def pin_defaults(value: Any, shape: Shape) -> bool:
-    """Copy class-level defaults into the dataclass instances that rely on them. Return whether there were any.
+    """Copy class-level defaults into the dataclass instances that rely on them.
 
     msgspec leaves a missing field to the class attribute when it decodes, and then omits it when it encodes.
+
+    Returns:
+        Whether anything was copied.
     """
     pinned = False
     for _, kind, objects in _collect([value], shape, _has_class_defaults, ""):

@@ -1,7 +1,7 @@
-"""Refuses a value that would not come back equal after it has been stored or sent, and names the field.
+"""Rejects values that would not survive a serialization round trip, and names the offending field.
 
-`type_checks` refuses annotations for which that can be foreseen. What remains depends on the value: what stands for
-`Any`, objects of subclasses, and what validators do. Of a state, only the parts that have changed are checked.
+`type_checks` rejects annotations for which this is predictable. The remaining cases depend on the value: `Any`,
+subclass instances and validators. For actor state, only the changed parts are checked.
 """
 
 from __future__ import annotations
@@ -51,9 +51,15 @@ _ITEMS = (*_ORDERED, AbstractSet)
 
 
 class Codec:
-    """Decodes and checks the values of one annotation. `stored`: they are a state, and no arguments or results.
+    """Encodes, decodes and checks the values of one annotation.
 
-    Raises TypeError or NameError for an annotation that cannot be decoded.
+    Args:
+        annotation: The type annotation.
+        stored: Whether the values are actor state, as opposed to arguments or results.
+
+    Raises:
+        TypeError: The annotation cannot be decoded.
+        NameError: It refers to an undefined name.
     """
 
     def __init__(self, annotation: Any, *, stored: bool = False) -> None:
@@ -66,26 +72,32 @@ class Codec:
         self.needs_check = self.has_objects or any(
             kind in (Any, time, datetime) or has_pydantic_schema(kind) for kind in self.shape.kinds
         )
-        """Whether a value that fits the annotation may still come back as another one."""
+        """Whether a value that matches the annotation may still change in a round trip."""
 
     def check(self, value: Any, payload: bytes | None = None) -> None:
-        """Raises an exception if the value, whose encoding is `payload`, would not come back equal. The text calls the
-        value `$`."""
+        """Check that a value survives a round trip, reusing its encoding `payload` if given.
+
+        Raises:
+            TypeError: The decoded value differs. The message refers to the root as `$`.
+        """
         back = self.decode(self.encode(value) if payload is None else payload)
         problem = find_difference(value, back, self.shape, stored=self.stored)
         if problem is not None:
             raise TypeError(f"`${problem}")
 
     def check_change(self, value: Any, payload: Payload, former: Payload) -> None:
-        """`check` for the parts of a value whose encoding differs from `former`, which has passed the check."""
+        """Check only the parts of a value whose encoding differs from the already validated `former`."""
         self.check(_extract_changes(value, self.shape, payload, former))
 
 
 def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
-    """Say where and how `back` differs from `value`: the path, a backtick, and the rest of a sentence. None if nowhere.
+    """Compare `value` with its decoded copy `back`.
 
-    An argument or a result may arrive as the type that its annotation names, a tuple as a list for instance. A state
-    must keep its types, because the actor goes on with the value itself until it moves.
+    An argument or result may be converted to its annotated type, such as a tuple to a list. State must keep its exact
+    types, because the actor uses the original value until it moves.
+
+    Returns:
+        The path of the difference, a backtick and an explanation; or None if there is no difference.
     """
     named, shape, kind = shape.find_member(value), shape.find_member(back), type(value)
     if _loses_zone(value, back):
@@ -116,7 +128,7 @@ def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str
 
 
 def _find_undeclared_key(value: Mapping[Any, Any], back: Any, shape: Shape, names: dict[str, str]) -> str | None:
-    """`find_difference` for a dict that was passed in place of an object."""
+    """Run `find_difference` for a dict that was passed in place of an object."""
     if getattr(back, "__pydantic_root_model__", False):
         return find_difference(value, back.root, shape.get_part("root"), stored=False)
     attributes = {key: name for name, key in names.items()}
@@ -140,7 +152,7 @@ def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool
     elif isinstance(value, Mapping):
         if lost := [key for key in value if key not in back]:
             if shape.has_fields:
-                return f".{lost[0]}` would be lost: the class that the annotation names has no such field"
+                return f".{lost[0]}` would be lost: the annotated class has no such field"
             if stored or shape.parts.get(0, ANY).kind is Any or len(value) != len(back):
                 return f"` has the key {lost[0]!r:.60}, which would not come back equal"
         parts = [(key, part, back[key]) for key, part in value.items() if key in back]
@@ -160,7 +172,7 @@ def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool
 
 
 def _loses_factory(value: Any, back: Any) -> bool:
-    """Whether a defaultdict would give another value for a missing key. Pydantic takes the factory from the type."""
+    """Return whether a defaultdict's default would change. pydantic infers the factory from the type."""
     if not isinstance(value, defaultdict) or value.default_factory in (None, back.default_factory):
         return False
     made = [each.default_factory() for each in (value, back) if each.default_factory]
@@ -175,23 +187,25 @@ def _loses_zone(value: Any, back: Any) -> bool:
 
 
 def _is_same_plain(value: Any, back: Any) -> bool:
-    """Whether two values are the same and have only Python's basic types: quick also for a megabyte of JSON."""
+    """Return whether two values are identical and use only built-in types. Fast even for a megabyte of JSON."""
     try:
-        return marshal.dumps(value, 2) == marshal.dumps(back, 2)  # version 2 does not note which parts are one object
+        return marshal.dumps(value, 2) == marshal.dumps(back, 2)  # version 2 ignores object identity
     except ValueError:  # another type, or a subclass
         return False
 
 
 def _get_class(value: Any) -> Any:
-    """The class of a value. Pydantic makes a class for each `Page[int]`, whose objects are equal to those of `Page`."""
+    """Return a value's class, treating a parameterized pydantic model such as `Page[int]` as `Page`."""
     return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
 
 
 @cache
 def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
-    """Whether `==` notices each change of a value with parts of these kinds. It does not if the value may have any type
-    (a StrEnum is equal to its text), in a state's dicts (a defaultdict is equal to a dict),
-    and if a class compares only some fields, as by an id."""
+    """Return whether `==` detects every round-trip change in a value made of these types.
+
+    It does not for `Any` (a StrEnum equals its string), for dicts in state (a defaultdict equals a dict), or for
+    classes that compare only some fields.
+    """
     if Any in kinds or (stored and not kinds.isdisjoint((dict, Mapping, deque, defaultdict))):
         return False
     classes = [kind for kind in kinds if isinstance(kind, type) and get_attributes(kind) is not None]
@@ -202,7 +216,7 @@ def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
 
 
 def _has_own_equality(kind: type) -> bool:
-    """Whether the application has written the `__eq__` of a class, or has left a field out of a generated one."""
+    """Return whether a class has a custom `__eq__`, or excludes a field from a generated one."""
     if dataclasses.is_dataclass(kind) and not all(each.compare for each in dataclasses.fields(kind)):
         return True
     if attrs.has(kind) and not all(each.eq for each in attrs.fields(kind)):
@@ -216,7 +230,7 @@ def _is_equal(value: Any, back: Any) -> bool:
     if isinstance(value, float | Decimal | complex) and repr(value) == repr(back):  # nan is not equal to itself
         return True
     if isinstance(value, datetime) and isinstance(back, datetime) and value.tzinfo and back.tzinfo:
-        return not value - back  # `==` is false for each time in the hour that a zone repeats
+        return not value - back  # `==` is always false during the hour that daylight saving repeats
     try:
         return bool(value == back)
     except (ArithmeticError, ValueError):
@@ -226,7 +240,7 @@ def _is_equal(value: Any, back: Any) -> bool:
 def _describe_type_mismatch(value: Any, back: Any, shape: Shape) -> str:
     own, other = get_attributes(value.__class__), get_attributes(back.__class__)
     if own is not None and other is not None and (lost := [name for name in own if name not in other]):
-        return f".{lost[0]}` would be lost: the class that the annotation names has no such field"
+        return f".{lost[0]}` would be lost: the annotated class has no such field"
     advice = ": annotate it with its type instead of Any" if shape.kind is Any else ""
     return f"` has type {type(value).__qualname__}, and would come back as {type(back).__qualname__}{advice}"
 
@@ -236,7 +250,7 @@ def _format_path_step(container: Any, key: object) -> str:
 
 
 def describe_encoding_error(value: Any, error: BaseException) -> str:
-    """The text of an error that `encode` has raised, with the path of the part that it cannot encode."""
+    """Return the message of an `encode` error, with the path of the offending part."""
     path = ""
     while not isinstance(error, RecursionError):
         names = get_attributes(value.__class__)
@@ -247,14 +261,14 @@ def describe_encoding_error(value: Any, error: BaseException) -> str:
         if failing is None or len(path) > 200:
             return f"{error} - at `${path}`" if path else str(error)
         path, value = path + _format_path_step(value, failing[0]), failing[1]
-    return "it has itself as a part, or is nested too deeply"
+    return "it contains itself or is nested too deeply"
 
 
 def can_encode(value: Any) -> bool:
-    """Whether `encode` takes the value."""
+    """Return whether `encode` accepts the value."""
     try:
         encode(value)
-    except Exception:  # noqa: BLE001  # what classes of the application raise
+    except Exception:  # noqa: BLE001  # application classes may raise anything
         return False
     return True
 
@@ -263,9 +277,9 @@ def _extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload
     """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
     outer, shape, kind, form = shape, shape.find_member(value), type(value), _read_header(payload)[0]
     if form is None or _is_constrained(outer, value) or form is not _read_header(former)[0]:
-        return value  # a constraint, such as a least length, is about the whole value
+        return value  # constraints such as a minimum length apply to the whole value
     if _count_members(outer, form) > 1:
-        return value  # what has not changed may have passed the check as a part of another member
+        return value  # unchanged parts may have been validated as a different union member
     if not shape.has_fields and (shape.kind is Any or is_subclass(kind, shape.kind)):
         if kind is list or kind is dict:
             return _extract_changed_items(value, shape, payload, former)
@@ -298,8 +312,10 @@ def has_decode_hooks(shape: Shape, value: Any) -> bool:
 
 
 def _is_constrained(shape: Shape, value: Any) -> bool:
-    """Whether `Annotated` adds something to the value's shape, or to a union around that shape. A type variable may
-    have constraints in its choices or its default."""
+    """Return whether the value's shape, or an enclosing union, has `Annotated` metadata.
+
+    Type variables count too, since their choices or default may carry constraints.
+    """
     if shape.metadata or isinstance(shape.annotation, TypeVar):
         return True
     members = shape.parts.values() if shape.kind is Union else ()
@@ -307,7 +323,7 @@ def _is_constrained(shape: Shape, value: Any) -> bool:
 
 
 def _count_members(shape: Shape, form: type) -> int:
-    """How many members of a union may be encoded as a `list`, or as a `dict`. At most 1 for what is no union."""
+    """Count the union members that may be encoded as `form` (list or dict). At most 1 for a non-union."""
     if shape.kind is Union:
         return sum(_count_members(each, form) for each in shape.parts.values())
     return bool(shape.parts) and shape.kind is not (dict if form is list else list)
@@ -342,7 +358,7 @@ def _extract_changed_items(value: Any, shape: Shape, payload: Payload, former: P
 
 
 def _read_header(payload: Payload) -> tuple[type | None, int, int]:
-    """Read the first bytes of msgpack: whether it is a list or a dict, where its items begin, and their number."""
+    """Parse a msgpack header into the container type, the offset of its items, and their count."""
     view = memoryview(payload)
     if 0x80 <= view[0] <= 0x9F:
         return dict if view[0] < 0x90 else list, 1, view[0] & 0x0F
@@ -354,8 +370,11 @@ def _read_header(payload: Payload) -> tuple[type | None, int, int]:
 
 @cache
 def _has_other_constraints(kind: Any) -> bool:
-    """Whether a class may have constraints outside of its annotations. Pydantic takes them from a schema that the class
-    makes, from decorators in a dataclass or a TypedDict, and from the `metadata` or default of a dataclass's field."""
+    """Return whether a class may have constraints outside its annotations.
+
+    pydantic also takes them from custom schemas, from decorators in a dataclass or TypedDict, and from a dataclass
+    field's `metadata` or default.
+    """
     for base in resolve_type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
         own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
         if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
@@ -373,7 +392,7 @@ def _has_validators(kind: Any) -> bool:
 
 @cache
 def _checks_itself(kind: Any) -> bool:
-    """Whether code of the class runs when an object is decoded. Such code may need the complete value."""
+    """Return whether decoding runs the class's own code, which may need the complete value."""
     if is_model(kind):
         return _has_validators(kind) or bool(
             kind.__pydantic_post_init__ or (kind.__pydantic_custom_init__ and not kind.__pydantic_root_model__)

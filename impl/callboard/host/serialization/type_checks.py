@@ -1,7 +1,7 @@
-"""Checks, when a class is registered, that its values come back equal after they have been stored or sent.
+"""Checks at registration time that a class's values survive a serialization round trip.
 
-Each class in an annotation is tried with made-up values, so that its `__post_init__` and its validators run: if they
-change a value each time, it would change with each save and each move.
+Each class in an annotation is tested with sample values, which runs its `__post_init__` and validators. If those are
+not idempotent, a value would change with every save and move.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ SAMPLES: dict[Any, list[Any]] = {
     re.Pattern: [re.compile("a+")],
     msgspec.UnsetType: [],
 }
-"""Values of simple types."""
+"""Sample values for simple types."""
 INPUTS = (
     "QUJD",
     "7",
@@ -80,7 +80,7 @@ INPUTS = (
     "UTC",
     "os.getpid",
 )
-"""What validators, and types that are made of text, may accept."""
+"""Candidate inputs for validators and string-based types."""
 CONTAINERS: dict[Any, Any] = {
     **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection), list),
     **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
@@ -88,20 +88,21 @@ CONTAINERS: dict[Any, Any] = {
     tuple: tuple,
     frozenset: frozenset,
 }
-"""The class of the decoded values, by the annotation."""
+"""The concrete class that each container annotation decodes to."""
 PASSING = {
     **dict.fromkeys(("FutureDate", "FutureDatetime"), "once that time has passed: use date or datetime"),
-    "PathType": "where the files are others than at the save: use Path",
+    "PathType": "on a host with different files: use Path",
 }
-"""Types and marks of pydantic that accept a value today and refuse it later, and when that is."""
+"""pydantic types and markers that may accept a value now and reject it later, each with an explanation."""
 SAMPLES_MAX = 50
-"""How many values of a class the classes around it are tried with."""
+"""How many samples of a class are used to test the classes that contain it."""
 
 
 def build_codec(annotation: Any, *, stored: bool = False) -> Codec:
-    """Return the codec of an annotation. `stored`: for a state.
+    """Return a validated codec for an annotation. Set `stored` for actor state.
 
-    Raises TypeError, which names the class and its field, if values with this annotation may come back as others.
+    Raises:
+        TypeError: Values may not survive a round trip. The message names the class and field.
     """
     try:
         hash(annotation)
@@ -110,14 +111,14 @@ def build_codec(annotation: Any, *, stored: bool = False) -> Codec:
     return _build_codec(annotation, stored)
 
 
-@lru_cache(maxsize=1000, typed=True)  # each host, and each client, registers a class anew
+@lru_cache(maxsize=1000, typed=True)  # every host and client registers the class again
 def _build_codec(annotation: Any, stored: bool) -> Codec:
     try:
         codec = Codec(annotation, stored=stored)
     except NameError as error:
-        raise TypeError(f"{str(error).splitlines()[0]}; annotations need names of their module") from None
+        raise TypeError(f"{str(error).splitlines()[0]}; names in annotations must be defined at module level") from None
     except RecursionError:
-        raise TypeError("an alias that has itself as a part works only within a pydantic model") from None
+        raise TypeError("a recursive alias works only within a pydantic model") from None
     except (TypeError, NotImplementedError) as error:
         raise TypeError(f"{_find_undecodable_field(build_shape(annotation))}{error}") from None
     trial = _RoundTripChecker(stored)
@@ -126,7 +127,7 @@ def _build_codec(annotation: Any, stored: bool) -> Codec:
 
 
 def _find_undecodable_field(shape: Shape) -> str:
-    """Return "Class.field: " for the innermost field that msgspec refuses, whose own errors name none."""
+    """Return "Class.field: " for the innermost field that msgspec rejects, since its errors omit the field."""
     for each in reversed(list(shape.walk(models=False))):
         for name, part in each.parts.items() if each.has_fields and not is_model(each.kind) else ():
             try:
@@ -138,14 +139,14 @@ def _find_undecodable_field(shape: Shape) -> str:
 
 @attrs.define
 class _RoundTripChecker:
-    """Makes up values of the parts of one annotation, and checks them. `stored`: as a state."""
+    """Generates and checks sample values for every part of an annotation."""
 
     stored: bool
     _of_classes: dict[tuple[Shape, bool], list[Any]] = attrs.Factory(dict)
     _begun: set[Shape] = attrs.Factory(set)
 
     def check(self, codec: Codec, values: list[Any], name: str) -> None:
-        """Raises TypeError if one of the values does not come back equal."""
+        """Raise TypeError unless all values survive a round trip."""
         for value in values:
             try:
                 codec.check(value)
@@ -156,10 +157,19 @@ class _RoundTripChecker:
                 raise TypeError(f"`{name}{problem}")
 
     def generate_samples(self, shape: Shape, field: str, *, by_pydantic: bool, validated: bool = False) -> list[Any]:
-        """Make up values of an annotation. Raises TypeError for one that cannot be stored or sent.
+        """Generate sample values for an annotation.
 
-        `field`: "Class.field: " if a field has the annotation. `by_pydantic`: pydantic decodes the values.
-        `validated`: a model validates the samples before they are used; else they would break constraints unnoticed.
+        Args:
+            shape: The parsed annotation.
+            field: The "Class.field: " prefix for error messages, if the annotation belongs to a field.
+            by_pydantic: Whether pydantic decodes the values.
+            validated: Whether a model validates the samples. If not, constrained types get none.
+
+        Returns:
+            The samples.
+
+        Raises:
+            TypeError: The type cannot be serialized.
         """
         kind, inner = (
             shape.kind,
@@ -171,7 +181,7 @@ class _RoundTripChecker:
         _check_rules(shape, field, by_pydantic=by_pydantic)
         if is_subclass(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
             raise TypeError(f"{field}objects with fields cannot be keys of a dict: use a tuple or a NamedTuple")
-        if shape in self._begun:  # a class or an alias that has itself as a part
+        if shape in self._begun:  # a recursive class or alias
             return []
         self._begun.add(shape)
         if shape.has_fields:
@@ -182,7 +192,7 @@ class _RoundTripChecker:
         return found if validated or not shape.metadata else []
 
     def _generate_instances(self, shape: Shape, *, by_pydantic: bool) -> list[Any]:
-        """Make up objects of a class with fields, and check them."""
+        """Generate and check instances of a class with fields."""
         key, kind = (shape, by_pydantic), shape.kind
         if key in self._of_classes:
             return self._of_classes[key]
@@ -202,7 +212,7 @@ class _RoundTripChecker:
 
 
 def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
-    """Raises TypeError if a default is `Field(...)` or its like, which would itself become the value."""
+    """Raise TypeError if a parameter default is a field declaration such as `Field(...)`."""
     of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
     kinds: Any = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
     for name, parameter in signature.parameters.items():
@@ -214,20 +224,20 @@ def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
 
 
 def _check_rules(shape: Shape, field: str, *, by_pydantic: bool) -> None:
-    """Raises TypeError if an annotation has rules of one library, while the other library decodes its values."""
+    """Raise TypeError if an annotation has constraints that its decoder, msgspec or pydantic, would ignore."""
     if by_pydantic and any(isinstance(mark, msgspec.Meta) for mark in shape.metadata):
         raise TypeError(f"{field}pydantic decodes this value, and would ignore msgspec.Meta: use pydantic.Field")
     if not by_pydantic and has_pydantic_rules(shape):
         raise TypeError(
-            f"{field}pydantic cannot check {shape.annotation!r:.80} within or beside a class that it does not know, "
-            "such as one of attrs or msgspec: use a pydantic model, or msgspec.Meta for a constraint"
+            f"{field}pydantic cannot check {shape.annotation!r:.80} in combination with an unsupported class, "
+            "such as an attrs or msgspec class: use a pydantic model, or msgspec.Meta for a constraint"
         )
 
 
 def _generate_values(
     shape: Shape, samples: Callable[[Shape], list[Any]], field: str, *, by_pydantic: bool
 ) -> list[Any]:
-    """Make up values of an annotation that is no class with fields. `samples` makes up those of its parts."""
+    """Generate samples for an annotation without fields, using `samples` for its parts."""
     kind = shape.kind
     if kind is Literal or is_subclass(kind, Enum):
         return list(shape.choices or islice(kind, SAMPLES_MAX))
@@ -250,28 +260,28 @@ def _generate_values(
     if kind is ForwardRef:
         if by_pydantic:
             return []
-        raise TypeError(f"{field}an alias that has itself as a part works only within a pydantic model")
+        raise TypeError(f"{field}a recursive alias works only within a pydantic model")
     name = getattr(kind, "__qualname__", kind)
     if hasattr(kind, "on_activate"):
-        raise TypeError(
-            f"{field}{name} is an actor class: pass the actor's id, of which the receiver makes a reference"
-        )
+        raise TypeError(f"{field}{name} is an actor class: pass the actor's id instead")
     if is_subclass(kind, (dict, deque, abc.Iterator)) or kind is abc.Iterable:
         raise TypeError(
             f"{field}{name} would not come back as it was: use {'dict' if is_subclass(kind, dict) else 'list'}"
         )
-    raise TypeError(f"{field}{name} is no dataclass, no attrs or msgspec class, and no pydantic model")
+    raise TypeError(f"{field}{name} is not a dataclass, attrs class, msgspec Struct or pydantic model")
 
 
 def _is_encoded_as_dict(kind: Any) -> bool:
-    """Whether objects of a class are encoded with the names of their fields. As keys, only their class could read them
-    again, and not the code that keeps unknown fields or looks for changes."""
+    """Return whether instances of a class are encoded as maps.
+
+    These cannot be dict keys: change detection and unknown-field handling decode without type information.
+    """
     is_array = getattr(getattr(kind, "__struct_config__", None), "array_like", False)
     return get_attributes(kind) is not None and not is_array and not getattr(kind, "__pydantic_root_model__", False)
 
 
 def generate_simple_samples(shape: Shape) -> list[Any]:
-    """Make up values of a type that has no parts, such as a number or a URL."""
+    """Generate samples for a scalar type, such as a number or a URL."""
     if shape.kind in SAMPLES:
         return SAMPLES[shape.kind]
     if has_pydantic_schema(shape.kind):
@@ -280,16 +290,16 @@ def generate_simple_samples(shape: Shape) -> list[Any]:
 
 
 def _collect_accepted(make: Callable[[Any], Any], inputs: abc.Iterable[Any]) -> list[Any]:
-    """The values that `make` returns for the inputs that it accepts."""
+    """Return the results of `make` for the inputs that it accepts."""
     values = []
     for given in inputs:
-        with suppress(Exception):  # whatever a class of the application raises
+        with suppress(Exception):  # application classes may raise anything
             values.append(make(given))
     return values
 
 
 def make_object(kind: Any, fields: dict[str, Any]) -> Any:
-    """Make an object of a class with fields, as an application would. Raises what the class raises."""
+    """Instantiate a class from field values, as an application would. Its exceptions propagate."""
     if is_model(kind):
         given = fields["root"] if kind.__pydantic_root_model__ else fields
         return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
@@ -306,7 +316,7 @@ def make_object(kind: Any, fields: dict[str, Any]) -> Any:
 
 
 def _generate_objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
-    """Make up objects of a class: each differs in one field from a first one. A class may accept none of them."""
+    """Yield a base instance and variants that differ in one field, skipping any that the class rejects."""
     if is_model(kind):
         samples = {name: [*values, *INPUTS] for name, values in samples.items()}
     left = {name: list(values) for name, values in samples.items()}
@@ -324,9 +334,12 @@ def _generate_objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]
 
 
 def _check_defaults(shape: Shape, sample: Any) -> None:
-    """Raises TypeError if objects of a class share a mutable default: one actor would store another's changes.
+    """Check that instances share no mutable default, which would leak changes between actors.
 
-    The check compares two new objects. If the class requires fields, they get copies of the values in `sample`.
+    This compares two new instances. Required fields are copied from `sample`.
+
+    Raises:
+        TypeError: A default is shared.
     """
 
     def two_objects(given: abc.Iterable[str]) -> list[Any]:
@@ -360,13 +373,13 @@ def _index_parts(value: Any) -> dict[int, Any]:
 def _is_mutable(value: Any) -> bool:
     if isinstance(value, abc.MutableSequence | abc.MutableSet | abc.MutableMapping):
         return True
-    # Each library marks frozen classes in its own way, but all such classes refuse an assignment.
+    # Each library marks frozen classes differently, but they all reject assignment.
     names = get_attributes(value.__class__) or ()
     return bool(_collect_accepted(lambda name: setattr(copy.copy(value), name, getattr(value, name)), names))
 
 
 def _check_declaration(kind: Any, *, stored: bool) -> None:
-    """Raises TypeError if a class has an attribute that is not stored, although it looks like a field."""
+    """Raise TypeError if a class has an attribute that looks like a field but is not stored."""
     if is_subclass(kind, msgspec.Struct) and kind.__struct_config__.omit_defaults:
         raise TypeError(f"{kind.__qualname__} has omit_defaults=True, so a new default would change values: remove it")
     for each in attrs.fields(kind) if attrs.has(kind) else ():
@@ -388,6 +401,6 @@ def _check_declaration(kind: Any, *, stored: bool) -> None:
                     and "ClassVar" not in annotation
                 ):
                     raise TypeError(
-                        f"{kind.__qualname__}.{name} is no field, and would not be stored: a field needs an annotation "
+                        f"{kind.__qualname__}.{name} is not a field and would not be stored: a field needs a type "
                         "in a decorated class, a constant needs ClassVar"
                     )

@@ -1,7 +1,7 @@
-"""Takes annotations apart, for the modules that encode, check and draw values.
+"""Parses type annotations for the modules that encode, check and generate values.
 
-A `Shape` is an annotation without its spelling: aliases, `NewType`, `Annotated` and type variables are resolved, and
-classes of dataclasses, attrs, msgspec and pydantic look alike.
+A `Shape` is a normalized annotation: aliases, `NewType`, `Annotated` and type variables are resolved, and dataclasses,
+attrs, msgspec and pydantic classes share one representation.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
 
 @attrs.define(eq=False, repr=False)
 class Shape:
-    """An annotation with its parts. The shape of a recursive class has itself as a part.
+    """A parsed annotation. The shape of a recursive class contains itself.
 
-    `kind`: the class of the values, or `Any`, `Union` or `Literal`. `parts`: the fields of a class by their names, or
-    the arguments of `kind` by their positions. `metadata`: what `Annotated` adds, constraints for instance.
+    Attributes:
+        kind: The values' class, or `Any`, `Union` or `Literal`.
+        parts: A class's fields by name, or type arguments by position.
+        metadata: The `Annotated` metadata, such as constraints.
     """
 
     annotation: Any
@@ -36,7 +38,7 @@ class Shape:
     _has_objects: bool | None = None
 
     def walk(self, *, models: bool = True) -> Iterator[Shape]:
-        """This shape and its parts at every depth, each once. `models`: also the parts of pydantic models."""
+        """Yield this shape and each nested shape once, descending into pydantic models only if `models` is true."""
         seen, waiting = {self}, [self]
         while waiting:
             shape = waiting.pop()
@@ -47,7 +49,7 @@ class Shape:
 
     @property
     def kinds(self) -> frozenset[Any]:
-        """The kinds of this shape and of its parts at every depth."""
+        """The kinds of this shape and all nested shapes."""
         if self._kinds is None:
             self._kinds = frozenset(each.kind for each in self.walk())
         return self._kinds
@@ -60,7 +62,7 @@ class Shape:
         return self._has_objects
 
     def get_part(self, key: object) -> Shape:
-        """The shape of a field, of an item at an index, or of the value under a key; `Any` if there is none."""
+        """Return the shape of a field, item or mapping value, defaulting to `Any`."""
         if self.has_fields or (self.kind is tuple and ... not in self.parts):
             if issubclass(self.kind, tuple) and self.has_fields and isinstance(key, int):
                 key = self.kind._fields[key]
@@ -68,7 +70,7 @@ class Shape:
         return self.parts.get(1, ANY) if is_subclass(self.kind, Mapping) else next(iter(self.parts.values()), ANY)
 
     def find_member(self, value: object) -> Shape:
-        """The member of a union that a value belongs to; the shape itself if it is no union."""
+        """Return the union member that matches `value`, or this shape if it is not a union."""
         if self.kind is not Union:
             return self
         members = [each.find_member(value) for each in self.parts.values()]
@@ -85,9 +87,14 @@ ANY = Shape(Any)
 
 
 def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
-    """Take an annotation apart. Raises NameError if a class in it has an annotation that its module does not define.
+    """Return the shape of an annotation.
 
-    `made`: the shapes that have been begun, which ends the recursion.
+    Args:
+        annotation: The annotation to parse.
+        made: The shapes already visited, so that recursive types terminate.
+
+    Raises:
+        NameError: A class has an annotation that its module does not define.
     """
     made = {} if made is None else made
     key = annotation if _is_hashable(annotation) else id(annotation)
@@ -113,13 +120,13 @@ def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
 
 
 def unwrap_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
-    """The type that an annotation stands for, and what `Annotated` adds to it."""
+    """Return an annotation's underlying type and its `Annotated` metadata."""
     metadata: tuple[Any, ...] = ()
     while True:
         origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
         if origin is Annotated or (arguments and getattr(origin, "_name", None) in _QUALIFIERS):
             annotation, metadata = arguments[0], metadata + arguments[1:]
-        elif type(origin).__name__ == "TypeAliasType":  # of typing, or of typing_extensions
+        elif type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
             annotation = substitute(origin.__value__, dict(zip(origin.__type_params__, arguments, strict=False)))
         elif isinstance(annotation, TypeVar):
             annotation = annotation.__bound__ or Any
@@ -134,7 +141,7 @@ def unwrap_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
 
 
 def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
-    """The annotations of the stored fields of a class; None if it is no class with fields."""
+    """Return the annotations of a class's stored fields, or None for other types."""
     kind = get_origin(annotation) or annotation
     if is_model(kind):
         if not kind.__pydantic_complete__:
@@ -147,7 +154,7 @@ def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
         return None
     hints = {each.name: each.type or Any for each in attrs.fields(kind)} if attrs.has(kind) else {}
     hints |= get_type_hints(kind, localns=get_type_parameters(kind) or None, include_extras=True)
-    for name, each in getattr(kind, "__pydantic_fields__", {}).items():  # `= Field(...)` in a dataclass of pydantic
+    for name, each in getattr(kind, "__pydantic_fields__", {}).items():  # `= Field(...)` in a pydantic dataclass
         if each.metadata:
             hints[name] = Annotated[hints[name], *each.metadata]
     arguments = resolve_type_arguments(annotation)
@@ -157,7 +164,7 @@ def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
 
 @cache
 def get_attributes(kind: Any) -> dict[str, str] | None:
-    """The stored attributes of a class, with the names under which they are stored. None if its objects have none."""
+    """Map a class's stored attributes to their encoded names, or return None if it declares no fields."""
     if is_model(kind):
         return {name: name for name in kind.__pydantic_fields__}
     if hasattr(kind, "__struct_encode_fields__"):
@@ -170,12 +177,12 @@ def get_attributes(kind: Any) -> dict[str, str] | None:
 
 
 def get_type_parameters(kind: type) -> dict[str, Any]:
-    """The type variables of `class Box[T]` and of its bases by name: their module does not define them."""
+    """Return the PEP 695 type parameters of a class and its bases, which are not in module scope."""
     return {each.__name__: each for base in reversed(kind.__mro__) for each in getattr(base, "__type_params__", ())}
 
 
 def resolve_type_arguments(annotation: Any) -> dict[Any, dict[Any, Any]]:
-    """For a class and each of its generic bases, the types that the type variables of that class stand for."""
+    """Map type variables to their arguments, for a class and each of its generic bases."""
     kind = get_origin(annotation) or annotation
     own = dict(zip(getattr(kind, "__parameters__", ()), get_args(annotation), strict=False))
     found = {kind: own}
@@ -187,7 +194,7 @@ def resolve_type_arguments(annotation: Any) -> dict[Any, dict[Any, Any]]:
 
 
 def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
-    """The annotation with types in place of its type variables."""
+    """Replace the type variables in an annotation."""
     if isinstance(annotation, TypeVar):
         return arguments.get(annotation, annotation)
     if not arguments:
@@ -200,17 +207,17 @@ def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
 
 
 def is_model(kind: Any) -> bool:
-    """Whether a class is a model of pydantic. Pydantic's dataclasses are dataclasses."""
+    """Return whether a class is a pydantic model. pydantic dataclasses do not count."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_root_model__")
 
 
 def is_typed_dict(kind: Any) -> bool:
-    """Whether a class is a TypedDict, of typing or of typing_extensions."""
+    """Return whether a class is a TypedDict from typing or typing_extensions."""
     return is_subclass(kind, dict) and hasattr(kind, "__required_keys__")
 
 
 def is_subclass(kind: Any, base: Any) -> bool:
-    """`issubclass` for annotations, which need not be classes."""
+    """Like `issubclass`, but return False for annotations that are not classes."""
     try:
         return issubclass(kind, base)
     except TypeError:

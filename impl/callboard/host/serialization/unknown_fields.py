@@ -39,7 +39,7 @@ _get_decoder = lru_cache(maxsize=1000)(make_decoder)
 
 @frozen(eq=False)
 class _Node:
-    """An object with named fields. `path`: the attribute and the dict keys that lead to it from its parent."""
+    """An object with named fields. `path` holds the attribute and dict keys that lead to it from its parent."""
 
     value: Any
     kind: type
@@ -51,7 +51,10 @@ class _Node:
 
 
 class UnknownFields:
-    """The unknown fields of all objects in `value`. `is_decoded`: it was decoded from `plain`, not encoded to it."""
+    """The unknown fields of all objects in `value`.
+
+    `is_decoded` is true if `value` was decoded from `plain`, and false if `plain` was encoded from `value`.
+    """
 
     def __init__(self, value: Any, plain: Any, codec: Codec, *, is_decoded: bool) -> None:
         top = _build_nodes(value, plain, codec.shape, (), is_decoded=is_decoded)
@@ -69,7 +72,7 @@ class UnknownFields:
         return [(node.kind, name) for node in self._owners for name in node.unknown]
 
     def restore(self, top: list[_Node], *, is_state: bool) -> list[tuple[_Node, str]]:
-        """Add the unknown fields to the encodings of their present owners. Return the nodes and names added."""
+        """Add the unknown fields to the encodings of their current owners. Return the nodes and names added."""
         nodes = list(_walk(top))
         origins = {node: self.nodes[id(node.value)] for node in nodes if id(node.value) in self.nodes}
         claimed = set(origins.values())
@@ -120,7 +123,8 @@ class RetainedFields(UnknownFields):
     def prune(self, state: UnknownFields | None) -> None:
         """Forget the objects that `state` tracks, and those that the application no longer refers to."""
         for address in list(self.nodes):
-            # Structs, dicts and slotted classes have no weak references. The two are the node's and the argument.
+            # Structs, dicts and slotted classes do not support weak references. The node and the argument of
+            # `getrefcount` account for two references.
             if sys.getrefcount(self.nodes[address].value) <= 2 or (state and address in state.nodes):
                 del self.nodes[address]
         for address in list(self.nodes)[:-RETAINED_MAX]:
@@ -133,7 +137,7 @@ def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFiel
     """Return the fields of `payload` that the decoded `value` lacks, or None.
 
     Raises:
-        ValueError: a Struct that is encoded as an array has more fields than its class.
+        ValueError: A Struct that is encoded as an array has more fields than its class.
     """
     if not codec.has_objects or codec.encode(value) == payload:
         return None
@@ -141,8 +145,10 @@ def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFiel
 
 
 def merge_unknown_fields(value: Any, payload: bytes, found: Iterable[UnknownFields], codec: Codec) -> Any:
-    """Return the plain form of `payload`, the encoding of `value`, with the unknown fields of its objects. Leaves out
-    the fields that would change the decoded value. Raises what decoding `payload` raises."""
+    """Return the plain form of `payload` (the encoded `value`) with its objects' unknown fields added.
+
+    Fields that would change the decoded value are left out. Decoding errors propagate.
+    """
     plain, decode = decode_plain(payload), codec.decode
     top = _build_nodes(value, plain, codec.shape, (), is_decoded=False)
     added = [each for unknown in found for each in unknown.restore(top, is_state=codec.stored)]
@@ -184,7 +190,7 @@ def _warn_of_drop(kind: type, names: tuple[str, ...], reason: str) -> None:
 
 
 def _preserves_known_fields(back: Any, one: Any, two: Any, given: Any) -> bool:
-    """Whether the unknown fields in `given` leave all known fields unchanged. All arguments are plain forms.
+    """Return whether the unknown fields in `given` leave all known fields unchanged. All arguments are plain forms.
 
     `back` was decoded from `given`. `one` and `two` were decoded without unknown fields; where these two differ, a
     class computes a new default each time, and any value passes. A dict of `back` may keep extra keys of `given`.
@@ -202,7 +208,7 @@ def _preserves_known_fields(back: Any, one: Any, two: Any, given: Any) -> bool:
 
 
 def _reencode(plain: Any, decode: Callable[[bytes], Any]) -> bytes | None:
-    """Encode the value that `decode` makes of `plain`. None if a class refuses it."""
+    """Decode `plain` and encode it again, or return None if a class rejects it."""
     try:
         return encode(decode(encode(plain)))
     except Exception:  # noqa: BLE001  # whatever a class raises
@@ -250,7 +256,7 @@ def _get_default_key(kind: Any) -> Any:
 def _build_nodes(
     value: Any, plain: Any, shape: Shape, path: _Path, *, is_decoded: bool, verify: bool = False
 ) -> list[_Node]:
-    """Return the outermost objects in a value. `verify`: a validator further out may have rearranged its parts."""
+    """Return the outermost objects in a value. Set `verify` if an outer validator may have rearranged its parts."""
     if not isinstance(plain, dict | list) or not shape.has_objects:
         return []
     verify = is_decoded and (verify or isinstance(value, AbstractSet) or has_decode_hooks(shape, value))
@@ -305,7 +311,7 @@ def _list_parts(value: Any, plain: Any, shape: Shape) -> Iterator[tuple[_Path, S
 
 
 def _find_decoded(items: list[Any], stored: list[Any], shape: Shape) -> Iterator[tuple[Any, Any]]:
-    """Pair encodings with the items decoded from them, by decoding each again and requiring an identical result.
+    """Yield each item with the encoding that it was decoded from, found by decoding again and comparing.
 
     An encoding without such an item is paired with its second decoding, and so counts as a removed object.
     """

@@ -1,16 +1,15 @@
-"""`StateStore`, which keeps the state of actors, and checks version and fence in one step with each access.
+"""The `StateStore` interface, which checks versions and fencing tokens atomically with each operation.
 
-The store remembers the highest fence that it has seen for each actor, and refuses accesses under lower ones. This stops
-a host that was frozen between its last check and its write. Reads raise the fence too: the first read of a new owner
-shuts the former one out.
+A store remembers the highest fencing token seen for each actor, and rejects operations with lower ones. This stops a
+host that paused between its lease check and its write. Reads advance the token too, so a new owner's first read fences
+off the previous owner.
 
-Beside the fence of each actor a store keeps a floor for each namespace. The high half of a fence is its generation, and
-the store accepts fences of the floor's generation only. A placement cluster that takes the store over from another one
-begins a generation that the store has not seen: hosts of the other cluster can then neither read nor write, and no
-number that is left in the store, however high, shuts the new hosts out.
+A store also keeps an ownership record for each namespace. The upper half of a token is its generation, and only tokens
+of the record's generation are accepted. A cluster that takes over a store starts a new generation. The old cluster's
+hosts can then neither read nor write, and no leftover token, however high, can lock out the new ones.
 
-Reminders lie in the same store, under the same fences. They are found by the position of their actor (its slot among
-the most slots that there can be), so that a host can look for those of the slots that it was granted.
+Reminders are stored under the same tokens. They are indexed by `ActorKey.position`, so that a host can scan for the
+slots it was granted.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from typing import LiteralString, Protocol, TypeAlias, cast
 
 from attrs import evolve, field, frozen
+from typing_extensions import override
 
 from callboard.core.state.slot_records import SLOT_BITS_MAX, StoreOwnership, slot_of
 from callboard.core.state.store_owners import IN_MEMORY
@@ -51,7 +51,7 @@ SqlValue: TypeAlias = str | bytes | int | None
 
 @frozen
 class ActorKey:
-    """Names an actor."""
+    """Identifies an actor by namespace, type name and id."""
 
     namespace: str
     actor_type: str
@@ -62,13 +62,18 @@ class ActorKey:
 
     @property
     def position(self) -> int:
-        """The actor's slot if there were as many slots as there can be."""
+        """The actor's hash position: its slot at the maximum slot count."""
         return slot_of(self.actor_type, self.actor_id, SLOT_BITS_MAX)
 
 
 @frozen
 class Stored:
-    """The stored state of an actor, None if it has none. `version` rises with each commit, and never falls."""
+    """An actor's stored state.
+
+    Attributes:
+        value: The state, or None if the actor has none.
+        version: Increases with every commit and never decreases.
+    """
 
     value: bytes | None
     version: int
@@ -76,13 +81,22 @@ class Stored:
 
 @frozen
 class Reminder:
-    """To be delivered to its actor at `due_at_ms` (milliseconds since 1970), and then every `period_ms`, or at the next
-    time of `schedule`, if one of them is given.
+    """A stored reminder.
 
-    `token`: changes with every write, so that a host deletes a delivered reminder only if nobody has replaced it.
-    `attempts`: how many deliveries have begun for this time. `unfinished`: how many of them in a row have no end,
-    because their hosts went away, with the present one. Hosts write both before the handler begins, so that the next
-    host knows of a reminder that ends its hosts. `set_ms`: what the host's clock showed when it computed `due_at_ms`.
+    Hosts write `attempts` and `unfinished` before running the handler, so that the next owner can detect a reminder
+    that crashes its hosts.
+
+    Attributes:
+        key: The actor to deliver it to.
+        name: The reminder's name, unique per actor.
+        due_at_ms: The next delivery time, in Unix milliseconds.
+        period_ms: The repeat interval, if any.
+        payload: Passed to `on_reminder`.
+        token: Changes with every write, so that a delivery cannot delete a reminder that was replaced meanwhile.
+        schedule: The cron schedule, if any.
+        attempts: How many deliveries have started for this due time.
+        unfinished: How many consecutive attempts never finished because their host was lost, including the current one.
+        set_ms: The host's wall-clock time when it computed `due_at_ms`.
     """
 
     key: ActorKey
@@ -98,7 +112,7 @@ class Reminder:
 
     @property
     def place(self) -> tuple[int, str, str]:
-        """The reminder's place in the order of pages."""
+        """The sort key for pagination."""
         return self.key.position, self.key.actor_id, self.name
 
 
@@ -147,7 +161,7 @@ class Commit:
 
 @frozen
 class Finish:
-    """A commit that runs inside a transaction of the application.
+    """A commit that runs inside an application's own transaction.
 
     Attributes:
         commit: The changes, including the completion of the reminder.
@@ -162,16 +176,20 @@ class FencedActor(Protocol):
     """What `fence_check` needs: an `ActorContext` or an `OwnedKey`."""
 
     @property
-    def namespace(self) -> str: ...
+    def namespace(self) -> str:
+        """The actor's namespace."""
 
     @property
-    def actor_type(self) -> str: ...
+    def actor_type(self) -> str:
+        """The actor type name."""
 
     @property
-    def actor_id(self) -> str: ...
+    def actor_id(self) -> str:
+        """The actor's id."""
 
     @property
-    def fence(self) -> int: ...
+    def fence(self) -> int:
+        """The current fencing token."""
 
 
 class FinishingActor(FencedActor, Protocol):
@@ -182,10 +200,17 @@ class FinishingActor(FencedActor, Protocol):
 
 @frozen
 class ReminderQuery:
-    """Reminders of one actor type, of the positions from `first` on: all, or those that are due before `due_before_ms`
-    or were set after `set_after_ms`, by a clock that was ahead.
+    """Selects one page of reminders for an actor type.
 
-    `after`: the `place` of the last one of the page before. `limit`: of this page, at most 1,000.
+    Attributes:
+        namespace: The namespace to search.
+        actor_type: The actor type name.
+        first: The first `ActorKey.position` to include.
+        count: The number of positions to include.
+        due_before_ms: Include reminders due before this time. The default includes all.
+        after: The `place` of the last reminder on the previous page.
+        limit: The page size, at most 1,000.
+        set_after_ms: Also include reminders set after this time, to find those set by a clock that was ahead.
     """
 
     namespace: str
@@ -200,8 +225,14 @@ class ReminderQuery:
 
 @frozen
 class ActorQuery:
-    """Actors of one type, in the order of their ids. `after`: the last id of the page before. `limit`: of this page, at
-    most 1,000."""
+    """Selects one page of actor ids, in ascending order.
+
+    Attributes:
+        namespace: The namespace to search.
+        actor_type: The actor type name.
+        after: The last id on the previous page.
+        limit: The page size, at most 1,000.
+    """
 
     namespace: str
     actor_type: str
@@ -210,33 +241,57 @@ class ActorQuery:
 
 
 def compute_positions(first_slot: int, slots: int, slot_bits: int) -> tuple[int, int]:
-    """First and count of the positions that consecutive slots have."""
+    """Convert a slot range to a position range, as (first, count)."""
     width = SLOT_BITS_MAX - slot_bits
     return first_slot << width, slots << width
 
 
 class StateStore(Protocol):
-    """Keeps state and reminders of actors. All hosts of an exclusive namespace must use one: replicas compare its id.
+    """Stores actor state and reminders.
 
-    A `fence` of 0 is not checked. Every access raises StoreUnavailableError if the store cannot do it, StoreTakenError
-    if the fence is not of the generation of the namespace's floor (0 if there is no floor), StaleFenceError if the
-    store has seen a higher fence of the actor in this generation, and StoreError for keys and values beyond the limits.
-    An access that raises changes nothing, also no fence; only after StoreUnavailableError nobody knows.
-    `callboard.host.stores.base.find_fence_error` compares fences as each store has to.
+    All hosts of an exclusive namespace must share one store; the placement service compares their store ids.
+
+    Implementations must compare fencing tokens as `callboard.host.stores.base.find_fence_error` does. A `fence` of 0 is
+    not checked. Any operation may raise the errors below. A failed operation changes nothing, not even the stored
+    token, except that the outcome is unknown after `StoreUnavailableError`.
+
+    Raises:
+        StoreUnavailableError: The store could not complete the operation.
+        StoreTakenError: The token's generation differs from that of the namespace's ownership record (0 without one).
+        StaleFenceError: The store has seen a higher token for the actor in this generation.
+        StoreError: A key or value exceeds the limits.
     """
 
     async def open(self) -> str:
-        """Ready the store and return its id. Idempotent. Raises StoreUnavailableError."""
+        """Prepare the store for use. Idempotent.
+
+        Returns:
+            The store's id, which must be the same for all hosts that share it.
+
+        Raises:
+            StoreUnavailableError: The store cannot be opened.
+        """
 
     async def get_ownership(self, namespace: str) -> StoreOwnership:
-        """The floor of a namespace. If none was set: one without owner, with the highest fence of any actor there."""
+        """Return the namespace's ownership record.
+
+        If none was set, the result has no owner and carries the highest fencing token of any actor in the namespace.
+        """
 
     async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
-        """Set the floor if its present owner is `replaces` (empty: there is no floor). Returns whether `ownership` is
-        the present one now, also if another host has set it."""
+        """Compare and swap the namespace's ownership record.
+
+        Args:
+            namespace: The namespace.
+            ownership: The new record.
+            replaces: The expected current owner, or an empty string if there should be no record.
+
+        Returns:
+            Whether the stored record now equals `ownership`, even if another host wrote it.
+        """
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
-        """Read, under `fence`."""
+        """Check and record the fencing token, and return the actor's state."""
 
     async def commit(self, commit: Commit) -> int:
         """Apply all changes atomically.
@@ -250,39 +305,64 @@ class StateStore(Protocol):
         """
 
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
-        """One page of the ids of actors that have a value, in their order; shorter than the limit only if it is the
-        last. No fence is looked at."""
+        """Return one sorted page of the ids of actors that have state.
+
+        Only the last page may be shorter than the limit. Fencing tokens are not checked.
+        """
 
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
-        """Write a reminder, in place of one of that name. With `replaces`: only if its token is that one; returns
-        whether it was. Raises StoreError if the actor would have more than 100. For attempt counters and tools:
-        turns use `commit`."""
+        """Create or replace a reminder. This is for attempt counters and tools; turns use `commit`.
+
+        Args:
+            reminder: The reminder to write.
+            fence: The writer's fencing token.
+            replaces: If given, write only if the stored reminder has this `token`.
+
+        Returns:
+            Whether the reminder was written.
+
+        Raises:
+            StoreError: The actor would have more than 100 reminders.
+        """
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
-        """Read one reminder, under `fence`."""
+        """Check and record the fencing token, and return the named reminder if it exists."""
 
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
-        """Delete a reminder, with `token` only if it has that one. Returns whether there was one to delete."""
+        """Delete a reminder.
+
+        Args:
+            key: The actor.
+            name: The reminder's name.
+            fence: The writer's fencing token.
+            token: If given, delete only if the stored reminder has this `token`.
+
+        Returns:
+            Whether a reminder was deleted.
+        """
 
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
-        """One page, in the order of `Reminder.place`; shorter than the limit only if it is the last. Checks no fence:
-        read a reminder again, under a fence, before you deliver it."""
+        """Return one page of reminders, sorted by `Reminder.place`.
+
+        Only the last page may be shorter than the limit. Fencing tokens are not checked, so confirm each reminder with
+        `load_reminder` before delivering it.
+        """
 
     async def close(self) -> None:
-        """Idempotent. Nothing but another `open` may follow."""
+        """Release the store's resources. Idempotent. Only `open` may be called afterwards."""
 
 
 def check_store(store: StateStore) -> None:
-    """Raises TypeError if a store lacks methods of `StateStore`."""
+    """Raise TypeError if `store` lacks any `StateStore` method."""
     methods = [name for name in vars(StateStore) if not name.startswith("_")]
     missing = [name for name in methods if not callable(getattr(store, name, None))]
     if missing:
         text = f"state store {type(store).__name__} lacks {', '.join(missing)}"
-        raise TypeError(f"{text}: add what callboard.host.StateStore describes under these names")
+        raise TypeError(f"{text}: implement them as documented in callboard.host.StateStore")
 
 
 def check_key(key: ActorKey) -> None:
-    """Raises StoreError if no store can keep such a key."""
+    """Raise StoreError if any part of the key is empty, too long or not valid text."""
     limits = (
         ("namespace", key.namespace, TYPE_BYTES_MAX),
         ("actor type", key.actor_type, TYPE_BYTES_MAX),
@@ -315,11 +395,7 @@ def check_commit(commit: Commit) -> None:
 
 
 def select_changes(commit: Commit, tokens: Mapping[str, str]) -> list[ReminderChange]:
-    """Return the reminder changes that take effect, given the stored tokens by name. Each affects exactly one row.
-
-    Raises:
-        StoreError: The actor would have too many reminders.
-    """
+    """Return the reminder changes that take effect, one row each. Raises StoreError beyond the reminder limit."""
     if commit.delete:
         return [ReminderChange(name, None) for name in tokens]
     changes = [
@@ -341,16 +417,16 @@ def check_row_count(key: ActorKey, count: int) -> None:
 
 def _check_bytes(what: str, value: object) -> None:
     if not isinstance(value, bytes):
-        raise StoreError(f"{what} is of type {type(value).__name__}: stores keep bytes")
+        raise StoreError(f"{what} is of type {type(value).__name__}, not bytes")
 
 
 def check_reminder_name(name: str) -> None:
-    """Raises StoreError if no store can keep a reminder of this name."""
+    """Raise StoreError if the reminder name is invalid."""
     _check_text("reminder", name, REMINDER_NAME_BYTES_MAX)
 
 
 def check_reminder(reminder: Reminder) -> None:
-    """Raises StoreError if it is too large, or its times are no times."""
+    """Raise StoreError if the reminder is too large or has invalid times."""
     check_key(reminder.key)
     check_reminder_name(reminder.name)
     who = f"reminder {reminder.name!r} of {reminder.key}"
@@ -366,9 +442,9 @@ def check_reminder(reminder: Reminder) -> None:
 
 
 def check_page(query: ReminderQuery | ActorQuery) -> None:
-    """Raises StoreError if the page is too large."""
+    """Raise StoreError if the page size is out of range."""
     if not 1 <= query.limit <= PAGE_MAX:
-        raise StoreError(f"a page of {query.limit}: the limit is between 1 and {PAGE_MAX}")
+        raise StoreError(f"page limit {query.limit} is not between 1 and {PAGE_MAX}")
 
 
 def check_retention(after_ms: int) -> None:
@@ -383,15 +459,15 @@ def _check_text(what: str, text: str, limit: int) -> None:
     except AttributeError:
         raise StoreError(f"{what} {text!r:.80} is of type {type(text).__name__}: it has to be a str") from None
     except UnicodeEncodeError:
-        raise StoreError(f"{what} {text!r} is no valid text: no store can keep it") from None
+        raise StoreError(f"{what} {text!r} is not valid Unicode") from None
     if size > limit:
         raise StoreError(f"{what} {text[:20]!r}... has {size} bytes; the limit is {limit}")
     if not text or "\0" in text:
-        raise StoreError(f"{what} {text!r} is empty or has a zero character: no store can keep it")
+        raise StoreError(f"{what} {text!r} is empty or contains a NUL character")
 
 
 async def list_actor_reminders(store: StateStore, key: ActorKey) -> tuple[Reminder, ...]:
-    """All reminders of one actor. Raises StoreError."""
+    """Return all of an actor's reminders. Raises StoreError."""
     check_key(key)
     found: list[Reminder] = []
     query = ReminderQuery(key.namespace, key.actor_type, key.position, 1, after=(key.position, key.actor_id, ""))
@@ -404,7 +480,7 @@ async def list_actor_reminders(store: StateStore, key: ActorKey) -> tuple[Remind
 
 
 def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
-    """What `fence_check` passes to the database: namespace, type, id, fence and position. Raises StoreError."""
+    """Return the SQL arguments of `fence_check`: namespace, type, id, token and position. Raises StoreError."""
     if not actor.fence:
         raise StoreError(f"fence_check needs policy `exclusive`: namespace {actor.namespace!r} has no fencing tokens")
     key = ActorKey(actor.namespace, actor.actor_type, actor.actor_id)
@@ -415,7 +491,7 @@ def build_fence_arguments(actor: FencedActor) -> tuple[SqlValue, ...]:
 def build_finish_rows(actor: FinishingActor) -> list[tuple[SqlValue, ...]]:
     """Return the arguments of `callboard_commit`: a row for the actor, then one for each reminder change.
 
-    Raises what `ActorContext._begin_finish` does.
+    Errors from `ActorContext._begin_finish` propagate.
     """
     finish = actor._begin_finish()  # noqa: SLF001
     commit, required = finish.commit, finish.required
@@ -431,9 +507,11 @@ def build_finish_rows(actor: FinishingActor) -> list[tuple[SqlValue, ...]]:
 
 
 def render_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binary: str) -> LiteralString:
-    """Put arguments into an SQL statement. `text`, `binary`: how the dialect writes these by hexadecimal digits.
+    """Return an SQL statement with the arguments inlined.
 
-    Such digits mean nothing to any driver, so that the statement is as safe as a literal, which psycopg asks for."""
+    Strings and bytes are hex-encoded and wrapped in the dialect's `text` and `binary` templates. No driver interprets
+    hex digits, so the result is as safe as the `LiteralString` that psycopg requires.
+    """
 
     def literal(value: SqlValue) -> str:
         if isinstance(value, str):
@@ -446,10 +524,19 @@ def render_sql(template: str, arguments: Iterable[SqlValue], *, text: str, binar
 
 
 def find_fence_error(key: ActorKey, fence: int, newest: int, min_fence: int) -> StaleFenceError | None:
-    """The error for an access under an old fence, or None if the store may carry the access out and remember its fence.
-    `newest`: the fence of the last access to the actor; `min_fence`: of the namespace, 0 if it has none.
+    """Check a fencing token.
 
-    Generations are compared for equality: so a former host stays out even if its generation was higher."""
+    Generations must be equal, so a host of a previous cluster is rejected even if its generation is higher.
+
+    Args:
+        key: The actor.
+        fence: The operation's token.
+        newest: The last token recorded for the actor.
+        min_fence: The token in the namespace's ownership record, or 0 if there is none.
+
+    Returns:
+        The error to raise, or None if the store may proceed and record `fence`.
+    """
     if fence == 0:
         return None
     ours, theirs = fence >> COUNTER_BITS, min_fence >> COUNTER_BITS
@@ -465,17 +552,17 @@ def find_fence_error(key: ActorKey, fence: int, newest: int, min_fence: int) -> 
 
 
 def make_conflict_error(key: ActorKey, version: int, expected: int) -> VersionConflictError:
-    """The error for a write that expected another version."""
+    """Build the error for a version mismatch."""
     return VersionConflictError(f"{key} has version {version}, not {expected}")
 
 
 def make_reminder_limit_error(key: ActorKey) -> StoreError:
-    """The error for one reminder more than an actor may have."""
+    """Build the error for exceeding the per-actor reminder limit."""
     return StoreError(f"{key} has {REMINDERS_PER_ACTOR_MAX} reminders, the most allowed")
 
 
 class MemoryStore(StateStore):
-    """Keeps everything in memory: for tests, and for hosts of one process."""
+    """An in-memory state store, for tests and for hosts that share one process."""
 
     def __init__(self) -> None:
         self.store_id = IN_MEMORY + secrets.token_hex(8)
@@ -484,24 +571,29 @@ class MemoryStore(StateStore):
         self._reminders: dict[ActorKey, dict[str, Reminder]] = {}
         self._ownerships: dict[str, StoreOwnership] = {}
 
+    @override
     async def open(self) -> str:
         return self.store_id
 
+    @override
     async def get_ownership(self, namespace: str) -> StoreOwnership:
         fences = (fence for key, fence in self._fences.items() if key.namespace == namespace)
         return self._ownerships.get(namespace) or StoreOwnership(fence=max(fences, default=0))
 
+    @override
     async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         if self._ownerships.get(namespace, StoreOwnership()).owner == replaces:
             self._ownerships[namespace] = ownership
         return self._ownerships.get(namespace) == ownership
 
+    @override
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
         self._check(key, fence)
         self._advance_fence(key, fence)
         return self._values.get(key, Stored(None, 0))
 
+    @override
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
         key = commit.key
@@ -524,6 +616,7 @@ class MemoryStore(StateStore):
         self._values[key] = Stored(value, present.version + 1)
         return present.version + 1
 
+    @override
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
         found = sorted(
@@ -535,6 +628,7 @@ class MemoryStore(StateStore):
         )
         return tuple(found[: query.limit])
 
+    @override
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
         self._check(reminder.key, fence)
@@ -548,12 +642,14 @@ class MemoryStore(StateStore):
         self._reminders.setdefault(reminder.key, of_actor)[reminder.name] = reminder
         return True
 
+    @override
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
         self._check(key, fence)
         self._advance_fence(key, fence)
         return self._reminders.get(key, {}).get(name)
 
+    @override
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
         self._check(key, fence)
@@ -567,6 +663,7 @@ class MemoryStore(StateStore):
             del self._reminders[key]
         return True
 
+    @override
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
         found = sorted(self._iter_matching(query), key=lambda reminder: reminder.place)
@@ -594,4 +691,4 @@ class MemoryStore(StateStore):
             self._fences[key] = fence
 
     async def close(self) -> None:
-        """Does nothing: the next `open` finds all values."""
+        """Do nothing, so that the data survives until the next `open`."""

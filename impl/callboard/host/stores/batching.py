@@ -69,7 +69,7 @@ class Batcher(Generic[Request]):
         execute: Runs requests in one transaction. After the commit, it returns a result or an exception for each. If it
             raises `RolledBackError`, both halves of the batch are retried. After any other error the batch may have
             committed: it is never retried, and all its requests fail with `StoreUnavailableError`.
-        connections: The most batches in flight. No request waits while fewer requests than this are in flight.
+        connections: The limit on batches in flight. No request waits while fewer requests than this are in flight.
         timeout_ms: When a batch fails, requests that have been queued for this long fail with it.
     """
 
@@ -100,7 +100,7 @@ class Batcher(Generic[Request]):
         loop = asyncio.get_running_loop()
         queue = self._queues.get(loop) or self._queues.setdefault(loop, _Queue(loop))
         if len(queue.entries) >= WAITING_MAX:
-            raise StoreUnavailableError(f"store {self._name}: {len(queue.entries)} accesses wait already")
+            raise StoreUnavailableError(f"store {self._name}: {len(queue.entries)} operations are already queued")
         reply = loop.create_future()
         queue.entries.append(_Entry(request, size_bytes, loop.time(), reply))
         self._start_worker(queue)

@@ -1,7 +1,7 @@
-"""Before it joins, a host reads the floor of its state store; before it serves, it sets the one that its welcome names.
+"""Reads a store's ownership record before a host joins, and writes the one in its welcome before it serves.
 
-So the log decides which placement cluster a store belongs to (`callboard.core.state.store_owners`), and the store
-refuses hosts of all others (`StoreHasOneCluster`).
+The replicated log thus decides which cluster owns a store (`callboard.core.state.store_owners`), and the store rejects
+hosts of all other clusters (`StoreHasOneCluster`).
 """
 
 from __future__ import annotations
@@ -20,14 +20,18 @@ log = get_logger(__name__)
 
 
 async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) -> StoreOwnership | None:
-    """Return the store's floor, for the hello of a joining host; None if its policy has none. Raises StoreError.
+    """Return the store's ownership record for a joining host's hello, or None unless the policy is exclusive.
 
-    Numbers that no cluster can have written are replaced by the highest possible ones, so that the host's cluster can
-    take the store all the same. `wall_ms`: now, in milliseconds since 1970."""
+    Out-of-range values are replaced by the maximum, so that the cluster can still take over the store. `wall_ms` is the
+    current Unix time.
+
+    Raises:
+        StoreError: The store operation failed.
+    """
     if host.policy is not Policy.EXCLUSIVE:
         return None
     found = await store.get_ownership(host.namespace)
-    if len(found.owner) > OWNER_LENGTH_MAX:  # no cluster wrote it: shortened, a cluster can replace it
+    if len(found.owner) > OWNER_LENGTH_MAX:  # corrupt; truncate it so that a cluster can replace it
         shorter = evolve(found, owner=found.owner[:OWNER_LENGTH_MAX])
         await store.set_ownership(host.namespace, shorter, replaces=found.owner)
         found = await store.get_ownership(host.namespace)
@@ -35,12 +39,12 @@ async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) ->
     lease_ms = found.lease_ms if 0 <= found.lease_ms <= LEASE_MS_MAX else LEASE_MS_MAX
     known = evolve(found, fence=fence, lease_ms=lease_ms)
     if known != found:
-        log.warning("the floor of the state store has impossible numbers", namespace=host.namespace, found=found)
+        log.warning("the state store's ownership record has out-of-range values", namespace=host.namespace, found=found)
     return known
 
 
 def check_ownership(welcome: Welcome, wall_ms: int) -> None:
-    """Raises ValueError if no placement cluster has such a floor: the host must not write it into its store."""
+    """Raise ValueError if the welcome's ownership record is invalid and must not be written to the store."""
     ownership = welcome.store_floor
     if ownership is not None and (
         problem := find_ownership_problem(ownership) or _find_fence_problem(ownership.fence, wall_ms)
@@ -53,14 +57,20 @@ def _find_fence_problem(fence: int, wall_ms: int) -> str | None:
     if fence >= 0 and generation <= latest_generation(wall_ms):
         return None
     return (
-        f"fence {fence} in a store's floor is of generation {generation}, which lies more than ten years after "
-        f"{wall_ms // 1000}, the time of this host in seconds since 1970: compare the clocks of hosts and replicas"
+        f"fence {fence} in the store's ownership record has generation {generation}, more than ten years after this "
+        f"host's Unix time {wall_ms // 1000}: compare the clocks of hosts and replicas"
     )
 
 
 async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome) -> bool:
-    """Set the floor that a host's first welcome names. Returns False if another cluster took the store at the same
-    time: then the host has to join anew. Raises StoreError."""
+    """Write the ownership record from a host's first welcome.
+
+    Returns:
+        False if another cluster took the store concurrently, in which case the host must rejoin.
+
+    Raises:
+        StoreError: The store operation failed.
+    """
     found, wanted = host.record.store_floor, welcome.store_floor
     if found is None or wanted is None or found == wanted:
         return True
@@ -70,9 +80,9 @@ async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome)
         text = (
             f"actors wait up to {wait_s:g} s for former leases, because the state store comes from before a restore, "
             "from a deleted namespace, or from another cluster (as between `callboard serve` and `callboard dev`); "
-            "the wait ends by itself, and the former cluster can no longer use the store"
+            "no action is needed, and the former cluster can no longer use the store"
         )
         if FAILOVER in found.owner:
-            text = f"the database has failed over: actors wait up to {wait_s:g} s, and then load what it has kept"
+            text = f"the database has failed over: actors wait up to {wait_s:g} s, and then reload their state"
         log.warning(text, host=host.record.name, namespace=host.namespace)
     return is_ours

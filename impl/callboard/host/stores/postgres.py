@@ -1,4 +1,4 @@
-"""Actors' state in a PostgreSQL database, for hosts on several computers: `pip install 'callboard[postgres]'`."""
+"""A PostgreSQL state store, for hosts on multiple machines: `pip install 'callboard[postgres]'`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 import msgspec
 from attrs import define
+from typing_extensions import override
 
 from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
@@ -51,18 +52,18 @@ from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
 FORMAT = 1
-"""The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
-_LOCK = 0x63616C6C62  # one opening at a time: CREATE TABLE IF NOT EXISTS is no protection against another one
+"""The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
+_LOCK = 0x63616C6C62  # serializes schema setup, since concurrent CREATE TABLE IF NOT EXISTS can fail
 _NO_DSN = (
-    "dsn is no address of a database: in a password, write / as %2F, ? as %3F, # as %23 and % as %25; "
+    "dsn is not a valid database URL: in a password, write / as %2F, ? as %3F, # as %23 and % as %25; "
     "a port is a number up to 65535"
 )
 _MARK = "callboard.session"
-"""A setting of a session that PostgreSQL accepts, and poolers refuse or ignore: so the store recognizes a pooler."""
+"""A session setting that detects poolers: PostgreSQL accepts it, but poolers reject or ignore it."""
 _FAILOVER = f"CASE f.history WHEN callboard_history() THEN '' ELSE '{FAILOVER}' || callboard_history() END"
-"""What the store adds to the owner of floor `f`."""
+"""The suffix added to the owner of ownership record `f` after a database failover."""
 _SEARCH_TIMEOUT_MS = 300_000
-"""The time limit of the search for the highest fence of a namespace, which runs once in the life of a store."""
+"""Timeout for finding a namespace's highest fencing token, which is needed only until it has an ownership record."""
 _LOCK_POLL_MS = 50
 _SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
 """SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
@@ -101,7 +102,7 @@ _sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", bin
 
 @define
 class _Request:
-    """One access. `kind` and the other fields are those of `callboard_batch`."""
+    """One store operation, with the fields that `callboard_batch` expects."""
 
     kind: str
     key: ActorKey
@@ -113,12 +114,12 @@ class _Request:
 
 
 def _parse_dsn(dsn: str) -> SplitResult:
-    """The parts of the address. Raises TypeError, or SettingError, whose message has no part of the password."""
+    """Parse a DSN. Raises TypeError or SettingError, without revealing the password."""
     if not isinstance(dsn, str):
         raise TypeError(f"dsn is {type(dsn).__name__}, not a str such as 'postgresql://user@host/database'")
     try:
         parts = urlsplit(dsn)
-    except ValueError:  # whose message may have the password
+    except ValueError:  # its message may contain the password
         raise SettingError(_NO_DSN) from None
     scheme, plus, driver = parts.scheme.partition("+")
     if scheme not in {"postgresql", "postgres"}:
@@ -132,10 +133,10 @@ def _parse_dsn(dsn: str) -> SplitResult:
 
 
 class _Session:
-    """One connection for one access. It cuts the connection if a statement takes too long, or its task is cancelled.
+    """A connection borrowed for one operation. It is terminated if a statement times out or is cancelled.
 
-    asyncpg would ask the server to cancel the statement. If that is a commit which waits for a synchronous standby, the
-    server then shows it to everybody although no standby has it, and a failover takes it back.
+    By default, asyncpg asks the server to cancel the statement. Cancelling a commit that is waiting for a synchronous
+    standby makes it visible before it is replicated, so a failover could undo it.
     """
 
     def __init__(self, connection: Any, timeout_ms: int) -> None:
@@ -153,10 +154,10 @@ class _Session:
             async with TimeLimit(timeout_ms / 1000):
                 return await getattr(self._borrow_connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
-            # Before the next iteration of the event loop, in which asyncpg would begin to send its request.
+            # Terminate before the next event loop iteration, in which asyncpg would send its cancel request.
             self.terminate()
             if isinstance(error, TimeoutError):
-                raise TimeoutError(f"the server did not answer a statement within {timeout_ms} ms") from None
+                raise TimeoutError(f"the server did not respond to a statement within {timeout_ms} ms") from None
             raise
 
     def is_read_only(self) -> bool:
@@ -179,11 +180,11 @@ class _Session:
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
-        """Run the block in a transaction: in the present one, if there is one."""
+        """Run the block in a transaction, reusing the current one if there is one."""
         if self._in_transaction:
             yield
             return
-        await self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")  # whatever the default of the database is
+        await self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")  # override the database's default
         self._in_transaction = True
         try:
             yield
@@ -203,18 +204,30 @@ class _Session:
 
 
 class PostgresStore(StateStore):
-    """One database, at `dsn` ("postgresql://user@host/database"; passwords also by PGPASSWORD or a password file).
+    """A state store in PostgreSQL, for hosts on multiple machines. Requires `callboard[postgres]`.
 
-    Its tables are made by the first host that opens it. `connections_max`: of this host. `timeout_ms`: of each
-    statement, and of making a connection. An access waits for a free connection as long as the database answers on the
-    others. `rejected` counts accesses under old fences.
+    The first host to open the store creates its tables. Concurrent loads, commits and reminder operations are batched
+    into one statement and one commit, but checked individually.
 
-    Concurrent loads, commits and reminder accesses share one statement and one commit. Each is checked on its own.
+    After a database failover, the store rejects all fencing tokens until the hosts have rejoined, which they do
+    automatically.
 
-    After a failover the store refuses all fences, until the hosts have joined again, which they do by themselves.
+    The DSN may point to a pooler such as PgBouncer with `pool_mode = transaction`. Each batch then runs in an explicit
+    transaction and leaves no session state.
 
-    The address may be that of a pooler, as PgBouncer with `pool_mode = transaction`. Then each batch is a transaction,
-    and keeps nothing in its session.
+    Example:
+        store = PostgresStore("postgresql://app@db.internal/shop")
+        async with Host(listen="10.0.0.5:7301", actors=[Cart], store=store) as host:
+            await host.serve_until_signal()
+
+    Args:
+        dsn: A URL such as "postgresql://user@host/database". The password may come from PGPASSWORD or a password file.
+        connections_max: The size of this host's connection pool.
+        timeout_ms: The timeout for connecting and for each statement. An operation waits for a free connection for as
+            long as the database keeps responding on the others.
+
+    Attributes:
+        rejected: The number of operations rejected for a stale fencing token.
     """
 
     def __init__(self, dsn: str, *, connections_max: int = 10, timeout_ms: int = 5000) -> None:
@@ -228,53 +241,68 @@ class PostgresStore(StateStore):
             port = query.get("port") or os.environ.get("PGPORT", "5432")
             servers = f"{servers or query.get('host', 'localhost')}:{port}"
         self.name = f"postgresql://{servers}{parts.path}"
-        """Without user and password."""
+        """The DSN without credentials, for messages."""
         self.rejected = 0
         self._dsn = dsn
         self._connections_max = connections_max
         self._timeout_ms = timeout_ms
         self._lock_timeout_ms = timeout_ms - timeout_ms // 10
-        """Shorter, so that the database names the cause, and the connection lives on."""
+        """Shorter than the statement timeout, so that the database reports the cause and the connection survives."""
         self._limits_ms = {"lock_timeout": self._lock_timeout_ms, "idle_in_transaction_session_timeout": timeout_ms}
-        """Settings of PostgreSQL. The limit on idle transactions unlocks the rows of a host that has frozen or died."""
+        """PostgreSQL settings. The idle transaction timeout releases the row locks of a frozen or dead host."""
         self._pool: Any = None
         self._spare: Any = None
         """An idle connection that stays checked out: returning it would delay each reply by several loop iterations."""
         self._pooler = False
-        """Whether each transaction may have another session."""
+        """Whether a pooler may assign a different session to each transaction."""
         self._waiting = Permits("store accesses", WAITING_MAX)
         self._connections = Permits("database connections", connections_max)
         self._batcher = Batcher(self.name, self._execute_batch, connections=connections_max, timeout_ms=timeout_ms)
         self._lock_waits = Permits("connections that wait for row locks", connections_max // 2)
         """Further accesses to locked rows poll instead, so that batches always find a connection."""
         self._answered_s = 0.0
-        """When the database last answered an access to its end, by the event loop's clock."""
+        """When the database last completed an operation, on the event loop's clock."""
 
     @staticmethod
     def fence_check(actor: FencedActor) -> LiteralString:
-        """An SQL statement for a transaction of the application in the store's database, with any driver. `actor`: the
-        context of an actor.
+        """Return an SQL statement that fences your own transaction in the store's database.
 
-        The statement fails once a later host has loaded the actor's state, or has committed the statement. If it
-        succeeds, a later host can do neither before the transaction ends.
+        Execute it with any driver. It fails if a newer owner has loaded the actor's state or committed its own check.
+        If it succeeds, no newer owner can do either until your transaction ends.
 
-        Raises StoreError under policy `eventual`, which has no fencing tokens.
+        Example:
+            async with connection.transaction():
+                await connection.execute(PostgresStore.fence_check(self.context))
+                await connection.execute("UPDATE account SET cents = 0 WHERE id = $1", self.context.actor_id)
+
+        Args:
+            actor: An actor's context, or an `OwnedKey`.
+
+        Raises:
+            StoreError: The namespace's policy has no fencing tokens.
         """
         return _sql("SELECT callboard_fence_check({})", build_fence_arguments(actor))
 
     @staticmethod
     def finish(actor: FinishingActor) -> LiteralString:
-        """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
-        database, with any driver. `actor`: the context of the actor.
+        """Return an SQL statement that completes the current reminder in your own transaction.
 
-        The statement does what `fence_check` does, deletes the reminder or moves a repeating one on, and commits the
-        turn's changes so far. It fails if this has happened before. If the transaction does not commit, the
-        host undoes these changes, and delivers the reminder again.
+        Execute it with any driver in the store's database. It performs a `fence_check`, deletes the reminder or
+        advances a repeating one, and writes the turn's changes so far. It fails if the reminder was already completed.
+        If the transaction does not commit, the host rolls back those changes and redelivers the reminder.
 
-        Raises RuntimeError outside of `on_reminder`; StateError, StoreError, OutcomeUnknownError as `save_state` does.
+        Args:
+            actor: The actor's context.
+
+        Raises:
+            RuntimeError: Called outside `on_reminder`.
+            StateError: The persistent attribute's value cannot be stored.
+            StoreError: The changes exceed a limit, or the activation can no longer write.
+            OutcomeUnknownError: The host no longer owns the actor.
         """
         return "SELECT " + ", ".join(_sql("callboard_commit({})", row) for row in build_finish_rows(actor))
 
+    @override
     async def open(self) -> str:
         try:
             import asyncpg  # noqa: F401
@@ -297,8 +325,7 @@ class PostgresStore(StateStore):
             raise
 
     async def _connect(self) -> Any:
-        """Make the pool of connections, and find out whether they lead to a pooler: poolers refuse or ignore settings
-        of a session that they do not know."""
+        """Create the connection pool, and use _MARK to detect whether it connects through a pooler."""
         import asyncpg
 
         name = {"application_name": "callboard"}
@@ -319,16 +346,16 @@ class PostgresStore(StateStore):
         return pool
 
     async def _create_pool(self, **options: Any) -> tuple[Any, bool]:
-        """Returns the pool, and whether its sessions lack _MARK."""
+        """Return a new pool, and whether its sessions lack _MARK."""
         import asyncpg
 
         async def keep(_connection: Any) -> None:
-            """Accesses leave nothing in a session. asyncpg's reset would cost a statement without a time limit."""
+            """Skip asyncpg's reset, an extra statement without a timeout. The store leaves no session state."""
 
         seconds = self._timeout_ms / 1000
-        # With a least size, asyncpg logs a traceback for each attempt to connect while the database is away.
+        # With a minimum size, asyncpg logs a traceback for every connection attempt during an outage.
         sizes = {"min_size": 0, "max_size": self._connections_max}
-        # After a failover the address may still lead to a standby. The pool would keep such a connection for ever.
+        # After a failover the address may still lead to a standby. The pool would keep such a connection forever.
         options["target_session_attrs"] = "read-write"
         pool = await asyncpg.create_pool(self._dsn, reset=keep, timeout=seconds, **sizes, **options)
         try:
@@ -339,7 +366,7 @@ class PostgresStore(StateStore):
 
     def _describe_connect_error(self, error: BaseException) -> str:
         slow = isinstance(error, TimeoutError)
-        return f"the server accepted no connection within {self._timeout_ms} ms" if slow else _format_error(error)
+        return f"the server did not accept a connection within {self._timeout_ms} ms" if slow else _format_error(error)
 
     async def _prepare_schema(self, connection: _Session) -> str:
         await connection.execute("SELECT pg_advisory_xact_lock($1)", _LOCK)
@@ -361,7 +388,7 @@ class PostgresStore(StateStore):
         """Make one round trip to the server, on a temporary connection if the whole pool is in use.
 
         Raises:
-            StoreUnavailableError: The server does not answer.
+            StoreUnavailableError: The server is not responding.
         """
         import asyncpg
 
@@ -371,14 +398,15 @@ class PostgresStore(StateStore):
             return
         seconds = self._timeout_ms / 1000
         try:
-            with suppress(asyncpg.PostgresError):  # "too many connections" is an answer too
+            with suppress(asyncpg.PostgresError):  # "too many connections" still proves that the link works
                 connection = await asyncpg.connect(self._dsn, timeout=seconds)
                 await connection.close(timeout=seconds)
         except (OSError, asyncpg.InterfaceError) as error:
             raise StoreUnavailableError(f"store {self.name}: {self._describe_connect_error(error)}") from None
 
-    # -- floors ------------------------------------------------------------------------------------------
+    # -- ownership ---------------------------------------------------------------------------------------
 
+    @override
     async def get_ownership(self, namespace: str) -> StoreOwnership:
         ownership = f"SELECT owner || {_FAILOVER}, fence, lease_ms FROM callboard_floor f WHERE namespace = $1"  # noqa: S608
         highest = (
@@ -393,6 +421,7 @@ class PostgresStore(StateStore):
             failover = await connection.fetchval(f"SELECT {_FAILOVER} FROM callboard_store f")  # noqa: S608
         return StoreOwnership(failover if fence else "", fence)
 
+    @override
     async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         write = (
             "INSERT INTO callboard_floor AS f (namespace, owner, fence, lease_ms) VALUES ($1, $2, $3, $4) "  # noqa: S608
@@ -407,11 +436,13 @@ class PostgresStore(StateStore):
 
     # -- state -------------------------------------------------------------------------------------------
 
+    @override
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
         row = await self._access(_Request("load", key, fence))
         return Stored(row["value"], row["version"])
 
+    @override
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
         kind, expected = "delete" if commit.delete else "commit", commit.expected_version
@@ -451,6 +482,7 @@ class PostgresStore(StateStore):
                     removed += await connection.fetchval(_FORGET, namespace, *zip(*actors, strict=True))
             after = tuple(page[-1])
 
+    @override
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
         async with self._borrow_connection() as connection:
@@ -463,10 +495,12 @@ class PostgresStore(StateStore):
 
     # -- reminders ---------------------------------------------------------------------------------------
 
+    @override
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
         return await self._change_reminder(reminder.key, fence, ReminderChange(reminder.name, reminder, replaces))
 
+    @override
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
         row = await self._access(_Request("load_reminder", key, fence, name=name))
@@ -475,6 +509,7 @@ class PostgresStore(StateStore):
         due_ms, period_ms, *rest = msgspec.json.decode(row["reminder"])
         return Reminder(key, name, due_ms, period_ms, row["value"], *rest)
 
+    @override
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
         return await self._change_reminder(key, fence, ReminderChange(name, None, token))
@@ -486,6 +521,7 @@ class PostgresStore(StateStore):
         row = await self._access(request, size_bytes, batched=change.if_token is not None)
         return bool(row["outcome"] == "done")
 
+    @override
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
         async with self._borrow_connection() as connection:
@@ -524,7 +560,7 @@ class PostgresStore(StateStore):
     def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
         problem = find_fence_error(key, fence, row["fence"], row["floor"])
         if fence and row["floor"] < 0:
-            text = f"store {self.name} has failed over, and may have forgotten fences: hosts join again"
+            text = f"store {self.name} has failed over, and may have lost fencing tokens: hosts are rejoining"
             problem = StaleFenceError(f"{key}: {text}")
         if problem is not None:
             self.rejected += 1
@@ -568,7 +604,7 @@ class PostgresStore(StateStore):
         import asyncpg
 
         if self._waiting.exhausted:
-            raise StoreUnavailableError(f"store {self.name}: {self._waiting.held} accesses wait already")
+            raise StoreUnavailableError(f"store {self.name}: {self._waiting.held} operations are already queued")
         self._waiting.take()
         loop = asyncio.get_running_loop()
         began_s = loop.time()
@@ -592,13 +628,13 @@ class PostgresStore(StateStore):
 
     @asynccontextmanager
     async def _acquire(self, began_s: float) -> AsyncIterator[_Session]:
-        """Take a connection that is free, or make one. `began_s`: since when the access has waited for that."""
+        """Take an idle connection or open a new one. `began_s` is when the operation started waiting."""
         pool = self._pool
         if pool is None:
             raise StoreUnavailableError(f"store {self.name} is not open")
         if asyncio.get_running_loop().time() - max(began_s, self._answered_s) >= self._timeout_ms / 1000:
             text = f"all {self._connections_max} connections of the pool were busy for {self._timeout_ms} ms"
-            raise StoreUnavailableError(f"store {self.name}: {text}, and the server answered on none")
+            raise StoreUnavailableError(f"store {self.name}: {text}, and the server responded on none")
         try:
             connection = await self._take_spare(pool) or await pool.acquire()
         except TimeoutError as error:
@@ -637,6 +673,7 @@ class PostgresStore(StateStore):
         async with self._borrow_connection() as connection, connection.transaction():
             yield connection
 
+    @override
     async def close(self) -> None:
         if self._pool is None:
             return
@@ -652,9 +689,12 @@ class PostgresStore(StateStore):
 
 
 async def _try_update(connection: _Session, request: _Request) -> Any:
-    """Apply a commit that changes only the state, if nothing is in its way. Otherwise return no row.
+    """Try the fast path for a commit that changes only the state.
 
-    For a single caller, this takes the database half the time of `callboard_batch`.
+    For a single caller, this takes half the database time of `callboard_batch`.
+
+    Returns:
+        The result row, or no rows if the request needs `callboard_batch`.
     """
     if request.kind != "commit" or request.changes:
         return ()
@@ -702,5 +742,5 @@ def _describe_change(change: ReminderChange) -> dict[str, object]:
 
 def _format_error(error: BaseException) -> str:
     if type(error).__name__ == "TargetServerAttributeNotMatched":
-        return "the server is a standby, or takes no writes"
+        return "the server is a standby or read-only"
     return str(error).partition("\n")[0] or type(error).__name__

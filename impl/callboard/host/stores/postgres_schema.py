@@ -283,16 +283,19 @@ BEGIN
 END $$;
 {_BATCH_FUNCTIONS}
 """  # noqa: S608
-"""Only adds what a database lacks, and only what hosts of older releases can ignore (see `postgres.FORMAT`).
+"""Adds only what is missing, and only what older releases can ignore (see `postgres.FORMAT`).
 
-The history of a database is its system identifier and its timeline: a standby that takes over begins another timeline.
-A floor holds for the history in which it was set; in another one `callboard_floor_of` is -1, which fits no fence.
+A database's history is its system identifier plus its timeline, which changes when a standby is promoted. An ownership
+record (`callboard_floor`) is valid only in the history that wrote it. In any other, `callboard_floor_of` returns -1,
+which matches no fencing token.
 
-`callboard_forgotten` has the highest fence and version of the rows that `forget_unused` removed, for each position. The
-actors of a position share a slot, and therefore their fences. An actor without a fence of its own inherits that one.
+`callboard_forgotten` keeps, for each position, the highest token and version among the rows that `forget_unused`
+removed. Actors at one position share a slot and therefore their tokens, so an actor without its own token inherits that
+one.
 
-`callboard_fence_check` writes its row also if the fence stays. Under REPEATABLE READ, a later host that has waited for
-that row then fails; after a mere lock it would go on, and read without the earlier host's last commit."""
+`callboard_fence_check` writes its row even if the token is unchanged. Under REPEATABLE READ, this fails a newer host
+that was waiting for the row. With only a lock, that host would continue without seeing the older host's last commit.
+"""
 LACKS_SCHEMA = "SELECT to_regproc('callboard_batch') IS NULL OR to_regclass('callboard_store') IS NULL"
-"""Names the newest part of the schema, and a table that somebody may have dropped to begin anew. Only the first host of
-a release that adds to the schema needs the right to do so."""
+"""Checks for the newest schema object, and for a table that an operator may have dropped to start over. Only the first
+host of a release that extends the schema needs DDL privileges."""

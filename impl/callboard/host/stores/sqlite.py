@@ -1,4 +1,4 @@
-"""Actors' state in one SQLite file."""
+"""A state store in a single SQLite file."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 from typing import LiteralString, TypeVar
+
+from typing_extensions import override
 
 from callboard.core.state.slot_records import StoreOwnership
 from callboard.host.common.errors import StoreError, StoreUnavailableError
@@ -50,13 +52,13 @@ from callboard.util.permits import Permits
 Result = TypeVar("Result")
 
 FORMAT = 1
-"""The format of new stores. No host changes that of an existing store: older hosts could not use it any more."""
+"""The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
 _ADDED = (
     ("callboard_reminder", "unfinished", "INTEGER NOT NULL DEFAULT 0"),
     ("callboard_reminder", "set_ms", "INTEGER NOT NULL DEFAULT 0"),
     ("callboard_actor", "used_ms", "INTEGER NOT NULL DEFAULT {now_ms}"),
 )
-"""Table, name and type of columns that a host adds to a store that lacks them. Older hosts can ignore them."""
+"""Columns that are added to existing stores, as (table, name, type). Older hosts can ignore them."""
 _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 _NEW_REMINDERS = (
     "callboard_reminder WHERE (namespace, type, position, id) = (NEW.namespace, NEW.type, NEW.position, NEW.id)"
@@ -131,7 +133,7 @@ END;
 """  # noqa: S608
 """The counterpart of `postgres_schema.SCHEMA`, which explains `callboard_forgotten`."""
 _LACKS_SCHEMA = "SELECT count(*) < 2 FROM sqlite_master WHERE name IN ('callboard_forgotten', 'callboard_store')"
-"""Names the newest part of the schema, and a table that somebody may have dropped to start over."""
+"""Checks for the newest schema object, and for a table that an operator may have dropped to start over."""
 _READ_ACTOR = """
 SELECT value, version, a.fence, f.fence FROM (SELECT ? AS namespace, ? AS type, ? AS id)
     LEFT JOIN callboard_actor a USING (namespace, type, id) LEFT JOIN callboard_floor f USING (namespace)"""
@@ -145,7 +147,15 @@ _sql = partial(render_sql, text="CAST(X'{}' AS TEXT)", binary="X'{}'")
 
 
 class SqliteStore(StateStore):
-    """One file, shared by the hosts of one computer. `rejected` counts accesses under old fences."""
+    """A state store in an SQLite file, shared by the hosts on one machine.
+
+    Args:
+        path: The database file, which is created if necessary.
+        timeout_ms: How long to wait for a database lock.
+
+    Attributes:
+        rejected: The number of operations rejected for a stale fencing token.
+    """
 
     def __init__(self, path: Path, *, timeout_ms: int = 5000) -> None:
         self.path = path
@@ -156,22 +166,31 @@ class SqliteStore(StateStore):
         self._batcher = Batcher(str(path), self._execute_batch, connections=1, timeout_ms=timeout_ms)
         self._connection: sqlite3.Connection | None = None
         self._file: tuple[Path, os.stat_result] | None = None
-        """The file that is open: its absolute path, and what identifies it."""
+        """The open file's absolute path and identity, to detect deletion or replacement."""
 
     @staticmethod
     def fence_check(actor: FencedActor) -> LiteralString:
-        """An SQL statement for a transaction of the application in the store's file. `actor`: the context of an actor.
+        """Return an SQL statement that fences your own transaction in the store's file.
 
-        `PostgresStore.fence_check` says what the statement does.
+        See `PostgresStore.fence_check` for the guarantees and errors.
+
+        Args:
+            actor: An actor's context, or an `OwnedKey`.
         """
         return _sql("INSERT INTO callboard_fence_check VALUES ({})", build_fence_arguments(actor))
 
     @staticmethod
     def finish(actor: FinishingActor) -> LiteralString:
-        """An SQL statement by which `on_reminder` ends its reminder in a transaction of the application in the store's
-        file. `PostgresStore.finish` says what the statement does, and what this method raises."""
+        """Return an SQL statement that completes the current reminder in your own transaction in the store's file.
+
+        See `PostgresStore.finish` for the guarantees and errors.
+
+        Args:
+            actor: The actor's context.
+        """
         return "INSERT INTO callboard_commit VALUES " + ", ".join(_sql("({})", row) for row in build_finish_rows(actor))  # noqa: S608
 
+    @override
     async def open(self) -> str:
         return await self._run(self._open)
 
@@ -193,10 +212,12 @@ class SqliteStore(StateStore):
         return store_id
 
     def _end_leases_if_unused(self) -> None:
-        """If no process has the file open, no host runs an actor with it: note that in the floors, so that a cluster
-        that takes the store does not wait for former leases. Each host that joins writes its cluster's lease again.
+        """Clear the recorded leases if no other process has the file open.
 
-        SQLite refuses the exclusive lock while any other connection is open, also one of a frozen process."""
+        No host can be running actors in that case, so a cluster that takes over need not wait. Joining hosts record
+        their lease again. SQLite denies the exclusive lock while any other connection is open, even in a frozen
+        process.
+        """
         with suppress(sqlite3.Error), closing(sqlite3.connect(self.path, timeout=0)) as alone, alone:
             alone.execute("PRAGMA locking_mode = EXCLUSIVE")
             if _read_format(alone) == FORMAT:
@@ -213,17 +234,16 @@ class SqliteStore(StateStore):
         self._check_file()
 
     def _check_file(self) -> None:
-        """Raises StoreUnavailableError if somebody has deleted or replaced the file: SQLite would go on to use the old
-        one, and lose everything when the host ends."""
+        """Raise StoreUnavailableError if the file was deleted or replaced, since further writes would be lost."""
         assert self._file is not None, "a connection is open"
         path, opened = self._file
         with suppress(FileNotFoundError, NotADirectoryError):
             if os.path.samestat(path.stat(), opened):
                 return
-        raise StoreUnavailableError(f"store {path} was deleted or replaced while hosts use it: start them again")
+        raise StoreUnavailableError(f"store {path} was deleted or replaced while in use: restart the hosts")
 
     def _use_wal(self, connection: sqlite3.Connection) -> None:
-        """Switch a new file to a write-ahead log. SQLite does not wait for another host that does so at this moment."""
+        """Enable the write-ahead log, with retries because SQLite does not wait for a concurrent switch."""
         ends_s = monotonic() + self._timeout_ms / 1000
         while True:
             try:
@@ -260,11 +280,13 @@ class SqliteStore(StateStore):
             raise
         return str(row[0])
 
-    # -- floors ------------------------------------------------------------------------------------------
+    # -- ownership ---------------------------------------------------------------------------------------
 
+    @override
     async def get_ownership(self, namespace: str) -> StoreOwnership:
         return await self._run_in_transaction(lambda connection: _read_ownership(connection, namespace), begin="BEGIN")
 
+    @override
     async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
         def write(connection: sqlite3.Connection) -> bool:
             if _read_ownership(connection, namespace).owner == replaces:
@@ -279,6 +301,7 @@ class SqliteStore(StateStore):
 
     # -- state -------------------------------------------------------------------------------------------
 
+    @override
     async def load(self, key: ActorKey, fence: int) -> Stored:
         check_key(key)
 
@@ -291,6 +314,7 @@ class SqliteStore(StateStore):
 
         return await self._run_in_batch(load)
 
+    @override
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
         return await self._run_in_batch(partial(self._apply_commit, commit), commit.size_bytes)
@@ -327,6 +351,7 @@ class SqliteStore(StateStore):
             after = page[-1][:2]
         return removed
 
+    @override
     async def list_actors(self, query: ActorQuery) -> tuple[str, ...]:
         check_page(query)
         select = (
@@ -339,7 +364,7 @@ class SqliteStore(StateStore):
         )
 
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
-        """Value, version and newest fence, after `fence` was compared and stored."""
+        """Check and record `fence`, and return the actor's value, version and latest token."""
         identity = (key.namespace, key.actor_type, key.actor_id)
         value, version, own, floor = connection.execute(_READ_ACTOR, identity).fetchone()
         newest = own = own or 0
@@ -364,6 +389,7 @@ class SqliteStore(StateStore):
 
     # -- reminders ---------------------------------------------------------------------------------------
 
+    @override
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
 
@@ -383,6 +409,7 @@ class SqliteStore(StateStore):
 
         return await self._run_in_batch(save, len(reminder.payload))
 
+    @override
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         check_key(key)
 
@@ -392,6 +419,7 @@ class SqliteStore(StateStore):
 
         return await self._run_in_batch(load)
 
+    @override
     async def delete_reminder(self, key: ActorKey, name: str, *, fence: int, token: str | None = None) -> bool:
         check_key(key)
 
@@ -405,6 +433,7 @@ class SqliteStore(StateStore):
 
         return await self._run_in_batch(delete)
 
+    @override
     async def list_reminders(self, query: ReminderQuery) -> tuple[Reminder, ...]:
         check_page(query)
         after = query.after if query.after is not None else (-1, "", "")
@@ -458,7 +487,7 @@ class SqliteStore(StateStore):
                 result = work(connection)
                 connection.execute("COMMIT")
             except BaseException:
-                if connection.in_transaction:  # some errors end it by themselves
+                if connection.in_transaction:  # some errors roll back automatically
                     connection.execute("ROLLBACK")
                 raise
             return result
@@ -467,17 +496,18 @@ class SqliteStore(StateStore):
 
     async def _run(self, work: Callable[[], Result]) -> Result:
         if self._waiting.exhausted:
-            raise StoreUnavailableError(f"store {self.path}: {self._waiting.held} accesses wait already")
+            raise StoreUnavailableError(f"store {self.path}: {self._waiting.held} operations are already queued")
         self._waiting.take()
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         except (sqlite3.Error, OSError) as error:
             raise StoreUnavailableError(f"store {self.path}: {error}") from None
-        except RuntimeError as error:  # Python ends, and its threads take no work any more
+        except RuntimeError as error:  # the interpreter is shutting down
             raise StoreUnavailableError(f"store {self.path}: {error}") from None
         finally:
             self._waiting.release()
 
+    @override
     async def close(self) -> None:
         if self._connection is not None:
             connection, self._connection = self._connection, None
@@ -488,12 +518,12 @@ class SqliteStore(StateStore):
 
 
 def _create_thread() -> ThreadPoolExecutor:
-    """It starts with its first work."""
+    """Create the database thread, which starts on first use."""
     return ThreadPoolExecutor(1, thread_name_prefix="callboard-sqlite")
 
 
 def _read_format(connection: sqlite3.Connection) -> int:
-    """The format of the store; 0 if the file has none yet. `PRAGMA user_version` belongs to the application."""
+    """Return the store's format, or 0 for a new file. `PRAGMA user_version` is left to the application."""
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'callboard_store'").fetchone() is None:
         return 0
     return int(connection.execute("SELECT coalesce(max(format), 0) FROM callboard_store").fetchone()[0])
@@ -523,7 +553,7 @@ def _list_rows(namespace: str, after: tuple[str, str], connection: sqlite3.Conne
 
 
 def _forget_rows(keys: list[ActorKey], after_ms: int, connection: sqlite3.Connection) -> int:
-    """Remove those of the actors that are unused, and return their number."""
+    """Delete the unused actors among `keys`, and return how many there were."""
     delete = (
         f"DELETE FROM callboard_actor {_WHERE} AND value IS NULL AND used_ms <= {_NOW_MS} - ? "  # noqa: S608
         f"AND NOT EXISTS (SELECT 1 FROM callboard_reminder {_OF_ACTOR}) RETURNING fence >> 32, fence, version"

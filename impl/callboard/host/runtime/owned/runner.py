@@ -44,7 +44,7 @@ class FunctionRunner:
         self.running: dict[Activation, asyncio.Task[BaseException | None]] = {}
 
     async def run(self, activation: Activation, definition: OwnedFunction, *, has_waited: bool) -> int:
-        """Run the function in the current turn, and raise what it raises.
+        """Run the function in the current turn, propagating its exceptions.
 
         Returns:
             The remaining crash backoff in milliseconds, if it prevented the start; otherwise 0.

@@ -1,24 +1,25 @@
-"""Reminders: kept in the state store, delivered as turns by whichever host serves the actor, at least once.
+"""Durable reminders, delivered at least once as turns on whichever host owns the actor.
 
-A host scans the store for reminders of slots when it is granted them, and then again for all its slots: first after
-`scan_ms`, and after twice as long each further time, up to `SCAN_MAX_MS`. In memory it keeps only when the reminders
-are due that come before the next scan. A delivery is a turn: it reads the reminder from the store, calls `on_reminder`,
-and commits the handler's changes together with the reminder's deletion or next time, unless it was replaced meanwhile.
-If the host dies before that, the next owner delivers the reminder again. `on_reminder` may make this commit itself, in
-a transaction of the application (`finish` of the stores): then the host only reads what that transaction has left.
+A host scans the store when it is granted slots, and then periodically: first after `scan_ms`, doubling up to
+`SCAN_MAX_MS`. It keeps in memory only the due times that fall before the next scan.
 
-A delivery waits for its turn as calls do, but without a deadline. While it waits, and when it has run for long, it does
-not count towards the deliveries that may run at once, so that it holds up no others. No delivery begins while
-`accesses_max` others wait for the store, not counting those whose access has failed for long.
+A delivery is a turn. It reads the reminder, calls `on_reminder`, and commits the handler's changes together with the
+reminder's deletion or next due time, unless the reminder was replaced meanwhile. If the host dies first, the next owner
+redelivers it. The handler may instead make this commit in its own SQL transaction (the stores' `finish`); the host then
+only reads the outcome.
 
-A host counts each attempt in the store before the handler begins. So the next owner knows if the last host died during
-the delivery, and waits before it tries again: 1 s after the first lost attempt, then 16 s, 4 min and an hour. So a
-handler that ends its process each time costs few hosts. An exception or a graceful move resets this count.
+A delivery queues like a call, but has no deadline. Queued and long-running deliveries do not count toward the
+concurrency limit, so they cannot block others. No delivery starts while `accesses_max` others are waiting for the
+store, excluding those whose operation has been failing for a long time.
 
-A reminder never comes before its time, by the `SteadyClock` of the host that delivers it. It comes as soon as the actor
-has a turn for it, and after the handoff if its host has died. If a host wrote it after losing the slot, it may be late
-by `scan_ms` and the time from loss to write. Of all times that passed while nobody served the actor, only one is
-delivered. If a reminder was set by a clock that was far ahead, a host computes its time anew.
+Each attempt is recorded in the store before the handler starts. The next owner therefore knows if a host died during
+delivery, and backs off for 1 s, 16 s, 4 min and then an hour. This limits the damage from a handler that crashes its
+process. An exception or a graceful move resets the count.
+
+A reminder is never early according to the delivering host's `SteadyClock`. Once due, it runs as soon as the actor is
+free, or after failover if the host has died. A reminder written after its host lost the slot may be late by `scan_ms`
+plus the delay of that write. Occurrences missed while the actor had no owner are coalesced into one. A due time set by
+a clock that was far ahead is recomputed.
 
 `scanner` finds stored reminders, `queue` orders them by time, `delivery` runs them, and `service` is what actors call.
 """

@@ -43,12 +43,11 @@ log = get_logger(__name__)
 
 Result = TypeVar("Result")
 LONG_MS = 10_000
-"""A delivery that has run for so long no longer counts towards `deliveries_max`."""
+"""A delivery that has run for this long no longer counts towards `deliveries_max`."""
 LOST_NAMED = 3
-"""The host reports a reminder to operators after so many lost attempts. Hosts that are killed for other reasons cause a
-few."""
+"""Lost attempts after which a reminder is reported to operators. Unrelated host crashes can cause a few."""
 NAMED_MAX = 10
-"""The most reminders that one line of the log, or one report to operators, names."""
+"""The maximum number of reminders listed in one log line or operator report."""
 
 
 class ReminderDelivery:
@@ -76,16 +75,15 @@ class ReminderDelivery:
         self._access = access
         self._deliveries: dict[asyncio.Task[None], QueueEntry] = {}
         self._places: dict[QueueEntry, None] = {}
-        """Those of the `_deliveries` that neither wait for other turns of their actors nor have run for long, the
-        oldest first."""
+        """Deliveries that count toward `deliveries_max`, oldest first. Excludes queued and long-running ones."""
         self._attempts: dict[QueueEntry, tuple[Reminder, int]] = {}
         """The deliveries that the store counts as unfinished, each with the stored reminder and its fence."""
         self._resets: dict[asyncio.Task[None], None] = {}
         self._place_check: asyncio.TimerHandle | None = None
         self._at_store: set[QueueEntry] = set()
-        """Those of the `_deliveries` that wait for the store."""
+        """Deliveries that are waiting for the store."""
         self._delivery_throttle = LogThrottle(after_s=0)
-        """Notes deliveries that fail for other reasons than their actors."""
+        """Rate-limits warnings about failures that the actor did not cause."""
         self._closed = False
 
     def list_names(self) -> list[Name]:
@@ -114,7 +112,8 @@ class ReminderDelivery:
             yield
         finally:
             self._at_store.discard(entry)
-            asyncio.get_running_loop().call_soon(self.deliver_ready)  # unless this delivery goes on at the store
+            # deferred, since this delivery may use the store again
+            asyncio.get_running_loop().call_soon(self.deliver_ready)
 
     def _acquire_permit(self, entry: QueueEntry) -> None:
         loop = asyncio.get_running_loop()
@@ -124,13 +123,13 @@ class ReminderDelivery:
             self._place_check = loop.call_later(LONG_MS / 1000, self._release_overdue_permits)
 
     def _release_overdue_permits(self) -> None:
-        """Let other deliveries begin in place of those that have run for long."""
+        """Release the permits of long-running deliveries, so that others can start."""
         loop, self._place_check = asyncio.get_running_loop(), None
         long = [entry for entry in self._places if loop.time() >= entry.place_since_s + LONG_MS / 1000]
         for entry in long:
             del self._places[entry]
         if long:
-            text = "handlers of reminders run for long: others are delivered meanwhile"
+            text = "slow reminder handlers; delivering other reminders meanwhile"
             log.warning(text, reminders=_format_names(long), long=len(self._deliveries) - len(self._places), ms=LONG_MS)
         if self._places:
             oldest_s = next(iter(self._places)).place_since_s
@@ -138,11 +137,11 @@ class ReminderDelivery:
         self.deliver_ready()
 
     def count_running(self) -> tuple[int, int]:
-        """Deliveries that hold a place, of `deliveries_max`; and others, which wait for a turn or have run for long."""
+        """Return the number of deliveries that hold a permit, and the number that are queued or long-running."""
         return len(self._places), len(self._deliveries) - len(self._places)
 
     def describe_lost_attempts(self) -> list[str]:
-        """For operators: the reminders whose attempts were lost."""
+        """Return operator messages about reminders whose hosts were repeatedly lost during delivery."""
         lost = (
             each for each in chain(self._queue.entries.values(), self._deliveries.values()) if each.lost >= LOST_NAMED
         )
@@ -156,7 +155,7 @@ class ReminderDelivery:
         self._at_store.discard(entry)
         self.deliver_ready()
         if not done.cancelled() and (error := done.exception()) is not None:
-            log.warning("a reminder waits for the next look through the store", error=repr(error))
+            log.warning("reminder delivery failed; deferred to the next store scan", error=repr(error))
 
     async def _deliver(self, entry: QueueEntry) -> None:
         name, failures, lost = entry.name, 0, 0
@@ -177,15 +176,15 @@ class ReminderDelivery:
             self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, again=entry.again)
 
     def _log_failure(self, what: str, error: Exception) -> None:
-        """Warn once a minute: a store that does not answer fails all deliveries."""
+        """Warn at most once a minute, since a store outage fails every delivery."""
         if self._delivery_throttle.record_failure(asyncio.get_running_loop().time()):
-            log.warning("reminders are late: this host tries again", first=what, error=str(error))
+            log.warning("reminders are late; retrying", first=what, error=str(error))
 
     async def _deliver_in_turn(self, entry: QueueEntry) -> int | None:
-        """Wait for a turn of the actor, and deliver the reminder in it. Returns when to look at it again."""
+        """Deliver the reminder in a turn, and return when to check it again."""
         actor_type, actor_id, reminder = entry.name
         waited, begun = False, ""
-        current: Reminder | None = None  # the counted attempt, if no code of the actor can have changed it since
+        current: Reminder | None = None  # the recorded attempt, if no actor code can have changed it since
 
         async def body() -> int | StoreError | None:
             if current is not None and activation.preparing == reminder:
@@ -199,12 +198,12 @@ class ReminderDelivery:
                     with self._track_store_use(entry):
                         await activation.transaction.synchronize()  # `finish` needs the version
             except StoreUnavailableError as error:
-                return error  # the runtime would log it as the actor's
+                return error  # if raised, it would be logged as the actor's failure
             return await self._run_attempt(activation, entry, found) if isinstance(found, Reminder) else found
 
         while True:
             activation, current = self._dispatcher.activate(actor_type, actor_id), None
-            if not activation.activated and activation.running is None:  # `on_activate` may end the process, too
+            if not activation.activated and activation.running is None:  # `on_activate` may crash the process, too
                 found = await self._begin_attempt_before_turn(activation, entry)
                 if not isinstance(found, Reminder):  # `on_activate` would bring a deleted actor back
                     return found
@@ -236,9 +235,15 @@ class ReminderDelivery:
         return min(self._settings.retry_ms << min(failures - 1, 16), self._settings.retry_max_ms)
 
     async def _begin_attempt(self, activation: Activation, entry: QueueEntry, begun: str = "") -> Reminder | int | None:
-        """Read the reminder and, if it is due, count this attempt in the store. Else return when to look again.
+        """Read the reminder and, if it is due, record this attempt in the store.
 
-        `begun`: the reminder's token if the attempt was counted before.
+        Args:
+            activation: The actor's activation.
+            entry: The reminder's queue entry.
+            begun: The reminder's token, if this attempt was already recorded.
+
+        Returns:
+            The reminder to deliver, the time at which to check again, or None if it no longer exists.
         """
         with self._track_store_use(entry):
             reminder = await self.load(activation, entry.name[-1])
@@ -261,10 +266,10 @@ class ReminderDelivery:
             return attempt if written else attempt.due_at_ms
 
     async def _run_attempt(self, activation: Activation, entry: QueueEntry, reminder: Reminder) -> int | None:
-        """Deliver a reminder that is due. Returns when to look at it again; None after a commit, which queues it."""
+        """Deliver a due reminder. Return when to check it again, or None if the commit has rescheduled it."""
         compute_next_ms(reminder, reminder.due_at_ms)  # raises early for a schedule that this host cannot read
         if not await self._is_still_stored(activation, reminder):
-            return reminder.due_at_ms  # another delivery looks at what the store has now
+            return reminder.due_at_ms  # the next delivery rereads the store
         self._access.get_checked_store(activation)  # this host may have lost the actor while it used the store
         scope = check_scope(activation.key)
         assert scope is not None, "a delivery is a turn"
@@ -291,7 +296,7 @@ class ReminderDelivery:
         return not activation.deleted
 
     async def _handle(self, activation: Activation, entry: QueueEntry, delivery: Delivery) -> None:
-        """Run `on_reminder`. However it ends, the activation knows afterwards what is stored, or stores nothing."""
+        """Run `on_reminder`, then resolve any `finish` statement that it requested, even if it failed."""
         waits = True
         try:
             await activation.actor.on_reminder(delivery.reminder.name, delivery.reminder.payload)
@@ -317,8 +322,7 @@ class ReminderDelivery:
             delivery.resolved.set()
 
     async def _retry_store(self, activation: Activation, access: Callable[[], Awaitable[Result]]) -> Result:
-        """Repeat an access until the store answers, or the actor has to leave. The handler has done its work: to give
-        up would mean to run it again."""
+        """Retry a store operation until it succeeds or the actor must move. Giving up would rerun the handler."""
         began_s = asyncio.get_running_loop().time()
         while True:
             try:
@@ -328,7 +332,7 @@ class ReminderDelivery:
                     raise
                 self._log_failure(activation.name, error)
             if asyncio.get_running_loop().time() >= began_s + LONG_MS / 1000:
-                # A transaction of the application may lock this actor's row for ever: other reminders go on.
+                # An application transaction may lock this actor's row indefinitely, so unblock other reminders.
                 actor = (activation.key.actor_type, activation.key.actor_id)
                 self._at_store = {each for each in self._at_store if each.name[:2] != actor}
                 self.deliver_ready()
@@ -372,7 +376,7 @@ class ReminderDelivery:
         return await self._access.run(activation, store.load_reminder(activation.key, name, fence=fence))
 
     async def _replace(self, activation: Activation, present: Reminder, following: Reminder) -> bool:
-        """Write a reminder in place of `present`. Returns False if that is not there any more."""
+        """Replace `present` with `following`, or return False if the stored reminder has changed."""
         store, fence = self._access.get_checked_store(activation), activation.grant.fence
         writing = store.save_reminder(following, fence=fence, replaces=present.token)
         return await self._access.run(activation, writing)

@@ -17,8 +17,13 @@ Name = tuple[str, str, str]
 
 @define(eq=False)
 class QueueEntry:
-    """When to look at a reminder. `failures`: deliveries in a row that failed here. `lost`: attempts in a row whose
-    hosts went away before they ended. `again`: the reminder's token if `due_ms` replaces a wrong stored time."""
+    """A scheduled check of one reminder.
+
+    Attributes:
+        failures: Consecutive failed deliveries on this host.
+        lost: Consecutive attempts that were lost with their hosts.
+        again: The reminder's token, if `due_ms` overrides an incorrect stored time.
+    """
 
     name: Name
     due_ms: int
@@ -63,9 +68,9 @@ class ReminderQueue:
     def schedule(
         self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, again: str = ""
     ) -> None:
-        """Plan to look at a reminder at `due_ms`, if this host has its slot and no later scan will find it in time.
+        """Schedule a check at `due_ms`, if this host owns the slot and no later scan would find the reminder in time.
 
-        An earlier plan stays: writes and deliveries end in any order, and a look that comes too early only plans anew.
+        An earlier entry wins, because writes and deliveries finish in any order and an early check just reschedules.
         """
         if name in self.entries and self.entries[name].due_ms <= due_ms:
             return
@@ -86,7 +91,7 @@ class ReminderQueue:
             entry = self.entries.get(name)
             if entry is None:
                 continue
-            if entry.due_ms > self._clock.wall_ms():  # it was set anew, or the clock has stepped back
+            if entry.due_ms > self._clock.wall_ms():  # it was rescheduled, or the clock has stepped back
                 heapq.heappush(self._heap, (entry.due_ms, name))
                 self._arm()
                 continue

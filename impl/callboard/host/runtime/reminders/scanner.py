@@ -24,11 +24,11 @@ log = get_logger(__name__)
 
 SCAN_MAX_MS = 3_600_000
 AHEAD_MS = 60_000
-"""If a reminder was set so far in the future, the clock of its host was wrong. Right clocks differ by less."""
+"""A reminder created this far in the future came from a faulty clock. Normal clock skew is smaller."""
 
 
 class ReminderScanner:
-    """Fills the queue when slots are granted, and periodically. `types`: the actor types that have reminders."""
+    """Fills the queue from the store, periodically and whenever slots are granted."""
 
     def __init__(
         self,
@@ -56,13 +56,13 @@ class ReminderScanner:
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scanning: asyncio.Task[None] | None = None
         self._throttle = LogThrottle(after_s=0)
-        """Notes whether scans of the store fail."""
+        """Rate-limits warnings about failed scans."""
         self._ahead_throttle = LogThrottle(after_s=0)
-        """Notes that scans find reminders of wrong clocks."""
+        """Rate-limits warnings about reminders set by faulty clocks."""
         self._closed = False
 
     def add_spans(self, spans: Iterable[HeldSpan]) -> None:
-        """Look for the reminders that earlier owners of these slots have left in the store."""
+        """Scan for the reminders that earlier owners of these slots have left in the store."""
         slots = {slot for slot in iter_slots(spans) if slot[0] in self._types}
         if slots:
             self._window.slots |= slots
@@ -87,7 +87,7 @@ class ReminderScanner:
         while self._to_scan:
             taken = merge_slot_runs(sorted(self._to_scan))
             for run in taken:
-                # Remove the slots before their scan: those that are lost and granted anew meanwhile need another one.
+                # Dequeue before scanning, so that slots lost and regranted meanwhile are scanned again.
                 self._to_scan.difference_update(iter_slots((run,)))
                 await self._scan_run(run)
 
@@ -109,7 +109,7 @@ class ReminderScanner:
                 return
             query = evolve(query, after=page[-1].place)
         self._window.interval_ms = settings.scan_ms
-        log.warning("too many reminders are due: some come late", loaded=len(self._queue.entries))
+        log.warning("too many reminders are due: some will be late", loaded=len(self._queue.entries))
 
     def _on_scan_done(self, done: asyncio.Task[None]) -> None:
         self._scanning = None
@@ -118,14 +118,14 @@ class ReminderScanner:
         error = done.exception()
         if error is not None:
             if self._throttle.record_failure(asyncio.get_running_loop().time()):
-                log.warning("reminders cannot be looked through", error=repr(error))
+                log.warning("cannot scan the store for reminders; retrying", error=repr(error))
         elif self._to_scan:
             self._start_scan()
             return
         delay_ms = self._settings.retry_ms
         if error is None:
             if self._throttle.record_success():
-                log.warning("reminders are looked through again")
+                log.warning("reminder scans have recovered")
             delay_ms = self._window.interval_ms
             self._window.interval_ms = min(2 * delay_ms, SCAN_MAX_MS)
         loop = asyncio.get_running_loop()
@@ -144,20 +144,20 @@ class ReminderScanner:
         self._start_scan()
 
     def restart(self) -> None:
-        """Plan all reminders anew: the times in memory are by the former clock."""
+        """Rebuild the queue after a clock jump has invalidated its due times."""
         self._queue.clear()
         self._window.interval_ms = self._settings.scan_ms
         self._scan_all()
 
     def _enqueue(self, name: Name, slot: int, reminder: Reminder) -> None:
-        """Take in a reminder that a scan has found, and that this host did not know."""
+        """Queue a reminder that a scan has newly found."""
         lost, now_ms = reminder.unfinished, self._clock.wall_ms()
         if reminder.set_ms > now_ms + AHEAD_MS:
             # The store keeps the wrong time until the delivery: it may be this host's clock that is wrong.
             due_ms = max(recompute_due_ms(reminder, now_ms), now_ms + self._settings.compute_crash_backoff_ms(lost))
             self._queue.schedule(name, slot, due_ms, lost=lost, again=reminder.token)
             if self._ahead_throttle.record_failure(asyncio.get_running_loop().time()):
-                text = "reminders were set by a clock that was ahead of this host's: it computes their times anew"
+                text = "reminders were set by a clock that was ahead of this host's; recomputing their due times"
                 log.warning(text, first=f"{reminder.key}: {reminder.name}", ahead_s=(reminder.set_ms - now_ms) // 1000)
             return
         if lost == 0:
@@ -166,7 +166,7 @@ class ReminderScanner:
         pause_ms = self._settings.compute_crash_backoff_ms(lost)
         self._queue.schedule(name, slot, max(reminder.due_at_ms, self._clock.wall_ms() + pause_ms), lost=lost)
         if lost >= LOST_NAMED and name in self._queue.entries:
-            text = "a reminder's host has gone while its handler ran, each time: the handler may end its process"
+            text = "hosts were repeatedly lost while running this reminder; its handler may be crashing the process"
             log.error(text, actor=str(reminder.key), reminder=reminder.name, times=lost, next_ms=pause_ms)
 
     def close(self) -> list[asyncio.Task[None]]:

@@ -32,7 +32,7 @@ from callboard.system import System
 
 
 class Reminders:
-    """Adds reminder changes to turns and keeps the queue consistent. `types`: the actor types that have reminders."""
+    """Adds reminder changes to turns, and keeps the queue consistent with their commits."""
 
     def __init__(
         self,
@@ -82,15 +82,16 @@ class Reminders:
         self.delivery.deliver_ready()
 
     async def save(self, activation: Activation, name: str, times: ReminderTiming, payload: bytes) -> None:
+        """Implement `ActorContext.remind`."""
         key = activation.key
         if key.actor_type not in self._types:
-            raise TypeError(f"actor type {key.actor_type} has no on_reminder: nobody would hear reminder {name!r}")
+            raise TypeError(f"actor type {key.actor_type} has no on_reminder to receive reminder {name!r}")
         now_ms = self._clock.wall_ms()
         try:
             due_ms = compute_first_ms(times, now_ms)
         except ValueError as error:
             raise ValueError(f"reminder {name!r} of {key}: {error}") from None
-        if isinstance(name, str):  # a member of an enum becomes a plain str, as it does in a database
+        if isinstance(name, str):  # convert enum members to plain str, as a database would
             name = str.__str__(name)
         reminder = Reminder(
             key, name, due_ms, times.period_ms, payload, self._system.generate_token(), times.schedule, set_ms=now_ms
@@ -131,6 +132,7 @@ class Reminders:
         return await self.delivery.load(activation, name) if change is None else change.reminder
 
     async def list_for(self, activation: Activation) -> tuple[Reminder, ...]:
+        """Implement `ActorContext.reminders`."""
         scope = check_scope(activation.key)
         if scope is not None and scope.deletes:
             return ()
@@ -141,6 +143,7 @@ class Reminders:
         return tuple(sorted(found, key=attrgetter("name")))
 
     async def cancel(self, activation: Activation, name: str) -> bool:
+        """Implement `ActorContext.cancel_reminder`."""
         check_reminder_name(name)
         if (scope := check_scope(activation.key)) is not None and scope.deletes:
             return False  # the deletion includes all reminders
@@ -166,7 +169,7 @@ class Reminders:
                 self._queue.schedule(name, activation.slot, change.reminder.due_at_ms)
 
     async def close(self) -> None:
-        """Deliver nothing any more. Idempotent."""
+        """Stop all scans and deliveries. Idempotent."""
         self._clock.close()
         self._queue.close()
         tasks = [*self.delivery.close(), *self.scanner.close()]

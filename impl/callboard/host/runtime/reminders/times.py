@@ -11,7 +11,7 @@ from callboard.host.stores.base import Reminder
 
 @frozen
 class ReminderTiming:
-    """When a reminder is to come: see `ActorContext.remind`."""
+    """The timing arguments of `ActorContext.remind`."""
 
     due_ms: int | None
     period_ms: int | None
@@ -19,13 +19,13 @@ class ReminderTiming:
 
 
 def compute_first_ms(times: ReminderTiming, now_ms: int) -> int:
-    """Raises ValueError for times that contradict each other, or are none."""
+    """Return the first due time, or raise ValueError if the timing is missing, invalid or contradictory."""
     if times.schedule is not None:
         if times.due_ms is not None or times.period_ms is not None:
-            raise ValueError("a schedule says when it comes: due_ms and period_ms are for others")
+            raise ValueError("schedule cannot be combined with due_ms or period_ms")
         return compute_next_time_ms(times.schedule, now_ms)
     if times.due_ms is None:
-        raise ValueError("due_ms or schedule has to say when it comes")
+        raise ValueError("due_ms or schedule is required")
     problem = find_number_problem("due_ms", times.due_ms, 0)
     if problem:
         raise ValueError(problem)
@@ -33,7 +33,7 @@ def compute_first_ms(times: ReminderTiming, now_ms: int) -> int:
 
 
 def compute_next_ms(reminder: Reminder, now_ms: int) -> int | None:
-    """The first time of a repeating reminder after `now_ms`; None for other reminders."""
+    """Return the next due time after `now_ms`, or None if the reminder does not repeat."""
     if reminder.schedule is not None:
         return compute_next_time_ms(reminder.schedule, now_ms)
     if reminder.period_ms is None:
@@ -42,7 +42,7 @@ def compute_next_ms(reminder: Reminder, now_ms: int) -> int | None:
 
 
 def recompute_due_ms(reminder: Reminder, now_ms: int) -> int:
-    """The time of a reminder that a wrong clock has set: its next time, or its whole delay from now on."""
+    """Correct a due time set by a faulty clock: use the next occurrence, or restart the original delay."""
     delay_ms = reminder.due_at_ms - reminder.set_ms
     if reminder.schedule is None and delay_ms > (reminder.period_ms or 0):
         return now_ms + delay_ms
