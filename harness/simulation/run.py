@@ -14,7 +14,7 @@ from attrs import evolve, field, frozen
 
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.versions import Policy
-from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS
+from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
 from callboard.testing.shared_log import SharedLog
 from harness.checkers.history import Outcome, Phase
 from harness.checkers.verdict import Verdict
@@ -120,7 +120,7 @@ class Run:
         taken = (
             self.world.restores or self.world.store_taken
         ) and "has lost the state store to another cluster" in line
-        out = "this host is out" in line  # the world knows whose name was taken, and starts the others again
+        out = "this host stopped" in line  # the world knows whose name was taken, and starts the others again
         cut_off = process in self.world.lost and "not committed within" in line  # a leader that never hears of another
         if level in ERRORS and not (self.world.excused[process] or taken or out or cut_off):
             self.world.report_violation("NoUnexpectedErrors", f"{process} logs: {line}")
@@ -207,7 +207,7 @@ class Run:
         drift_ms = 2 * (world.loop.time() - START_S) * self.plan.clock_error_ppm / 1000
         bound_ms = REMINDERS.scan_ms + CLOCK_CHECK_MS + REMINDERS.retry_max_ms + drift_ms + 1000
         bound_ms += (
-            min(DOUBT_MS, (world.loop.time() - START_S) * 1000) + CLOCK_CHECK_MS
+            min(JUMP_DELAY_MS, (world.loop.time() - START_S) * 1000) + CLOCK_CHECK_MS
         )  # for a clock that was set right
         until_s = world.loop.time() + bound_ms / 1000
         since_ms = world.loop.wall_ms()

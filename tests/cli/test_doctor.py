@@ -593,7 +593,7 @@ async def test_doctor_reports_a_database_outage_without_traffic(
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, "state store .* has failed .*no connection")
         store.is_down = False
         await says([f"127.0.0.1:{replica.grpc_port}"], 0)
-    assert (caplog.text.count("host does not answer"), caplog.text.count("answers now")) == (1, 1)
+    assert (caplog.text.count("store is not responding"), caplog.text.count("responding again")) == (1, 1)
 
 
 async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:

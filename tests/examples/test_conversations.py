@@ -148,6 +148,6 @@ def test_a_web_server_ends_by_a_signal_even_while_its_host_waits_for_a_replica(t
     command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, "--port=0")
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
-        assert any("no replica takes this host" in line for line in process.stderr)
+        assert any("cannot register with the placement service" in line for line in process.stderr)
         process.terminate()
         assert "Application startup failed. Exiting." in process.communicate(timeout=DEADLINE_S)[1]

@@ -67,7 +67,7 @@ async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, mon
             with pytest.raises(OutcomeUnknownError):
                 await order
             await cluster.add_host()
-            await cluster.advance(5 * shop.AGAIN_MS)  # nobody calls the order again, and its reminder finishes it
+            await cluster.advance(5 * shop.RESUME_MS)  # nobody calls the order again, and its reminder finishes it
             assert await stock.deliver(0, 250) == 10 - 2 * number
             assert await cluster.client.actor(shop.Order, name).place("alice", "tea", 2) == "paid"
             reached.clear()

@@ -85,7 +85,7 @@ async def test_a_turn_that_cancels_itself_has_failed(caplog: pytest.LogCaptureFi
     assert [each.message.partition(":")[0] for each in caplog.records] == ["an actor raised an exception"]
 
 
-@pytest.mark.parametrize(("fault", "cause"), [("isolate", "could not renew its lease"), ("stop", "stops")])
+@pytest.mark.parametrize(("fault", "cause"), [("isolate", "could not renew its lease"), ("stop", "is stopping")])
 async def test_a_turn_that_its_host_cancels_reports_why(fault: str, cause: str) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         call = asyncio.ensure_future(cluster.client.actor(Mail, "a", timeout_ms=60_000).fetch())
@@ -97,7 +97,7 @@ async def test_a_turn_that_its_host_cancels_reports_why(fault: str, cause: str) 
 
 async def test_a_hook_that_takes_too_long_is_reported() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
-        with pytest.raises(ActivationFailedError, match=r"hangs\.on_activate still ran after 600000 ms"):
+        with pytest.raises(ActivationFailedError, match=r"hangs\.on_activate was still running after 600000 ms"):
             await cluster.client.actor(Mail, "hangs", timeout_ms=700_000).whose()
 
 
@@ -158,7 +158,7 @@ def actor_class(**methods: Any) -> Any:
 
 
 async def test_errors_about_a_decorated_method_name_the_decorator() -> None:
-    with pytest.raises(TypeError, match=r"user cannot travel: .* if its decorator adds or takes an argument"):
+    with pytest.raises(TypeError, match=r"user cannot be serialized: .* if its decorator adds or removes an argument"):
         ActorType.from_class(actor_class(query=method(with_user(query))))
     with pytest.raises(TypeError, match=r"the decorator of Desk\.greet needs functools\.wraps"):
         ActorType.from_class(actor_class(greet=method(with_user(greet, wraps=False))))

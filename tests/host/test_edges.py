@@ -136,7 +136,7 @@ async def test_a_transaction_within_another_one_is_part_of_it() -> None:
 
 def test_a_recursive_alias_is_rejected_as_recursive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type_checks, "Codec", Mock(side_effect=RecursionError("too deep")))
-    with pytest.raises(TypeError, match="an alias that has itself as a part"):
+    with pytest.raises(TypeError, match="a recursive alias"):
         type_checks._build_codec(int, stored=True)
 
 

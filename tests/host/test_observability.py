@@ -130,7 +130,7 @@ async def test_a_turn_that_ignores_the_end_of_its_call_is_reported(caplog: pytes
         with pytest.raises(CallError):
             await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
         await cluster.advance(20_000)
-        (line,) = [record.getMessage() for record in caplog.records if "long after the deadline" in record.message]
+        (line,) = [record.getMessage() for record in caplog.records if "long after its deadline" in record.message]
         assert "turn='test/Order/a.resist'" in line
         await cluster.advance(100_000)
 
@@ -145,9 +145,7 @@ async def test_a_stalled_host_reports_whether_it_was_busy_or_frozen(caplog: pyte
         await cluster.advance(4_000)
         process.thaw()
         await cluster.advance(1_000)
-    computed, frozen = [
-        record.getMessage() for record in caplog.records if "the event loop stood still" in record.message
-    ]
+    computed, frozen = [record.getMessage() for record in caplog.records if "the event loop stalled" in record.message]
     assert "cpu_seconds=0.0" not in computed
-    assert "code outside of turns computes" in computed
+    assert "CPU-bound code outside of turns" in computed
     assert "cpu_seconds=0.0 times_in_10_minutes=2 cause='the process was frozen" in frozen

@@ -138,7 +138,7 @@ async def test_names_and_copies_of_references() -> None:
             assert await same._call(2) == 2
         with pytest.raises(BadCallError, match=r"argument number of Odd\._call: Expected `int` >= 1"):
             await odd._call(0)
-        with pytest.raises(BadCallError, match="timeout_ms: '5' is not a whole number"):
+        with pytest.raises(BadCallError, match="timeout_ms: '5' is not an integer"):
             cluster.client.actor(Odd, "a", timeout_ms="5")  # type: ignore[arg-type]
 
 
@@ -152,7 +152,7 @@ async def test_tasks_of_an_ended_activation_write_nothing() -> None:
 
 async def test_an_activation_deadlock_fails_immediately() -> None:
     async with ActorTestCluster(actors=[Asks, Replies]) as cluster:
-        with pytest.raises(ActivationFailedError, match="by a chain of calls that its on_activate waits for"):
+        with pytest.raises(ActivationFailedError, match="call cycle: on_activate of"):
             await cluster.client.actor(Asks, "a").name()
 
 

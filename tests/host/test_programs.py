@@ -98,7 +98,7 @@ with faulty.in_thread():
     faulty.runtime.early.wake = fault  # at the next renewal of the lease
     threading.Event().wait()
 """,
-        r".*ends its process by SIGTERM.*HostStoppedError: host .* has stopped.*exit 1",
+        r".*sending SIGTERM to its process.*HostStoppedError: host .* has stopped.*exit 1",
     ),
     "workers that were forked before the first call serve, and later ones say why they cannot": (
         """
@@ -149,11 +149,11 @@ try:
 except RuntimeError as error:
     print(error)
 """,
-        r"[^\n]*the event loop ends before this host has left[^\n]*\n1\nthe event loop of this host[^\n]*\nexit 0",
+        r"[^\n]*the event loop ended before this host left[^\n]*\n1\nthe event loop of this host[^\n]*\nexit 0",
     ),
 }
 """Programs, and all that each one prints, with its exit status."""
-STALL = re.compile(r"the event loop stood still|a turn held the event loop")
+STALL = re.compile(r"the event loop stalled|a turn held the event loop")
 """What hosts log on a busy machine."""
 
 
@@ -279,14 +279,14 @@ async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
         actor = cluster.hosts["host-1"].client.actor(Debugged, f"{place} {stopped_ms}")
         assert await cluster.run(cluster.processes["host-1"].start(actor.outer())) == 1
         await cluster.advance(60_000)
-        with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
+        with pytest.raises(OutcomeUnknownError, match="was still running at the call's deadline"):
             await cluster.run(cluster.processes["host-1"].start(actor.hang()))
 
 
 async def test_elsewhere_the_time_at_a_breakpoint_counts_also_with_the_same_lease() -> None:
     async with ActorTestCluster([Debugged], handoff=DEV_HANDOFF) as cluster:
         actor = cluster.hosts["host-1"].client.actor(Debugged, "call 60000")
-        with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
+        with pytest.raises(OutcomeUnknownError, match="was still running at the call's deadline"):
             await cluster.run(cluster.processes["host-1"].start(actor.outer()))
 
 

@@ -119,7 +119,7 @@ async def test_a_host_that_every_replica_rejects_ends_its_process_or_tells_the_p
         await is_removed(cluster)
         if waiting is None:
             await cluster.until(lambda: OUT not in cluster.hosts, "the process ends")
-            assert "this host can never join again, and ends its process by SIGTERM" in caplog.text
+            assert "this host can never rejoin; sending SIGTERM to its process" in caplog.text
         else:
             assert "has policy eventual" in (await cluster.run(waiting)).reason
             await serves_all(cluster, host)

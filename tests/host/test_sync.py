@@ -67,7 +67,7 @@ async def test_a_router_reports_readiness_or_the_reason_for_waiting() -> None:
             await router.ready(timeout_ms=120_000)
             assert router.client.owner("Counter", "a") is not None
         async with Router(cluster="127.0.0.1:1") as router:
-            with pytest.raises(NotServedError, match=r"no placement server has answered in 300 ms: "):
+            with pytest.raises(NotServedError, match=r"no placement table received in 300 ms: "):
                 await router.ready(timeout_ms=300)
 
 

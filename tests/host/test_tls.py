@@ -35,12 +35,9 @@ def test_a_program_without_its_certificate_exits_with_a_one_line_error() -> None
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        (
-            HostIdentity("default", "h2"),
-            r"speaks for host default/h2, not for host default/h1 \(h1.default.host.callboard",
-        ),
-        (HostIdentity("elsewhere", "h1"), "speaks for host elsewhere/h1"),
-        (ClientIdentity("default", "h1"), "speaks for client default/h1"),
+        (HostIdentity("default", "h2"), r"identifies host default/h2, not host default/h1 \(h1.default.host.callboard"),
+        (HostIdentity("elsewhere", "h1"), "identifies host elsewhere/h1"),
+        (ClientIdentity("default", "h1"), "identifies client default/h1"),
         ("127.0.0.1", "has no valid identity: it names 127.0.0.1: issue a new one with `callboard certificates`"),
     ],
 )
@@ -65,7 +62,7 @@ async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
 
 
 def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority, tmp_path: Path) -> None:
-    with pytest.raises(TlsFileError, match="speaks for client elsewhere/x, not for client default/NAME"):
+    with pytest.raises(TlsFileError, match="identifies client elsewhere/x, not for client default/NAME"):
         Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
 
 

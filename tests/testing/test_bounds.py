@@ -33,7 +33,7 @@ from callboard.host.client.pool import GONE_MS
 from callboard.host.client.settings import PAYLOAD_BYTES_LIMIT
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.host.runtime import driver, executor, handoff
-from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, DOUBT_MS, SteadyClock
+from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS, SteadyClock
 from callboard.protos.generated import admin_pb2, relays_pb2
 from callboard.server import failing_work
 from callboard.server.admin import service as admin_service
@@ -169,7 +169,7 @@ async def test_early_calls_are_bounded_and_always_release_their_permits() -> Non
     host.give(granted=False)
     for end in ("cancel", "deadline", "grant"):
         calls = [await host.begin(host.actor(Cart, name, timeout_ms=500).add()) for name in "ab"]
-        with pytest.raises(CallError, match="2 calls wait here"):
+        with pytest.raises(CallError, match="2 calls are already waiting"):
             await host.actor(Cart, "c", timeout_ms=200).add()
         for call in calls if end == "cancel" else ():
             call.cancel()
@@ -393,7 +393,7 @@ def test_settings_have_upper_bounds() -> None:
         CallSettings(payload_bytes_max=PAYLOAD_BYTES_LIMIT + 1)
 
 
-@pytest.mark.parametrize(("steady_ms", "ignored_ms"), [(HOUR_MS, DOUBT_MS), (60_000, 60_000)])
+@pytest.mark.parametrize(("steady_ms", "ignored_ms"), [(HOUR_MS, JUMP_DELAY_MS), (60_000, 60_000)])
 async def test_a_jump_of_the_wall_clock_is_ignored_for_a_while(steady_ms: int, ignored_ms: int) -> None:
     def now_ms() -> int:
         return round(asyncio.get_running_loop().time() * 1000)

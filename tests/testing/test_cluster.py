@@ -251,9 +251,9 @@ class WithoutOwnership:
 
 
 async def test_usage_errors_are_reported() -> None:
-    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
+    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: implement"):
         ActorTestCluster(actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: add what"):
+    with pytest.raises(TypeError, match=r"store WithoutOwnership lacks get_ownership, set_ownership, .*: implement"):
         Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="actors is empty"):
         ActorTestCluster(actors=[])

@@ -137,10 +137,10 @@ async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCap
         lines = [record.getMessage() for record in caplog.records if record.name.startswith("callboard.host")]
         begins = sorted(line.partition(":")[0] for line in lines)
         assert begins == [
-            *["a replica sends this router tables now"],
-            *["a replica takes this host now"] * 2,
-            *["no replica sends this router tables"],
-            *["no replica takes this host"] * 2,
+            *["cannot get placement tables from any replica"],
+            *["cannot register with the placement service"] * 2,
+            *["receiving placement tables again"],
+            *["registered with the placement service"] * 2,
         ], "each trouble is logged once, and so is its end"
         assert sum("start the server there" in line for line in lines) == 3
 
@@ -150,7 +150,7 @@ async def test_a_host_that_is_cut_off_reports_it_soon_after_its_lease(caplog: py
     async with ActorTestCluster([Cart], hosts=2, replicas=5) as cluster:
         await cluster.isolate("host-1")
         await cluster.advance(3 * HANDOFF.lease_ms)
-        assert caplog.text.count("no replica takes this host") == 1
+        assert caplog.text.count("cannot register with the placement service") == 1
         await cluster.rejoin("host-1")
 
 
@@ -189,7 +189,7 @@ async def test_a_second_ctrl_c_cancels_the_turns_that_a_leaving_host_waits_for(
         await cluster.advance(3000)
         (line,) = (record.getMessage() for record in caplog.records)
         assert line == (
-            "this host leaves, and waits for its last turns; Ctrl-C again cancels them: "
+            "shutting down; waiting for running turns; Ctrl-C again cancels them: "
             f"host='{name}' turns='test/Cart/a.hold' longest_wait_s=20.0"
         )
         assert not turn.done()
@@ -275,5 +275,5 @@ async def test_a_host_reports_once_that_it_ignores_a_leader_of_an_older_epoch(ca
             await cluster.kill("replica-1")
             await cluster.start_replica("replica-1")
             await cluster.advance(HANDOFF.lease_ms)
-        assert caplog.text.count("ignores a leader of an older epoch") == 1
+        assert caplog.text.count("ignoring a leader with an older epoch") == 1
         await cluster.kill("host-1")

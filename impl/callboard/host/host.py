@@ -58,7 +58,7 @@ log = get_logger(__name__)
 Result = TypeVar("Result")
 REOPEN_S = 1.0
 """Retry interval for opening a state store whose server is not up yet."""
-TURNS_NAMED_AFTER_S = 2.0
+LOG_TURNS_AFTER_S = 2.0
 """A graceful shutdown (usually 1.5 s) that takes longer than this logs the turns it is waiting for."""
 
 
@@ -319,7 +319,7 @@ class Host:
         await self.membership.stop_rejoining()
         if self.membership.has_started and self._service.is_listening:
             self.runtime.executor.begin_leaving()
-            waiting = asyncio.get_running_loop().call_later(TURNS_NAMED_AFTER_S, self._log_running_turns)
+            waiting = asyncio.get_running_loop().call_later(LOG_TURNS_AFTER_S, self._log_running_turns)
             try:
                 done = await self.membership.leave(self.settings.leave_timeout_ms)
             finally:

@@ -64,7 +64,7 @@ class Membership:
         self.is_debugged = False
         self._is_expected = False
         self._runner: HostRunner | None = None
-        self._staying: asyncio.Task[None] | None = None
+        self._rejoin_task: asyncio.Task[None] | None = None
         self.failure: Stopped | None = None
         self._over: Stopped | None = None
         """Why this host stopped permanently."""
@@ -87,7 +87,7 @@ class Membership:
         """Join, and keep rejoining in the background. Raises HostRefusedError."""
         trace = self._system.trace(f"host {record.name}")
         await self._join(record, trace)
-        self._staying = asyncio.ensure_future(self._supervise(record, trace))
+        self._rejoin_task = asyncio.ensure_future(self._supervise(record, trace))
 
     async def _join(self, record: HostRecord, trace: TraceSink | None) -> None:
         self._runner = HostRunner(
@@ -110,12 +110,12 @@ class Membership:
         try:
             await self._rejoin(record, trace)
         except asyncio.CancelledError:
-            if self._staying is not None:
+            if self._rejoin_task is not None:
                 await asyncio.sleep(0)  # a task with `async with` may have been cancelled too, and stops the host
-            if self._staying is not None:
+            if self._rejoin_task is not None:
                 text = "the event loop ended before this host left; its actors are unavailable until its lease expires"
                 log.warning(text, host=record.name, advice="use `async with`, or await `leave`")
-                self._staying = None
+                self._rejoin_task = None
                 await self._on_loop_end()
             raise
 
@@ -154,10 +154,10 @@ class Membership:
 
     async def stop_rejoining(self) -> None:
         """Cancel the task that rejoins. Idempotent."""
-        staying, self._staying = self._staying, None
-        if staying is not None:
-            staying.cancel()
-            await asyncio.gather(staying, return_exceptions=True)
+        task, self._rejoin_task = self._rejoin_task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     async def stop(self) -> None:
         """Disconnect from the placement service without deregistering. Idempotent."""

@@ -32,7 +32,7 @@ from callboard.util.log_throttle import LogThrottle
 log = get_logger(__name__)
 
 WATCH = "/callboard.host.v1.Placement/Watch"
-WATCH_BEGIN_S = 3.0
+WATCH_START_S = 3.0
 """Timeout for a replica's first response. Once a call needs a retry, this much silence also ends the watch."""
 WATCH_SILENCE_S = 7.0
 """How long a replica may be silent before the router switches to another, unless the replica sets its own limit."""
@@ -87,7 +87,7 @@ class TableWatch:
         self._timeout: asyncio.Timeout | None = None
         """Timeout for the watched replica's next message. None until its first message, because `watched` still
         describes the previous replica, whose silence must not end this watch."""
-        self._unheard = LogThrottle(after_s=0)
+        self._contact_throttle = LogThrottle(after_s=0)
         self._mismatches = MismatchLog()
         self._older_since_s: float | None = None
         """When replicas with a known leader started offering only tables older than ours."""
@@ -130,7 +130,7 @@ class TableWatch:
         """Switch replicas if the current one has gone silent, since it may be frozen or partitioned."""
         if self.watched is None or self._timeout is None or self._timeout.expired():
             return
-        if self._system.clock.now_ms() - self.watched.heard_ms >= 1000 * WATCH_BEGIN_S:
+        if self._system.clock.now_ms() - self.watched.heard_ms >= 1000 * WATCH_START_S:
             self._timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _watch(self) -> None:
@@ -169,7 +169,7 @@ class TableWatch:
             return None
 
     def _warn_of_no_contact(self) -> None:
-        if self._unheard.record_failure(asyncio.get_running_loop().time()):
+        if self._contact_throttle.record_failure(asyncio.get_running_loop().time()):
             log.warning(
                 "cannot get placement tables from any replica", namespace=self.namespace, reason=self.last_error
             )
@@ -194,16 +194,16 @@ class TableWatch:
             have_digest=view.digest if view is not None else b"",
         )
         try:
-            async with TimeLimit(WATCH_BEGIN_S):
+            async with TimeLimit(WATCH_START_S):
                 await call.write(request.SerializeToString())
                 await call.end_writing()
-            async with TimeLimit(WATCH_BEGIN_S):
+            async with TimeLimit(WATCH_START_S):
                 payload = await call.read()
             while payload is not None:
                 update = host_pb2.WatchUpdate.FromString(payload)
                 self._check_cluster(address, update)
                 if not update.policy:  # only the cluster's id: a redirect follows
-                    async with TimeLimit(WATCH_BEGIN_S):
+                    async with TimeLimit(WATCH_START_S):
                         await call.read()
                     return
                 self._leave_ms = update.leave_ms
@@ -214,7 +214,7 @@ class TableWatch:
                     self._install(delta)
                 if update.leader_known:
                     self._older_since_s = None
-                    if self._unheard.record_success():
+                    if self._contact_throttle.record_success():
                         log.warning("receiving placement tables again", replica=address)
                 now_ms = self._system.clock.now_ms()
                 self.watched = Watched(address, update.applied_index, update.leader_known, now_ms)

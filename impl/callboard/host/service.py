@@ -78,7 +78,7 @@ class ActorService:
             port,
             [
                 Service(SERVICE, streams={"Exchange": self._exchange}, callers=CALLERS),
-                Service(SERVICE, {"Health": self._report_health, "Ping": self._answer_ping}, callers=READERS),
+                Service(SERVICE, {"Health": self._report_health, "Ping": self._handle_ping}, callers=READERS),
             ],
             ServerLimits(
                 message_bytes=compute_message_limit(self._settings.calls.payload_bytes_max),
@@ -137,7 +137,7 @@ class ActorService:
     def _screen(self, call: InvokeRequest) -> str | None:
         return self._dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.path)
 
-    async def _answer_ping(self, request: bytes, _call: ServerCall) -> bytes:
+    async def _handle_ping(self, request: bytes, _call: ServerCall) -> bytes:
         try:
             ping = PingRequest.FromString(request)
         except DecodeError:

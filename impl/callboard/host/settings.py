@@ -11,7 +11,7 @@ from attrs import field, frozen
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, WEIGHT_MAX
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import RuntimeLimits
-from callboard.host.common.validation import SettingError, check_numbers, check_texts, find_name_problem
+from callboard.host.common.validation import SettingError, check_numbers, check_string_map, find_name_problem
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
 from callboard.transport.tls import CertificateReloader, TlsFileError, TlsFiles
 from callboard.util.addresses import (
@@ -162,7 +162,7 @@ class HostSettings:
         check_numbers(self, above_0=("weight",))
         if self.weight > WEIGHT_MAX:
             raise SettingError(f"weight: {self.weight} is above {WEIGHT_MAX}")
-        check_texts("labels", self.labels)
+        check_string_map("labels", self.labels)
         try:
             parse_host_port(self.metrics or "127.0.0.1:0", port_min=0)
         except ValueError as error:

@@ -78,7 +78,7 @@ class SyncRouter:
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         """None before the thread starts and after the host or router stops."""
-        self._life: asyncio.Task[None] | None = None
+        self._serve_task: asyncio.Task[None] | None = None
         self._has_started = threading.Event()
         """Set also if the start has failed."""
         self._closing = asyncio.Event()
@@ -229,7 +229,7 @@ class SyncRouter:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        self._life = asyncio.current_task()
+        self._serve_task = asyncio.current_task()
         try:
             if not self._closing.is_set():
                 async with self._inner:
@@ -243,8 +243,8 @@ class SyncRouter:
         self._has_started.set()
 
     def _request_stop(self) -> None:
-        if self._life is not None and not self._has_started.is_set() and not self._closing.is_set():
-            self._life.cancel()  # a starting host may wait for a replica indefinitely
+        if self._serve_task is not None and not self._has_started.is_set() and not self._closing.is_set():
+            self._serve_task.cancel()  # a starting host may wait for a replica indefinitely
         self._closing.set()
 
 

@@ -128,7 +128,7 @@ async def talk(socket: WebSocket) -> None:
         await socket.close(1013 if error.definite and not isinstance(error, BadCallError) else 1011)
 
 
-async def not_answered(_request: Request, error: Exception) -> Response:
+async def handle_call_error(_request: Request, error: Exception) -> Response:
     """Map a call error to an HTTP status: 400 for a bad request, 503 if a retry is safe, otherwise 500."""
     assert isinstance(error, CallError)
     status = 400 if isinstance(error, BadCallError) else 503 if error.definite else 500
@@ -142,6 +142,6 @@ app = Starlette(
         Route("/conversations/{name}/stop", stop, methods=["POST"]),
         WebSocketRoute("/conversations/{name}/talk", talk),
     ],
-    exception_handlers={CallError: not_answered},
+    exception_handlers={CallError: handle_call_error},
     lifespan=lifespan,
 )

@@ -26,7 +26,7 @@ DATABASE = Path("shop.db")
 BOOKINGS = (
     "CREATE TABLE IF NOT EXISTS booking (receipt TEXT PRIMARY KEY, customer TEXT NOT NULL, cents INTEGER NOT NULL)"
 )
-AGAIN_MS = 5_000
+RESUME_MS = 5_000
 """After this delay, a reminder resumes an unfinished order on whichever host owns it."""
 
 
@@ -134,19 +134,19 @@ class Order(Actor):
         if not self.purchase.status:
             self.context.actor(Account, customer)  # an invalid id, such as "", raises before anything changes
             self.context.actor(Stock, article)
-            await self.context.remind("resume", due_ms=AGAIN_MS)  # if this host dies, or a call below fails
+            await self.context.remind("go on", due_ms=RESUME_MS)  # if this host dies, or a call below fails
             self.purchase = Purchase(customer, article, pieces, "placed")
             await self.context.save_state()
-        await self._go_on()
-        await self.context.cancel_reminder("resume")
+        await self._resume()
+        await self.context.cancel_reminder("go on")
         return self.purchase.status
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         """Resume an interrupted order. If this fails, the host retries with backoff."""
         if self.purchase.status:
-            await self._go_on()
+            await self._resume()
 
-    async def _go_on(self) -> None:
+    async def _resume(self) -> None:
         """Run the remaining steps. Each is idempotent, so repeating it after a crash is safe."""
         order, purchase = self.context.actor_id, self.purchase
         stock = self.context.actor(Stock, purchase.article)

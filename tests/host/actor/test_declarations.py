@@ -114,18 +114,18 @@ def local_types() -> type[Actor]:
     [
         ([Account, accounts_of_crm()], r"two actor classes are named Account: .*\.Account and .*crm.*Account; give"),
         ([Forgot], r"^Forgot\.owner overrides a method and needs @method too$"),
-        ([Many], r"^Many\.add: `\*skus: 'str'` has no name by which a call could pass it$"),
-        ([Nameless], r"^Nameless\.add: `sku: 'str'` has no name by which a call could pass it$"),
-        ([Static], r"^Static\.add is a static or class method: calls run in one actor$"),
+        ([Many], r"^Many\.add: `\*skus: 'str'` cannot be passed by name$"),
+        ([Nameless], r"^Nameless\.add: `sku: 'str'` cannot be passed by name$"),
+        ([Static], r"^Static\.add is a static or class method: @method requires an instance method$"),
         ([Selfless], r"^Selfless\.add has no parameter `self`$"),
-        ([Abstract], r"^Abstract is abstract, so that no host can run it: it lacks add$"),
+        ([Abstract], r"^Abstract is abstract and cannot be instantiated: it lacks add$"),
         ([Unclear], r"^Unclear\.add needs annotations for sku$"),
         (
             [Keeps],
-            r"^Keeps\.put: shelves cannot travel: Shelf is no dataclass, no attrs or msgspec class, and no pydantic",
+            r"^Keeps\.put: shelves cannot be serialized: Shelf is not a dataclass, attrs class, msgspec Struct or",
         ),
-        ([Lends], r"^Lends\.take: its result cannot travel: Shelf is no dataclass"),
-        ([local_types()], r"Local\.put: name 'Hidden' is not defined; annotations need names of their module$"),
+        ([Lends], r"^Lends\.take: its result cannot be serialized: Shelf is not a dataclass"),
+        ([local_types()], r"Local\.put: name 'Hidden' is not defined; names in annotations must be defined"),
     ],
 )
 def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]], text: str) -> None:
@@ -137,14 +137,14 @@ def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]
 
 def test_a_method_that_is_not_async_is_rejected() -> None:
     """Also by type checkers: mypy fails if its error below is gone."""
-    with pytest.raises(TypeError, match="add is not async: methods of actors are"):
+    with pytest.raises(TypeError, match="add is not async: declare it with"):
 
         @method  # type: ignore[type-var]
         def add(actor: Account) -> int:
             return 1
 
     for hook in ("on_activate", "on_deactivate", "on_reminder"):
-        with pytest.raises(TypeError, match=f"^Cart.{hook} is not async: methods of actors are"):
+        with pytest.raises(TypeError, match=f"^Cart.{hook} is not async: declare it with"):
             type("Cart", (Account,), {hook: lambda *_: None})
 
 
@@ -184,8 +184,8 @@ async def test_common_mistakes_report_the_value_and_the_fix() -> None:
             await cluster.client.actor(Credit, "a").owner()
         for function, wrong, text in (
             (cluster.client.actor, (Credit, 17), "^actor id 17 is of type int: it has to be a str"),
-            (cluster.client.owner, (Credit, "a"), "^actor_type: <class .* is no str"),
-            (cluster.owner, (Credit, 17), "^actor_id: 17 is no str"),
+            (cluster.client.owner, (Credit, "a"), "^actor_type: <class .* is not a str"),
+            (cluster.owner, (Credit, 17), "^actor_id: 17 is not a str"),
             (cluster.owner, ("Credit", "a"), "^'Credit' is no class that extends Actor"),
         ):
             with pytest.raises((BadCallError, TypeError), match=text):
@@ -224,7 +224,7 @@ async def test_a_field_that_hides_the_persistent_attribute_is_rejected(decorate:
     plain = decorate(Plain)
     async with ActorTestCluster(actors=[plain]) as cluster:
         assert await cluster.client.actor(plain, "a").add() == 1
-        with pytest.raises(AttributeError, match=r"Plain\.cents is no method: callers need a @method"):
+        with pytest.raises(AttributeError, match=r"Plain\.cents is not a method: callers need a @method"):
             _ = cluster.client.actor(plain, "a").cents
         with pytest.raises(AttributeError, match=r"a reference cannot set Plain\.cents: callers need a @method"):
             cluster.client.actor(plain, "a").cents = 3
@@ -240,9 +240,9 @@ async def test_classes_of_one_name_can_live_side_by_side() -> None:
 @pytest.mark.parametrize(
     ("listen", "advertise", "text"),
     [
-        ("0.0.0.0:7301", None, "listen: nobody can dial 0.0.0.0:7301; `advertise` names an address of this host"),
-        ("[::]:7301", None, "listen: nobody can dial"),
-        ("10.0.0.1:7301", "0.0.0.0:7301", "advertise: nobody can dial 0.0.0.0:7301"),
+        ("0.0.0.0:7301", None, "listen: other hosts cannot dial 0.0.0.0:7301; set `advertise` to a reachable address"),
+        ("[::]:7301", None, "listen: other hosts cannot dial"),
+        ("10.0.0.1:7301", "0.0.0.0:7301", "advertise: other hosts cannot dial 0.0.0.0:7301"),
         ("0.0.0.0:7301", "10.0.0.1:0", "advertise: '10.0.0.1:0' is not host:port with a port from 1"),
         ("0.0.0.0:7301", "10.0.0.1", "advertise: '10.0.0.1' is not host:port"),
         ("0.0.0.0:7301", "a..b:1", "advertise: 'a..b:1': invalid host name"),
@@ -268,8 +268,8 @@ NO_NAME = "is not a name of 1 to 255 bytes without control characters"
         ({"cluster": "127.0.0.1:50005,"}, "^cluster: .* is not host:port"),
         ({"cluster": ["10.0.0.1:50005"]}, "^cluster: .* is not host:port"),
         ({"cluster": None}, "^CALLBOARD_ADDRESS: 'here' is not host:port"),
-        ({"actors": Account}, "^actors: Account is one class, where a list of them is needed"),
-        ({"actors": [Account()]}, "Account object .* is no class that extends Actor"),
+        ({"actors": Account}, "^actors: expected a list of classes, got the class Account"),
+        ({"actors": [Account()]}, "Account object .* is not a subclass of Actor"),
         (
             {"actors": [type("Cart", (Account,), {"idle_timeout_ms": "5m"})]},
             "^Cart.idle_timeout_ms: '5m' is not a whole",
@@ -291,14 +291,14 @@ def test_a_host_reports_invalid_arguments(given: dict[str, Any], text: str, monk
     ("settings", "given", "text"),
     [
         (HostSettings, {"metrics": "9464"}, "^metrics: '9464' is not host:port"),
-        (HostSettings, {"weight": -1}, "^weight: -1 is not a whole number from 1 on"),
+        (HostSettings, {"weight": -1}, "^weight: -1 is not a whole number of at least 1"),
         (HostSettings, {"weight": 20_000}, "^weight: 20000 is above 10000"),
-        (HostSettings, {"leave_timeout_ms": "20s"}, "^leave_timeout_ms: '20s' is not a whole number from 0 on"),
-        (HostSettings, {"labels": {"zone": 1}}, "^labels: {'zone': 1} is no mapping of texts to texts"),
-        (CallSettings, {"timeout_ms": 0.5}, "^timeout_ms: 0.5 is not a whole number from 1 on: give an int"),
+        (HostSettings, {"leave_timeout_ms": "20s"}, "^leave_timeout_ms: '20s' is not a whole number of at least 0"),
+        (HostSettings, {"labels": {"zone": 1}}, "^labels: {'zone': 1} is not a mapping of strings to strings"),
+        (CallSettings, {"timeout_ms": 0.5}, "^timeout_ms: 0.5 is not a whole number of at least 1: give an int"),
         (CallSettings, {"payload_bytes_max": 2**31}, "^payload_bytes_max: 2147483648 is above 1073741824"),
-        (RuntimeLimits, {"retain_ms": None}, "^retain_ms: None is not a whole number from 0 on"),
-        (ReminderSettings, {"page": 0}, "^page: 0 is not a whole number from 1 on"),
+        (RuntimeLimits, {"retain_ms": None}, "^retain_ms: None is not a whole number of at least 0"),
+        (ReminderSettings, {"page": 0}, "^page: 0 is not a whole number of at least 1"),
     ],
 )
 def test_settings_name_the_field_that_is_wrong(settings: Any, given: dict[str, Any], text: str) -> None:
@@ -318,7 +318,7 @@ def test_a_program_whose_host_cannot_start_exits_with_a_one_line_error() -> None
 
     with pytest.raises(SystemExit) as ended:
         run(main())
-    assert ended.value.code == "listen: nobody can dial 0.0.0.0:7301; `advertise` names an address of this host"
+    assert ended.value.code == "listen: other hosts cannot dial 0.0.0.0:7301; set `advertise` to a reachable address"
 
 
 def test_annotations_that_no_call_needs_may_have_names_that_only_type_checkers_know() -> None:

@@ -255,7 +255,7 @@ async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None
         await room.say("hello")
         closing = asyncio.ensure_future(room.close())
         await cluster.advance(500)
-        with pytest.raises(CallError, match="Room/a still ran its last turns at the deadline"):
+        with pytest.raises(CallError, match="Room/a was still running its last turns at the deadline"):
             await cluster.client.actor(Room, "a", timeout_ms=200).say("in a hurry")
         assert await room.say("again") == ["again"]
         await closing

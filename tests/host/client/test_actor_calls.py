@@ -171,7 +171,7 @@ async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -
     await parts.aclose()  # type: ignore[attr-defined]
     await asyncio.sleep(0.1)
     assert Session.ended == ["answered 5"]
-    with pytest.raises(OutcomeUnknownError, match="still ran at the call's deadline"):
+    with pytest.raises(OutcomeUnknownError, match="was still running at the call's deadline"):
         [part async for part in session.reply(2, pause_ms=60_000)]
     parts = session.reply(60)  # more than the actor may be ahead
     for part in range(60):
@@ -181,7 +181,7 @@ async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -
     await anext(parts)
     await asyncio.sleep(60)  # a reader that takes nothing does not block the actor
     assert await session.pass_on([])
-    with pytest.raises(OutcomeUnknownError, match="or its reader took none"):
+    with pytest.raises(OutcomeUnknownError, match="no result was produced or read in time"):
         [part async for part in parts]
 
 

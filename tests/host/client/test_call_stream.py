@@ -157,7 +157,10 @@ async def test_a_call_without_buffer_space_fails_as_busy_before_its_deadline(cal
     caller.call(["waits"] * 20)
     await advance(599_990)
     assert [each.kind for each in caller.failures] == [Failure.BUSY] * 4
-    assert "A.waits got no room for its result before the deadline: it needs 1000000 bytes" in caller.failures[0].text
+    assert (
+        "A.waits got no buffer space for its result before the deadline: it needs 1000000 bytes"
+        in caller.failures[0].text
+    )
     actors.woken.set()
     await advance(0)
     assert (caller.answered, actors.kept_bytes) == (20, 16 * 10), "the refused calls did not run"

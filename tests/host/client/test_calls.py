@@ -59,7 +59,7 @@ async def test_a_router_calls_without_hosting(replica: Replica) -> None:
             assert router.watched.applied_index > 0
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", namespace="nowhere") as router:
             await until(lambda: "nowhere" in router.last_error, "the router knows why")
-            with pytest.raises(NotServedError, match=r"where actors are: .*: no namespace"):
+            with pytest.raises(NotServedError, match=r"table received yet: .*: no namespace"):
                 await router.client.actor(Cart, "alice", timeout_ms=100).add()
 
 
@@ -69,7 +69,7 @@ async def test_a_router_follows_a_new_namespace_that_no_host_has_joined(replica:
         await until(lambda: router.view is not None, "the router has the empty table")
         async with host_of(replica, "h1", Cart, store=MemoryStore()):
             assert await router.client.actor(Cart, "alice").add() == 1
-        assert router.last_error == "no replica has answered", "its first stream has never ended"
+        assert router.last_error == "no replica has responded", "its first stream has never ended"
 
 
 @pytest.mark.parametrize("keeps_id", [False, True])

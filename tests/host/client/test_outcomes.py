@@ -181,11 +181,11 @@ ENDINGS = [
     raw("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "while deserializing"),
     raw("no such method", "sell", b"\x80", "has no method 'sell'"),
     buys("", BadCallError, "actor id '' is empty"),
-    buys("id that is no UTF-8 \udce9", BadCallError, "is no valid text"),
+    buys("id that is no UTF-8 \udce9", BadCallError, "is not valid Unicode"),
     buys("large argument", BadCallError, "2000011 bytes; the limit is", item="x" * 2_000_000),
     fails("text", r"FileNotFoundError: caf\udce9.txt"),
     fails("long", "ValueError: xxx"),
-    fails("mute", "MuteError: its text cannot be made"),
+    fails("mute", "MuteError: cannot format the message"),
     fails("cancelled", "CancelledError: "),
     fails("outcome", "OutcomeError: skipped"),
     fails("type", "ResultError: result of Shop.fail: Expected `int`, got `str`"),
@@ -194,11 +194,15 @@ ENDINGS = [
     fails("await", "ResultError: result of Shop.fail: Shop.helped was not awaited: `await` is missing"),
     Ending("old caller", "buy", calls_from_another_release, ActorFailedError, "ResultError: result of "),
     buys("broken", ActivationFailedError, "OSError: no database"),
-    buys("slow", NotServedError, "had not begun at the call's deadline", timeout_ms=SHORT_MS),
-    buys("held", NotServedError, "had other calls to run until the deadline", timeout_ms=SHORT_MS),
-    buys("held, with one that waits", BusyError, "1 calls wait for"),
+    buys("slow", NotServedError, "did not start before the call's deadline", timeout_ms=SHORT_MS),
+    buys("held", NotServedError, "was busy with other calls until the deadline", timeout_ms=SHORT_MS),
+    buys("held, with one that waits", BusyError, "1 calls are waiting for"),
     Ending(
-        "too long", "hold", holds_too_long, OutcomeUnknownError, "still ran at the call's deadline, and was cancelled"
+        "too long",
+        "hold",
+        holds_too_long,
+        OutcomeUnknownError,
+        "was still running at the call's deadline, and was cancelled",
     ),
 ]
 
@@ -243,7 +247,7 @@ async def ending_as_expected(client: Client, expected: Ending) -> str:
     first one may still be busy with this call."""
     for _ in range(20):
         problem = await ending(client, expected)
-        if "no answer in time" not in problem:
+        if "timed out waiting for a reply" not in problem:
             break
         if expected not in HELD:
             expected = evolve(expected, actor_id=f"{expected.actor_id}, once more")

@@ -42,9 +42,9 @@ def test_schedules_follow_the_wall_clock(schedule: str, after: str, expected: li
 @pytest.mark.parametrize(
     ("schedule", "text"),
     [
-        ("0 9 * * MON-FRI", "'MON-FRI' is no time zone; write five fields and a zone"),
-        ("0 9 * * * Europe", "'Europe' is no time zone"),
-        ("0 0 9 * * * UTC", "6 fields stand before the time zone, not 5"),
+        ("0 9 * * MON-FRI", "'MON-FRI' is not a time zone; use five fields and a zone"),
+        ("0 9 * * * Europe", "'Europe' is not a time zone"),
+        ("0 0 9 * * * UTC", "6 fields before the time zone, not 5"),
         ("61 9 * * * UTC", "Bad minute"),
     ],
 )

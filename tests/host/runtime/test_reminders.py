@@ -383,7 +383,7 @@ async def test_handlers_that_hang_stop_no_others(
     assert host.runtime.reminders.delivery.count_running() == (0, 30)
     named = [record.getMessage() for record in caplog.records]
     assert len(named) == 3
-    assert all("Stuck/" in text and "run for long" in text for text in named)
+    assert all("Stuck/" in text and "slow reminder handlers" in text for text in named)
     await advance(10 * MINUTE_MS)
     assert host.runtime.reminders.delivery.count_running() == (0, 30), "none is delivered again while its handler runs"
 
@@ -546,8 +546,8 @@ async def test_a_store_that_does_not_answer_delays_reminders_and_is_logged_once(
     await advance(1000)
     assert Sleeper.woken == [("a", "r", b"")]
     assert [record.getMessage() for record in caplog.records] == [
-        "reminders cannot be looked through: error=\"OSError('no database')\"",
-        "reminders are looked through again",
+        "cannot scan the store for reminders; retrying: error=\"OSError('no database')\"",
+        "reminder scans have recovered",
     ]
 
 
@@ -565,7 +565,7 @@ async def test_invalid_reminders_are_reported(hosts: Hosts) -> None:
         await host.actor(Sleeper).cancel("r\0")
     for schedule, text in (
         ("0 25 * * * UTC", "schedule '0 25 .* UTC': Bad hour"),
-        ("0 9 * * * Mars/Olympus", "'Mars/Olympus' is no time zone"),
+        ("0 9 * * * Mars/Olympus", "'Mars/Olympus' is not a time zone"),
         ("0 9 * * *", "schedule '0 9 .*"),
     ):
         with pytest.raises(ActorFailedError, match=f"ValueError: reminder 'r' of default/Sleeper/a: .*{text}"):

@@ -197,7 +197,7 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
         with pytest.raises(StatusError, match="no host finishes a turn of this actor"):
             await cluster.operate("CancelTurn", request)
         turns[1].cancel()
-    assert sum("an operator cancels the turn" in each.message for each in caplog.records) == 1
+    assert sum("at an operator's request" in each.message for each in caplog.records) == 1
 
 
 def told(cluster: ActorTestCluster) -> list[tuple[LeaderRunner, int]]:

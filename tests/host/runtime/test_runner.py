@@ -85,7 +85,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
         await cluster.operate("MarkHost", mark)
         await cluster.until(lambda: "host-1" not in cluster.hosts, "the process of host-1 ends")
     assert "Traceback" in caplog.text
-    assert "this host can never join again, and ends its process by SIGTERM" in caplog.text
+    assert "this host can never rejoin; sending SIGTERM to its process" in caplog.text
 
 
 async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,10 +193,7 @@ async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() ->
 @pytest.mark.parametrize(
     ("ownership", "text"),
     [
-        (
-            StoreOwnership("us/1", ((1 << 31) - 1) << 32, 1),
-            "is of generation 2147483647, which lies more than ten years after",
-        ),
+        (StoreOwnership("us/1", ((1 << 31) - 1) << 32, 1), "has generation 2147483647, more than ten years after"),
         (
             StoreOwnership("us/1", 0, 1 << 62),
             "lease_ms 4611686018427387904 in the store's ownership record is not between 0 and 86400000",
@@ -237,7 +234,7 @@ async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypa
     monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_ownership", faulty)
     welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
-        with pytest.raises(HostRefusedError, match=r"a fault in callboard: ValueError\('its own'\)"):
+        with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):
             await host.start()
 
 

@@ -175,7 +175,7 @@ async def test_only_reentrant_actors_accept_call_cycles() -> None:
     too_deep = await host.begin(host.actor(Circle).ring(6))
     ended_with(too_deep, ActorFailedError, "ReentrancyError: Circle/a is called at depth 5; the limit is 4")
     rejected = await host.begin(host.actor(Straight).ring())
-    ended_with(rejected, ActorFailedError, "ReentrancyError: Straight/a is called by a chain of calls")
+    ended_with(rejected, ActorFailedError, "ReentrancyError: call cycle: Straight/a is waiting for this call")
     assert ReentrancyError.definite
     assert await host.actor(Straight).quick() == "quick", "the actor is stuck"
 
@@ -226,8 +226,8 @@ async def test_activation_and_deactivation_hooks_time_out(caplog: pytest.LogCapt
         ended_with(begun, NotServedError, "")
         waiting = await host.begin(host.actor(Stuck, timeout_ms=500).leave())
         await advance(500)
-        why = ": it waited for its state" if hook == "on_activate" else f", last default/Stuck/a.{hook}"
-        ended_with(waiting, NotServedError, f"until the deadline{why}")
+        why = ": it was waiting for its state" if hook == "on_activate" else f", most recently default/Stuck/a.{hook}"
+        ended_with(waiting, NotServedError, f"the deadline{why}")
         await advance(HOOK_MS)
         assert await host.actor(Stuck).leave() == activations
         assert "TimeoutError" in caplog.text
@@ -423,7 +423,7 @@ async def test_a_timer_that_hangs_is_logged_once(caplog: pytest.LogCaptureFixtur
     await host.actor(Poller).start()
     await advance(60_000)
     (logged,) = caplog.messages
-    assert "the turn of a timer runs for long" in logged
+    assert "a slow timer callback" in logged
     assert "Poller/a.timer 'poll'" in logged
 
 

@@ -232,7 +232,7 @@ class Unannotated:
         (dict[str, Counted | None], r"`Counted\.made` is 8, and would come back as 9"),
         (WithComputed, r"`WithComputed\.computed\.total` is 7, and would come back as 0"),
         (Hidden, r"Hidden\._count is not stored or sent"),
-        (Unannotated, r"Unannotated\.count is no field, and would not be stored"),
+        (Unannotated, r"Unannotated\.count is not a field and would not be stored"),
         (Counter[str], "Counter would not come back as it was: use dict"),
     ],
 )
@@ -345,7 +345,7 @@ async def test_values_in_calls_and_in_the_state_of_generic_actors() -> None:
         with pytest.raises(ActorFailedError, match=r"cannot be saved: `Box\.kept\[\.\.\.\]` has type date"):
             await anything.put_own()
         assert await anything.put(1) == [1]
-        with pytest.raises(TypeError, match=r"Box\[int\] is no class: write `class MyBox\(Box\[\.\.\.\]\)`"):
+        with pytest.raises(TypeError, match=r"Box\[int\] is not a class: write `class MyBox\(Box\[\.\.\.\]\)`"):
             cluster.client.actor(Box[int], "a")
 
 

@@ -197,16 +197,16 @@ async def sizes_are_bounded(connect: Connect) -> None:
     assert (await store.load(KEY, 0)).value == largest
     with pytest.raises(StoreError, match=f"has {VALUE_BYTES_MAX + 1} bytes; the limit is {VALUE_BYTES_MAX}"):
         await store.commit(Commit(KEY, largest + b"x", expected_version=1, fence=0))
-    with pytest.raises(StoreError, match=r"^state of shop/Cart/alice is of type str: stores keep bytes$"):
+    with pytest.raises(StoreError, match=r"^state of shop/Cart/alice is of type str, not bytes$"):
         await store.commit(Commit(KEY, "text", expected_version=1, fence=0))  # type: ignore[arg-type]
     longest = ActorKey("n" * 255, "t" * 255, "é" * (ID_BYTES_MAX // 2))
     assert await store.commit(Commit(longest, b"v", expected_version=0, fence=1)) == 1
     assert await store.save_reminder(reminder(longest, name="n" * 255), fence=1)
     for wrong, text in (
         (ActorKey("shop", "Cart", "x" * (ID_BYTES_MAX + 1)), "actor id 'xxx.*has 1025 bytes; the limit is 1024"),
-        (ActorKey("shop", "Cart", "a\0b"), "is empty or has a zero character"),
-        (ActorKey("shop", "Cart", ""), "is empty or has a zero character"),
-        (ActorKey("shop", "Cart", "\udc80"), "is no valid text"),
+        (ActorKey("shop", "Cart", "a\0b"), "is empty or contains a NUL character"),
+        (ActorKey("shop", "Cart", ""), "is empty or contains a NUL character"),
+        (ActorKey("shop", "Cart", "\udc80"), "is not valid Unicode"),
         (ActorKey("shop", "T" * 256, "a"), "actor type 'TTT.*has 256 bytes; the limit is 255"),
     ):
         with pytest.raises(StoreError, match=text):
@@ -236,7 +236,7 @@ async def reminders_are_bounded(connect: Connect) -> None:
     with pytest.raises(StoreError, match="shop/Cart/alice has 100 reminders, the most allowed"):
         await store.save_reminder(reminder(name="one more"), fence=0)
     assert await store.save_reminder(reminder(), fence=0), "one of a name that is there"
-    with pytest.raises(StoreError, match="a page of 1001: the limit"):
+    with pytest.raises(StoreError, match="page limit 1001 is not between"):
         await store.list_reminders(everything(limit=PAGE_MAX + 1))
 
 
@@ -319,7 +319,7 @@ async def actors_come_in_pages(connect: Connect) -> None:
             assert len(page) <= limit
             found += page
         assert found == sorted(ids)
-    with pytest.raises(StoreError, match="a page of 0: the limit is between 1 and 1000"):
+    with pytest.raises(StoreError, match="page limit 0 is not between 1 and 1000"):
         await store.list_actors(ActorQuery("shop", "Cart", limit=0))
 
 

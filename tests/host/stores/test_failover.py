@@ -57,7 +57,7 @@ async def test_after_a_failover_old_fences_are_rejected_and_hosts_load_their_act
     with Standby(primary) as standby:
         servers = ",".join(f"127.0.0.1:{server.port}" for server in (primary, standby))
         dsn = f"postgresql://application@{servers}/shop"
-        with pytest.raises(StoreNotYetError, match="the server is a standby, or takes no writes"):
+        with pytest.raises(StoreNotYetError, match="the server is a standby or read-only"):
             await PostgresStore(f"postgresql://application@127.0.0.1:{standby.port}/shop", timeout_ms=60_000).open()
         store = PostgresStore(dsn, timeout_ms=60_000)
         async with ActorTestCluster(actors=[Counter], hosts=2, store=store) as cluster:
@@ -72,7 +72,7 @@ async def test_after_a_failover_old_fences_are_rejected_and_hosts_load_their_act
 
             other, application = PostgresStore(dsn), await asyncpg.connect(dsn)
             await other.open()
-            with pytest.raises(StaleFenceError, match="has failed over, and may have forgotten fences"):
+            with pytest.raises(StaleFenceError, match="has failed over, and may have lost fencing tokens"):
                 await other.commit(Commit(KEY, b"late", expected_version=1, fence=6))
             with pytest.raises(asyncpg.RaiseError, match="the database has failed over"):
                 await application.execute(PostgresStore.fence_check(context(6)))
@@ -175,7 +175,7 @@ async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: P
     await asyncio.sleep(0)  # the load must miss the commit's batch
     timed_out.append(asyncio.ensure_future(hasty.load(keys[4], 1)))
     for access, slow in zip(
-        timed_out, ["answer a statement within 2000 ms"] * 2 + ["of the pool were busy"], strict=True
+        timed_out, ["respond to a statement within 2000 ms"] * 2 + ["of the pool were busy"], strict=True
     ):
         with pytest.raises(StoreUnavailableError, match=f"store postgresql://127.0.0.1:{primary.port}/shop: .*{slow}"):
             await access

@@ -54,7 +54,7 @@ async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
         await store.load(context(4).key, 4)
     async with application.transaction():
         await application.execute(PostgresStore.fence_check(context(5)))
-        with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
+        with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not respond to a statement"):
             await hasty.load(context(6).key, 6)
     await store.load(context(6).key, 6)
     with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {NEWER}"):

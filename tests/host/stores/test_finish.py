@@ -265,7 +265,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
     await each_job_counts_once(cluster, period_ms)
-    with pytest.raises(ActorFailedError, match="finish is only for on_reminder, and test/Job/a is not in it"):
+    with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which test/Job/a"):
         await cluster.client.actor(Job, "a").finish()
 
 

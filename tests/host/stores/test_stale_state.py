@@ -173,7 +173,7 @@ async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCa
         assert await cluster.client.actor(Busy, "a").crunch(999) == "done"
         assert caplog.records == []
         assert await cluster.client.actor(Busy, "b").crunch(1_000) == "done"
-        text = "a turn held the event loop, so that its host did nothing else (asyncio.to_thread avoids that)"
+        text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
         assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=1000"]
 
 
@@ -206,7 +206,7 @@ async def test_exceptions_of_actors_are_logged_once_with_their_traceback(caplog:
         assert 'raise KeyError("no such thing")\n' in entries[0], "no traceback that can be read"
         await cluster.advance(60_000)
         assert len(logged(caplog, "left_out=10")) == 1
-        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is no function"):
+        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is not callable"):
             await cluster.client.actor(Fails, "a").forget_the_function()
         caplog.clear()
         await cluster.client.actor(Fails, "a").fail_later()

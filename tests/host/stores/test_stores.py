@@ -389,7 +389,7 @@ async def test_sqlite_does_not_write_to_a_deleted_file(tmp_path: Path, monkeypat
         (tmp_path / "state.db").unlink(missing_ok=True)
         if replaced:
             (tmp_path / "state.db").touch()
-        with pytest.raises(StoreUnavailableError, match=r"state\.db was deleted or replaced while hosts use it"):
+        with pytest.raises(StoreUnavailableError, match=r"state\.db was deleted or replaced while in use"):
             await store.commit(Commit(KEY, b"2", expected_version=1, fence=1))
     await store.close()
 
@@ -412,7 +412,7 @@ async def test_postgres_reports_server_errors(database_server: PostgresServer) -
     with pytest.raises(ValueError, match=r"dsn begins with 'postgresql\+asyncpg', as for SQLAlchemy: remove \+asyncpg"):
         PostgresStore("postgresql+asyncpg://h/d")
     for password in ("s3#cret", "s3/cret", "s3?cret", "s3[cret"):  # which cut the address in other places
-        with pytest.raises(SettingError, match=r"^dsn is no address of a database: in a password, write") as error:
+        with pytest.raises(SettingError, match=r"^dsn is not a valid database URL: in a password, write") as error:
             PostgresStore(f"postgresql://user:{password}@h:5432/d")
         assert "s3" not in str(error.value)
     with pytest.raises(StoreUnavailableError, match="store postgresql://h:5432/d is not open"):
@@ -457,7 +457,7 @@ async def test_postgres_handles_locked_rows(database_server: PostgresServer) -> 
     await other.commit(Commit(KEY, b"v", expected_version=0, fence=1))
     async with other._open_transaction() as connection:
         await connection.execute(other.fence_check(fenced(KEY, 1)))
-        with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not answer a statement"):
+        with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not respond to a statement"):
             await store.commit(Commit(KEY, b"w", expected_version=1, fence=1))
         assert await store.load(KEY, 1) == Stored(b"v", 1), "reads wait for nobody"
     assert await store.commit(Commit(KEY, b"w", expected_version=1, fence=1)) == 2
@@ -492,9 +492,11 @@ async def test_a_host_that_starts_before_its_database_waits_for_it(
     database_server.stop()
     host = Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=PostgresStore(dsn))
     starting = asyncio.ensure_future(host.start())
-    await wait_until(lambda: "before its state store answers" in caplog.text or starting.done(), what="it says so")
+    await wait_until(lambda: "until the state store is reachable" in caplog.text or starting.done(), what="it says so")
     database_server.start()
-    await wait_until(lambda: "no replica takes this host" in caplog.text or starting.done(), what="it goes on")
+    await wait_until(
+        lambda: "cannot register with the placement service" in caplog.text or starting.done(), what="it goes on"
+    )
     assert not starting.done()
     starting.cancel()
     await asyncio.wait([starting])

@@ -45,12 +45,12 @@ OTHER_LOOP = (
     "this host or router runs in another thread or event loop, so its client and actor contexts cannot be used here: "
     "use `router.run(call)` with `in_thread` or SyncRouter, or `asyncio.run_coroutine_threadsafe(call, loop)`"
 )
-NOBODY_MS = 1000
+NO_OWNER_WARNING_MS = 1000
 """How long a call may wait for an owner before the client logs a warning."""
 
 A = TypeVar("A", bound=Actor)
 
-_slot_of_called = functools.lru_cache(maxsize=1024)(slot_of)
+_cached_slot_of = functools.lru_cache(maxsize=1024)(slot_of)
 """Caches slot hashes, since programs tend to call the same few actors repeatedly."""
 
 
@@ -263,7 +263,7 @@ class Client:
         pause_ms, last = self.settings.pause_ms, "the deadline passed before the call was sent"
         at_turn: HostEntry | None = None
         tried: HostEntry | None = None
-        nobody_since_ms = 0
+        unowned_since_ms = 0
         while now_ms < until_ms:
             if self._closed:
                 raise NotServedError(CLOSED)
@@ -272,8 +272,8 @@ class Client:
             try:
                 if owner is None:
                     last = self._explain_missing_owner(call.actor_type)
-                    nobody_since_ms = nobody_since_ms or now_ms
-                    self._warn(call, last, nobody_since_ms, now_ms)
+                    unowned_since_ms = unowned_since_ms or now_ms
+                    self._warn(call, last, unowned_since_ms, now_ms)
                 elif tried is None or owner != tried:
                     tried = owner
                     return await self._attempt(owner, call)
@@ -315,15 +315,19 @@ class Client:
 
     def _warn(self, call: Invocation, reason: str, since_ms: int, now_ms: int) -> None:
         """Log why a call is waiting. A started host or router already logs why it has no table."""
-        is_unsaid = self.tables.view is not None or NOT_STARTED in reason
-        if now_ms - since_ms >= NOBODY_MS and is_unsaid and self._warned.is_due(call.actor_type, reason, now_ms / 1000):
+        is_unlogged = self.tables.view is not None or NOT_STARTED in reason
+        if (
+            now_ms - since_ms >= NO_OWNER_WARNING_MS
+            and is_unlogged
+            and self._warned.is_due(call.actor_type, reason, now_ms / 1000)
+        ):
             log.warning("call is waiting for an owner", call=f"{call.actor_type}.{call.method}", reason=reason)
 
     def _find_owner(self, call: Invocation, view: TableView | None) -> HostEntry | None:
         """Return the owner from the local table, unless a redirect from a newer table overrides it."""
         if view is None:
             return None
-        slot = _slot_of_called(call.actor_type, call.actor_id, view.slot_bits)
+        slot = _cached_slot_of(call.actor_type, call.actor_id, view.slot_bits)
         if self._hints and (hint := self._hints.get((call.actor_type, slot))) and hint.version > view.version:
             if self.system.clock.now_ms() < hint.expires_ms:
                 return hint.owner

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from attrs import field, frozen
 
 from callboard.host.common.invocation import PAYLOAD_BYTES_MAX
-from callboard.host.common.validation import check_numbers, check_texts
+from callboard.host.common.validation import check_numbers, check_string_map
 
 PAYLOAD_BYTES_LIMIT = 1024 * 1024 * 1024
 """The largest `CallSettings.payload_bytes_max`: gRPC has 32 bits for the size of a message."""
@@ -35,4 +35,4 @@ class CallSettings:
         check_numbers(self, above_0=("timeout_ms", "pause_ms", "pause_max_ms", "payload_bytes_max"))
         if self.payload_bytes_max > PAYLOAD_BYTES_LIMIT:
             raise ValueError(f"payload_bytes_max: {self.payload_bytes_max} is above {PAYLOAD_BYTES_LIMIT}")
-        check_texts("dial", self.dial)
+        check_string_map("dial", self.dial)

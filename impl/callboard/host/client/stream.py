@@ -46,7 +46,7 @@ REPLY_BYTES_MAX = 16 * 1024 * 1024
 DEPTHS_MAX = 4
 """Each call chain depth up to this has its own reply window; deeper calls share the last. A single window could
 deadlock, because outer calls hold their reservations while waiting for inner calls."""
-ROOM_BYTES_MAX = REPLY_BYTES_MAX * 3 // 4
+RESERVATION_BYTES_MAX = REPLY_BYTES_MAX * 3 // 4
 """The largest reservation. A call that needed the whole window would be blocked by any running small call."""
 ARGUMENT_BYTES_MAX = 256 * 1024 * 1024
 """The host stops reading a stream while its queued and running calls exceed this size."""
@@ -123,7 +123,7 @@ class CallStream:
         self._messages_written = 0
         self._messages_read = 0
         self._clock_offset_s = 0.0
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.ensure_future(self._run())
 
@@ -142,7 +142,7 @@ class CallStream:
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
             if not self._opened.done():
-                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the host", sent=False)
+                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server", sent=False)
         self._opened.result()
         if self.over:
             raise StatusError(Code.UNAVAILABLE, "the host no longer accepts calls", sent=False)
@@ -167,7 +167,7 @@ class CallStream:
         self._waiting[number] = call
         self._asked_s = min(self._asked_s, now_s)
         self._unsent.append((number, request.SerializeToString()))
-        self._news.set()
+        self._wakeup.set()
         try:
             return await call.reply
         finally:
@@ -176,12 +176,12 @@ class CallStream:
             if call.reply.cancelled():
                 self._abandon(number)
             if self.over and not self._waiting:
-                self._news.set()
+                self._wakeup.set()
 
     def _abandon(self, number: int) -> None:
         if number <= self._written:
             self._given_up.append(number)
-            self._news.set()
+            self._wakeup.set()
         if asyncio.get_running_loop().time() - self._asked_s >= OPEN_MS / 1000:
             self.retire()  # the connection may be dead: see whether the host accepts another stream
 
@@ -204,7 +204,7 @@ class CallStream:
             if call.taken >= TAKEN_STEP or late or not results.ahead:
                 self._taken += [number] * call.taken
                 call.taken, call.reported_s = 0, now_s
-                self._news.set()
+                self._wakeup.set()
 
     def _renew(self, number: int, call: _PendingCall, results: Results) -> None:
         """Restart the call's timer, since a streamed result arrived or was read."""
@@ -216,7 +216,7 @@ class CallStream:
     def retire(self) -> None:
         """Stop accepting calls, and close after the last reply. Idempotent."""
         self.over = True
-        self._news.set()
+        self._wakeup.set()
 
     def abort(self) -> None:
         """Close immediately, failing calls in flight with an unknown outcome. Idempotent."""
@@ -258,7 +258,7 @@ class CallStream:
                 if reply is None:
                     raise StatusError(Code.UNAVAILABLE, "the host is not accepting calls")
             except TimeoutError:
-                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the host") from None
+                raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server") from None
             except StatusError as error:
                 fail(self._opened, StatusError(error.code, error.text, sent=False, failure=error.failure))
                 raise
@@ -282,7 +282,7 @@ class CallStream:
         self._asked_s = math.inf
         self._clock_offset_s = message.clock_s - asyncio.get_running_loop().time() * HOST_CLOCK_RATE
         if not self._may_write():
-            self._news.set()
+            self._wakeup.set()
         self._messages_read = message.messages_read
         for payload in message.replies:
             reply = InvokeReply.FromString(payload)
@@ -302,8 +302,8 @@ class CallStream:
 
     async def _write(self, stream: StreamCall) -> None:
         while self._waiting or not self.over:
-            await self._news.wait()
-            self._news.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             while (self._unsent or self._given_up or self._taken) and self._may_write():
                 self._messages_written += 1
                 await stream.write(self._build_message())
@@ -424,8 +424,8 @@ class ServerCallStream:
         self._first = HostMessage(payload_bytes_max=payload_bytes_max)
         self._unsent: deque[tuple[bytes, Permits]] = deque()
         self._unread_bytes = Permits("unread reply bytes", REPLY_BYTES_MAX)
-        self._news = asyncio.Event()
-        self._less = asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._bytes_released = asyncio.Event()
         """Set when buffered arguments or unread replies are released."""
 
     async def serve(self) -> Status:
@@ -460,8 +460,8 @@ class ServerCallStream:
                     reader.result()
                 if not self._running and (self._complete or self._retired):
                     return OK
-                self._news.clear()
-                await self._news.wait()
+                self._wakeup.clear()
+                await self._wakeup.wait()
         finally:
             reader.cancel()
             for task in self._running.values():
@@ -471,7 +471,7 @@ class ServerCallStream:
     def retire(self) -> None:
         """Stop accepting calls, and tell the caller which was the last one accepted."""
         self._retired = True
-        self._news.set()
+        self._wakeup.set()
 
     async def _read(self) -> None:
         """Read the caller's messages. Raises StatusError on a protocol violation."""
@@ -479,13 +479,13 @@ class ServerCallStream:
             while (payload := await self._stream.read()) is not None:
                 self._handle_message(CallerMessage.FromString(payload))
                 while self._unread_bytes.overdrawn or self._argument_bytes.overdrawn:
-                    self._less.clear()
-                    await self._less.wait()
+                    self._bytes_released.clear()
+                    await self._bytes_released.wait()
         except DecodeError:
             raise StatusError(Code.INVALID_ARGUMENT, "the caller sent a malformed CallerMessage") from None
         finally:
             self._complete = True
-            self._news.set()
+            self._wakeup.set()
 
     def _owes_acknowledgement(self) -> bool:
         """Return whether a separate acknowledgement is due. Sequential calls need none, as replies carry them."""
@@ -508,7 +508,7 @@ class ServerCallStream:
                 self._streamed[number].mark_taken()
         self._messages_read += 1
         if self._owes_acknowledgement():
-            self._news.set()
+            self._wakeup.set()
 
     def _begin(self, request: InvokeRequest, size: int) -> None:
         if request.number <= self._newest:
@@ -530,23 +530,23 @@ class ServerCallStream:
     def _on_ended(self, number: int, size: int) -> None:
         del self._running[number]
         self._argument_bytes.release(size)
-        self._less.set()
+        self._bytes_released.set()
         if self._complete or self._retired:
-            self._news.set()
+            self._wakeup.set()
 
     async def _handle_call(self, request: InvokeRequest) -> None:
         number, sink = request.number, None
         if request.results_wait_ms:
             wait_ms = request.results_wait_ms - compute_reply_margin_ms(request.results_wait_ms)
             sink = self._streamed[number] = _RemoteSink(self, number, wait_ms)
-        room = first = None
+        reservation = first = None
         try:
-            room = self._reserve_small(request) or await self._reserve(request)
-            if room is None:
+            reservation = self._reserve_small(request) or await self._reserve(request)
+            if reservation is None:
                 reply = InvokeReply(failure=self._make_busy_failure(request))
             else:
-                if room.is_guess:
-                    first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, room.release)
+                if reservation.is_guess:
+                    first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, reservation.release)
                 reply = await self._reply(request, self._caller_bytes_max, sink)
             reply.number = number
             payload = reply.SerializeToString()
@@ -556,8 +556,8 @@ class ServerCallStream:
         finally:
             if first is not None:
                 first.cancel()
-            if room is not None:
-                room.release()
+            if reservation is not None:
+                reservation.release()
             self._streamed.pop(number, None)
 
     def _get_window(self, request: InvokeRequest) -> Permits:
@@ -569,15 +569,15 @@ class ServerCallStream:
             return _Reservation(self._get_window(request), 0, is_guess=False)
         known = self._sizes.get((request.actor_type, request.method))
         size_bytes = self._caller_bytes_max if known is None else known.expected_bytes
-        return _Reservation(self._get_window(request), min(size_bytes, ROOM_BYTES_MAX), is_guess=known is None)
+        return _Reservation(self._get_window(request), min(size_bytes, RESERVATION_BYTES_MAX), is_guess=known is None)
 
     def _reserve_small(self, request: InvokeRequest) -> _Reservation | None:
         """Reserve space for a small reply without waiting, or return None if the call has to queue."""
-        room = self._estimate_reservation(request)
-        if room.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes.overdrawn:
+        reservation = self._estimate_reservation(request)
+        if reservation.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes.overdrawn:
             return None
-        room.window.take(room.size_bytes)
-        return room
+        reservation.window.take(reservation.size_bytes)
+        return reservation
 
     async def _reserve(self, request: InvokeRequest) -> _Reservation | None:
         """Wait for a reservation and deduct the wait from the call's timeout. Returns None on timeout."""
@@ -588,15 +588,15 @@ class ServerCallStream:
                 TimeLimit((request.timeout_ms - compute_reply_margin_ms(request.timeout_ms)) / 1000),
                 first_in_line,
             ):
-                if (room := self._reserve_small(request)) is None:
-                    room = self._estimate_reservation(request)
-                    await room.window.acquire(room.size_bytes)
+                if (reservation := self._reserve_small(request)) is None:
+                    reservation = self._estimate_reservation(request)
+                    await reservation.window.acquire(reservation.size_bytes)
         except TimeoutError:
             return None
         request.timeout_ms = max(0, request.timeout_ms - round((loop.time() - came_s) * 1000))
         if request.issued_s:
             request.issued_s += loop.time() - came_s
-        return room
+        return reservation
 
     def _make_busy_failure(self, request: InvokeRequest) -> Failure:
         text = (
@@ -622,7 +622,7 @@ class ServerCallStream:
         was_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
         self._unsent.append((payload, window))
         self._unread_bytes.take(len(payload))
-        self._news.set()
+        self._wakeup.set()
         if was_within:
             self._limit_reading()
 
@@ -641,7 +641,7 @@ class ServerCallStream:
                 break
         await self._stream.write(self._stamp(message))
         self._release_replies(len(message.replies))
-        self._less.set()
+        self._bytes_released.set()
         self._limit_reading()
 
     def _release_replies(self, count: int) -> None:

@@ -72,7 +72,7 @@ class Results(Sink):
         self.report: Callable[[], None] = lambda: None
         """Called when the reader has taken a result. `CallStream` reports it to the host if that is another process."""
         self._unread: deque[bytes] = deque()
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._ended = False
         self._reads = False
 
@@ -85,12 +85,12 @@ class Results(Sink):
         """Buffer a result, or raise StatusError if the buffer is full."""
         self.count()
         self._unread.append(result)
-        self._news.set()
+        self._wakeup.set()
 
     def end(self) -> None:
         """Mark the end of the stream."""
         self._ended = True
-        self._news.set()
+        self._wakeup.set()
 
     async def take(self) -> bytes | None:
         """Return the next result, or None at the end of the stream."""
@@ -101,6 +101,6 @@ class Results(Sink):
         while not self._unread:
             if self._ended:
                 return None
-            self._news.clear()
-            await self._news.wait()
+            self._wakeup.clear()
+            await self._wakeup.wait()
         return self._unread.popleft()

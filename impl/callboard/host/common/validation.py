@@ -42,7 +42,7 @@ def check_numbers(settings: Any, *, above_0: Collection[str] = ()) -> None:
                 raise SettingError(problem)
 
 
-def check_texts(field: str, value: object) -> None:
+def check_string_map(field: str, value: object) -> None:
     """Raise SettingError unless `value` maps strings to strings."""
     try:
         pairs = dict(value)  # type: ignore[call-overload]

@@ -147,7 +147,7 @@ class Activation:
     running: Turn | None = None
     turns: dict[Turn, None] = field(factory=dict)
     """The running turn and its reentrant calls. Ordered, so that simulations cancel them deterministically."""
-    beside: dict[Turn, bool] = field(factory=dict)
+    interleaved: dict[Turn, bool] = field(factory=dict)
     """Running interleaved turns, mapped to whether they stream."""
     waiting: dict[Turn, tuple[Body, float]] = field(factory=dict)
     """The mailbox in arrival order: each turn with its body and enqueue time on the event loop's clock."""
@@ -187,7 +187,7 @@ class Activation:
     @property
     def is_idle(self) -> bool:
         """Whether no turn, stream or background task runs."""
-        return self.running is None and not self.beside and not self.tasks
+        return self.running is None and not self.interleaved and not self.tasks
 
     def needs_last_turn(self) -> bool:
         """Whether an idle activation has an `on_deactivate` to run, or anything to commit."""
@@ -201,12 +201,12 @@ class Activation:
     @property
     def busy_with(self) -> Turn | None:
         """The turn that deactivation must wait for: `running`, else the oldest non-streaming interleaved turn."""
-        return self.running or next((turn for turn, streams in self.beside.items() if not streams), None)
+        return self.running or next((turn for turn, streams in self.interleaved.items() if not streams), None)
 
     @property
     def method(self) -> str:
         """The running method's name, for messages."""
-        turn = self.busy_with or next(iter(self.beside), None)
+        turn = self.busy_with or next(iter(self.interleaved), None)
         return turn.what if self.activated and turn is not None else "on_activate"
 
     @property
@@ -228,7 +228,7 @@ class Activation:
         if self.running is not None:
             return False
         has_moved = self.closing in (DeactivationReason.MOVED, DeactivationReason.LEAVING)
-        last = {turn.method for turn, streams in self.beside.items() if not streams and not turn.is_late}
+        last = {turn.method for turn, streams in self.interleaved.items() if not streams and not turn.is_late}
         return not has_moved or not last or called.name in last or called.streams
 
     def is_waited_for_by(self, chain: Chain) -> bool:
@@ -270,18 +270,18 @@ class Activation:
 
         Interleaved streams do not count, as they may never end. Nor do unstarted turns, which may still be shed.
         """
-        beside = (turn for turn, streams in self.beside.items() if not streams)
+        interleaved = (turn for turn, streams in self.interleaved.items() if not streams)
         present = get_current_turn()
-        return any(turn.began and turn is not present for turn in (*self.turns, *beside))
+        return any(turn.began and turn is not present for turn in (*self.turns, *interleaved))
 
     def has_only_timers(self, now_ms: int) -> bool:
         """Whether the actor has had no call or reminder for its idle timeout, and none runs or waits."""
         is_old = now_ms >= self.last_used_ms + self.kind.actor_class.idle_timeout_ms
-        return is_old and all(turn.is_timer for turn in (*self.turns, *self.beside, *self.waiting))
+        return is_old and all(turn.is_timer for turn in (*self.turns, *self.interleaved, *self.waiting))
 
     def cancel(self) -> int:
         """Cancel all running turns, and return how many there were."""
-        running = [*self.turns, *self.beside]
+        running = [*self.turns, *self.interleaved]
         for turn in running:
             turn.cancel()
         return len(running)
@@ -346,7 +346,7 @@ class Activation:
 
         The garbage collector would otherwise free all actors of a handoff in one long pause.
         """
-        if not self.turns and not self.beside and not self.tasks and self.transaction.is_settled:
+        if not self.turns and not self.interleaved and not self.tasks and self.transaction.is_settled:
             self.transaction.detach()
             del self.actor
             if self.attribute is not None:

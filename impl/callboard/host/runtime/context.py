@@ -89,7 +89,7 @@ class ActivationContext(ActorContext):
 
     def _require_delivery(self, what: str) -> Delivery:
         delivery = self._activation.delivery
-        if delivery is None or get_current_turn() in self._activation.beside:
+        if delivery is None or get_current_turn() in self._activation.interleaved:
             raise RuntimeError(f"{what} is only available in on_reminder, which {self._activation.key} is not running")
         return delivery
 

@@ -97,7 +97,7 @@ class Dispatcher:
                 try:
                     if called.interleaves:
                         await self._wait_until_activated(activation, call, called)
-                    result: bytes = await self._executor.run(activation, turn, body, beside=called.interleaves)
+                    result: bytes = await self._executor.run(activation, turn, body, interleaved=called.interleaves)
                     return result
                 except ActivationEndedError:
                     continue
@@ -201,8 +201,8 @@ class Dispatcher:
                 raise NotServedError(f"{activation.name} {why} the deadline") from None
             if activation.closed.is_set():
                 raise ActivationEndedError(f"{activation.key} was deactivated")
-        if len(activation.beside) >= activation.kind.actor_class.mailbox_max:
-            raise BusyError(f"{len(activation.beside)} interleaved calls are already running in {activation.name}")
+        if len(activation.interleaved) >= activation.kind.actor_class.mailbox_max:
+            raise BusyError(f"{len(activation.interleaved)} interleaved calls are already running in {activation.name}")
 
     def activate(self, actor_type: str, actor_id: str) -> Activation:
         """Return the actor's activation, for a reminder. Raises CallError if this host may not serve the actor now."""

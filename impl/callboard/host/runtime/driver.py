@@ -124,7 +124,7 @@ class HostRunner:
             departed_hello: The last hello of a dead host to deregister. See `Connection`.
             cluster_id: The cluster that the host previously belonged to, if any.
         """
-        self._carry_out_in_host = apply_effect
+        self._apply_host_effect = apply_effect
         self._load = load
         self._store = store
         self._certificates = certificates
@@ -142,20 +142,20 @@ class HostRunner:
         self._changes = ChangeNotifier()
         self._timer = TickTimer(self._tick)
         self._late_timers = StallDetector(self._system)
-        self._speaks_for_dead = departed_hello is not None
+        self._is_for_dead_host = departed_hello is not None
         self.no_contact = ""
         """Why the last stream ended. Cleared when contact is restored."""
         self.store_error = ""
         """Why this host's own last access to the state store failed; empty if it succeeded."""
-        self._talking: asyncio.Task[Disconnected] | None = None
+        self._stream_task: asyncio.Task[Disconnected] | None = None
         """Runs the newest stream to a replica, which may have ended."""
         self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
         """Messages to write to the stream; None once it ends."""
         self._probing: asyncio.Task[None] | None = None
         self._ending = ""
         """Why this host last ended a stream itself."""
-        self._has_joined = self._is_hurried = self._is_stopped = False
-        self._unheard = LogThrottle(after_s=0)
+        self._has_joined = self._skips_drain = self._is_stopped = False
+        self._contact_throttle = LogThrottle(after_s=0)
         self._older_leader = LogThrottle(after_s=0)
         self._store_throttle = LogThrottle(after_s=0)
         self._mismatches = MismatchLog()
@@ -203,11 +203,11 @@ class HostRunner:
             Whether all turns finished without being cancelled.
         """
         self.handle(LeaveRequested("the application stops"))
-        await self._wait_until(lambda: self._is_hurried or self._is_over(), timeout_ms)
+        await self._wait_until(lambda: self._skips_drain or self._is_over(), timeout_ms)
         done = self._is_over()
         if not done:
-            shuts_ms = self._system.clock.now_ms() + CUT_OFF_MS
-            self._carry_out_in_host(CancelTurns(self.protocol.live_runs(), shuts_ms))
+            expires_ms = self._system.clock.now_ms() + CUT_OFF_MS
+            self._apply_host_effect(CancelTurns(self.protocol.live_runs(), expires_ms))
             await self._wait_until(self._is_over, CUT_OFF_MS)
         if self._is_over():
             await self.deregister(min(timeout_ms, DEREGISTER_TIMEOUT_MS))
@@ -222,7 +222,7 @@ class HostRunner:
 
     def skip_drain(self) -> None:
         """Make `leave` cancel turns instead of waiting for them. Idempotent."""
-        self._is_hurried = True
+        self._skips_drain = True
         self._changes.notify()
 
     async def stopped(self) -> Stopped:
@@ -237,7 +237,7 @@ class HostRunner:
         self._timer.cancel()
         if self._poll_timer is not None:
             self._poll_timer.cancel()
-        tasks = [task for task in (self._talking, self._probing, self._polling) if task is not None]
+        tasks = [task for task in (self._stream_task, self._probing, self._polling) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -288,8 +288,8 @@ class HostRunner:
                 return
             case Dial():
                 self._outgoing = asyncio.Queue(OUTGOING_MAX)
-                self._talking = asyncio.ensure_future(self._run_stream(effect, self._outgoing))
-                self._talking.add_done_callback(partial(self._on_disconnected, effect))
+                self._stream_task = asyncio.ensure_future(self._run_stream(effect, self._outgoing))
+                self._stream_task.add_done_callback(partial(self._on_disconnected, effect))
                 return
             case Probe(_, addresses):
                 if self._probing is not None:
@@ -313,7 +313,7 @@ class HostRunner:
             case Left(is_heard):
                 self.deregistration_confirmed = is_heard
         self._changes.notify()
-        self._carry_out_in_host(effect)
+        self._apply_host_effect(effect)
 
     # -- the stream --------------------------------------------------------------------------------------
 
@@ -324,16 +324,16 @@ class HostRunner:
         if isinstance(effect, SendRenewal):
             message.renewal.load.CopyFrom(self._load())
         elif isinstance(effect, SendDeregistration):
-            message.deregistration.has_crashed = self._speaks_for_dead
+            message.deregistration.has_crashed = self._is_for_dead_host
         try:
             self._outgoing.put_nowait(message)
         except asyncio.QueueFull:
             self._end_stream(f"send queue is full ({OUTGOING_MAX} messages)")
 
     def _end_stream(self, reason: str) -> None:
-        if self._outgoing is not None and self._talking is not None:
+        if self._outgoing is not None and self._stream_task is not None:
             self._outgoing, self._ending = None, reason
-            self._talking.cancel()
+            self._stream_task.cancel()
 
     async def _probe(self, probe: Probe) -> None:
         address = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
@@ -412,23 +412,23 @@ class HostRunner:
         while True:
             await call.write((await outgoing.get()).SerializeToString())
 
-    def _on_disconnected(self, dial: Dial, talking: asyncio.Task[Disconnected]) -> None:
+    def _on_disconnected(self, dial: Dial, stream_task: asyncio.Task[Disconnected]) -> None:
         """Report the end of a stream to the protocol, which then dials the next replica."""
         if self._is_stopped:
             return
-        name, error = self.connection.record.name, None if talking.cancelled() else talking.exception()
+        name, error = self.connection.record.name, None if stream_task.cancelled() else stream_task.exception()
         if error is not None:
             log.error("stopping this host after an internal error in callboard", host=name, traceback_of=error)
             self.handle(Failed(f"internal error in callboard: {error!r}"))
             return
-        end = Disconnected(dial.connection, self._ending) if talking.cancelled() else talking.result()
+        end = Disconnected(dial.connection, self._ending) if stream_task.cancelled() else stream_task.result()
         log.info("a stream to a replica ended", host=name, replica=dial.address, reason=end.reason)
         self.no_contact = f"{dial.address}: {end.reason}"
         self.handle(end)
         # A member waits longer for each silent replica, so its lease may expire before it has tried them all.
         is_member = self.protocol.incarnation != NO_INCARNATION and self.connection.over is None
         is_cut_off = (
-            talking.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
+            stream_task.cancelled() and is_member and self.protocol.lease_remaining_ms(self._system.clock.now_ms()) == 0
         )
         waits = (self.connection.has_tried_all_replicas or is_cut_off) and not self.connection.has_left
         is_cause = (
@@ -438,7 +438,7 @@ class HostRunner:
             self._warn_of_no_contact(dial.address, end.reason)
 
     def _warn_of_no_contact(self, address: str, reason: str) -> None:
-        if self._unheard.record_failure(self._system.clock.now_ms() / 1000):
+        if self._contact_throttle.record_failure(self._system.clock.now_ms() / 1000):
             name = self.connection.record.name
             log.warning(
                 "cannot register with the placement service", host=name, replica=address, reason=add_advice(reason)
@@ -446,7 +446,7 @@ class HostRunner:
 
     def _record_contact(self) -> None:
         self.no_contact = ""
-        if self._unheard.record_success():
+        if self._contact_throttle.record_success():
             name = self.connection.record.name
             log.warning("registered with the placement service", host=name, replica=self.connection.address)
 

@@ -88,7 +88,9 @@ class TurnExecutor:
         self.is_leaving = False
 
     @types.coroutine
-    def run(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> Generator[Any, None, Any]:
+    def run(
+        self, activation: Activation, turn: Turn, body: Body, *, interleaved: bool = False
+    ) -> Generator[Any, None, Any]:
         """Run a turn, queueing it if necessary. This is a generator-based coroutine: await it.
 
         If the caller gives up, the turn is cancelled, but may take a while to end.
@@ -97,7 +99,7 @@ class TurnExecutor:
             activation: The actor's activation.
             turn: The turn to run.
             body: Its work.
-            beside: Start immediately, concurrently with other turns.
+            interleaved: Start immediately, concurrently with other turns.
 
         Returns:
             The turn's result.
@@ -112,8 +114,8 @@ class TurnExecutor:
         """
         turn.reply = reply = activation.loop.create_future()
         try:
-            if beside or activation.can_start(turn):
-                self._start(activation, turn, body, beside=beside)
+            if interleaved or activation.can_start(turn):
+                self._start(activation, turn, body, interleaved=interleaved)
                 yield  # like `asyncio.sleep(0)`: a turn that never suspends has replied by the time this resumes
             else:
                 limit_s = None if turn.deadline_ms is None else (turn.deadline_ms - self._clock.now_ms()) / 1000
@@ -185,10 +187,10 @@ class TurnExecutor:
                 await end_unread()
             await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
 
-    def _start(self, activation: Activation, turn: Turn, body: Body, *, beside: bool = False) -> None:
+    def _start(self, activation: Activation, turn: Turn, body: Body, *, interleaved: bool = False) -> None:
         """Start a turn in a task with the activation's context variables, not the caller's."""
-        if beside:
-            activation.beside[turn] = activation.kind.methods[turn.method].streams
+        if interleaved:
+            activation.interleaved[turn] = activation.kind.methods[turn.method].streams
             turn.is_late = activation.closing is not None and activation.running is None
         else:
             activation.running = activation.running or turn
@@ -420,8 +422,8 @@ class TurnExecutor:
         return OutcomeUnknownError(f"{turn.name} was cancelled: {cause}")
 
     def _on_turn_ended(self, activation: Activation, turn: Turn) -> None:
-        if turn in activation.beside:
-            del activation.beside[turn]
+        if turn in activation.interleaved:
+            del activation.interleaved[turn]
             if activation.closing is not None and activation.running is None:
                 self._finish(activation)
             return
@@ -473,8 +475,8 @@ class TurnExecutor:
         """Cancel interleaved streams, and run `on_deactivate` once no interleaved turn is left."""
         if activation.closed.is_set() or activation.deactivates:
             return
-        if activation.beside:
-            for turn, streams in activation.beside.items():
+        if activation.interleaved:
+            for turn, streams in activation.interleaved.items():
                 if streams and not turn.cancelled:  # a second cancellation would interrupt its `finally`
                     turn.cancel()
             return
@@ -532,7 +534,7 @@ class TurnExecutor:
             if activation.is_idle or activation in spared:
                 continue
             tasks += activation.tasks
-            tasks += [turn.task for turn in (*activation.turns, *activation.beside) if turn.task is not None]
+            tasks += [turn.task for turn in (*activation.turns, *activation.interleaved) if turn.task is not None]
             self._table.abort(activation, activation.closing or DeactivationReason.LEAVING)
         for count, activation in enumerate(self._table, 1):
             if activation not in spared:

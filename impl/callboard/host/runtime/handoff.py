@@ -187,7 +187,7 @@ class Handoff:
                 activation.last_turn_ends_ms = now + (effect.lease_expires_at_ms - now) // 2
                 if isinstance(activation.actor, KeyActor):
                     self._cleaning_up.add(activation)
-            for turn in (*activation.turns, *activation.beside):
+            for turn in (*activation.turns, *activation.interleaved):
                 turn.lease_ends = effect.turns_of is TurnScope.ALL
             self._stats.cancelled += activation.cancel()
         if turns:

@@ -61,12 +61,12 @@ class Stalls:
         self.total_ms[stall.cause] += stall.ms
 
 
-_of_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Stalls] = WeakKeyDictionary()
+_stalls_by_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, Stalls] = WeakKeyDictionary()
 
 
 def get_loop_stalls() -> Stalls:
     """Return the stalls of the running event loop, which several hosts may share."""
-    return _of_loops.setdefault(asyncio.get_running_loop(), Stalls())
+    return _stalls_by_loop.setdefault(asyncio.get_running_loop(), Stalls())
 
 
 def list_recent_stalls(now_ms: int) -> list[Stall]:

@@ -14,7 +14,7 @@ log = get_logger(__name__)
 
 STEP_MS = 2_000
 """Wall clock adjustments up to this size take effect immediately."""
-DOUBT_MS = 300_000
+JUMP_DELAY_MS = 300_000
 """The longest that a wall clock jump is ignored."""
 CLOCK_CHECK_MS = 5_000
 """The maximum interval between wall clock checks while waiting for a due time."""
@@ -24,7 +24,7 @@ CLOCK_CHECK_MS = 5_000
 class SteadyClock:
     """A wall clock that follows a jump only after it has persisted, and then calls `jumped`.
 
-    A jump is accepted after DOUBT_MS. It is accepted sooner once it has lasted as long as the previous setting, since
+    A jump is accepted after JUMP_DELAY_MS, or sooner once it has lasted as long as the previous setting, since
     the host may have started with a wrong clock. Following every jump would deliver next week's reminders whenever a
     time server briefly reported next year.
     """
@@ -35,7 +35,7 @@ class SteadyClock:
     """Wall time minus monotonic time."""
     _since_ms: int = field(init=False, default=0)
     """The monotonic time at which this offset first appeared."""
-    _doubted: tuple[int, int] | None = field(init=False, default=None)
+    _pending_jump: tuple[int, int] | None = field(init=False, default=None)
     """An offset that is not accepted yet, and when it first appeared."""
     _check: asyncio.TimerHandle | None = field(init=False, default=None)
 
@@ -46,9 +46,9 @@ class SteadyClock:
         if self._offset_ms is None:
             self._offset_ms, self._since_ms = offset_ms, now_ms
         if abs(offset_ms - self._offset_ms) <= STEP_MS:
-            self._offset_ms, self._doubted = offset_ms, None
-        elif self._doubted is None or abs(offset_ms - self._doubted[0]) > STEP_MS:
-            self._doubted = offset_ms, now_ms
+            self._offset_ms, self._pending_jump = offset_ms, None
+        elif self._pending_jump is None or abs(offset_ms - self._pending_jump[0]) > STEP_MS:
+            self._pending_jump = offset_ms, now_ms
             ahead_s = round((offset_ms - self._offset_ms) / 1000)
             log.warning("the clock has jumped: reminders follow it only if it persists", ahead_s=ahead_s)
             self._schedule_check()
@@ -60,14 +60,14 @@ class SteadyClock:
 
     def _follow(self) -> None:
         self.wall_ms()
-        if self._doubted is None:
+        if self._pending_jump is None:
             return
-        offset_ms, doubted_ms = self._doubted
-        if self.clock.now_ms() - doubted_ms < min(DOUBT_MS, doubted_ms - self._since_ms):
+        offset_ms, jumped_ms = self._pending_jump
+        if self.clock.now_ms() - jumped_ms < min(JUMP_DELAY_MS, jumped_ms - self._since_ms):
             self._schedule_check()
             return
         log.warning("the clock jump has persisted: reminders follow it now")
-        self._offset_ms, self._since_ms, self._doubted = offset_ms, doubted_ms, None
+        self._offset_ms, self._since_ms, self._pending_jump = offset_ms, jumped_ms, None
         self.jumped()
 
     def close(self) -> None:

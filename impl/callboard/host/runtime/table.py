@@ -253,7 +253,7 @@ class ActivationTable:
             timeout_ms = activation.kind.actor_class.idle_timeout_ms
             if began_ms < activation.last_used_ms + timeout_ms:
                 due_ms = min(due_ms, activation.last_used_ms + timeout_ms)
-            elif activation.running is None and not activation.beside:
+            elif activation.running is None and not activation.interleaved:
                 self._on_idle(activation)
             else:  # a long turn or stream, which must not cause a full sweep every few seconds
                 due_ms = min(due_ms, began_ms + timeout_ms)

@@ -17,7 +17,7 @@ from callboard.host.runtime.activation import Activation, Timer
 
 log = get_logger(__name__)
 
-AGAIN_MS = 200
+RETRY_MS = 200
 """Retry delay for a one-shot timer whose turn could not start."""
 
 
@@ -48,7 +48,7 @@ class Timers:
     """Starts and cancels actor timers.
 
     A periodic timer is rearmed after its turn ends, so its turns never pile up. If a turn cannot start because the
-    lease is about to expire, a periodic timer skips it and a one-shot timer retries after AGAIN_MS.
+    lease is about to expire, a periodic timer skips it and a one-shot timer retries after RETRY_MS.
     """
 
     run_internal_turn: Callable[[Activation, str, Callable[[], Awaitable[None]]], Awaitable[None]]
@@ -118,7 +118,7 @@ class Timers:
         try:
             await self.run_internal_turn(activation, f"timer {name!r}", body)
         except NotOwnerError:
-            again_ms = timer.period_ms or AGAIN_MS
+            again_ms = timer.period_ms or RETRY_MS
         except ActorFailedError:
             pass  # the runtime has logged what the actor raised
         except CallError as error:

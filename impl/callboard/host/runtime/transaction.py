@@ -107,7 +107,7 @@ class ActivationTransaction(Transaction):
         enter_scope(scope)
         self._state_at_delete = None
         set_field_sources((self._retained, attribute))
-        if turn not in activation.beside:
+        if turn not in activation.interleaved:
             self._running[scope] = None
         try:
             await body()
@@ -149,7 +149,7 @@ class ActivationTransaction(Transaction):
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
         scope.fail()
         # Cancellation is how an interleaving stream normally ends. That must not undo the work of background tasks.
-        reader_left = isinstance(error, asyncio.CancelledError) and self._activation.beside.get(turn, False)
+        reader_left = isinstance(error, asyncio.CancelledError) and self._activation.interleaved.get(turn, False)
         if reader_left and all(author is not scope for _, author in self._pending.values()):
             return
         try:

@@ -30,7 +30,7 @@ from callboard.host.serialization.type_hints import Shape, build_shape, is_model
 Payload = bytes | msgspec.Raw
 SIMPLE: tuple[Any, ...] = (str, int, float)
 """Subclasses of these types, such as numpy scalars, are encoded as plain strings or numbers."""
-TEXTS = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network, Fraction, complex, ZoneInfo)
+STRING_TYPES = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network, Fraction, complex, ZoneInfo)
 """Types whose values are encoded as strings."""
 _LARGE_NUMBER, _PATTERN = 1, 2
 """msgpack extension type codes."""
@@ -163,7 +163,7 @@ def _make_object(annotation: Any, plain: Any) -> Any:
     kind = get_origin(annotation) or annotation
     if has_pydantic_schema(kind):
         return _validate(annotation, plain)
-    if not isinstance(plain, kind) and is_subclass(kind, TEXTS + SIMPLE):
+    if not isinstance(plain, kind) and is_subclass(kind, STRING_TYPES + SIMPLE):
         return kind(plain)
     return plain  # msgspec rejects it if the type is wrong
 
@@ -199,7 +199,7 @@ def _make_converter(kind: Any) -> Callable[[Any], Any]:
             # A subclass may override `__str__`, `__int__` or `__float__`. A lazy proxy only claims its `__class__`.
             exact = getattr(simple, f"__{simple.__name__}__")
             return lambda value: exact(value) if type(value) is kind else simple(value)
-    if issubclass(kind, TEXTS):
+    if issubclass(kind, STRING_TYPES):
         return str
     if kind is deque:
         return list

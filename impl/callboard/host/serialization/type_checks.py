@@ -28,7 +28,7 @@ import msgspec
 
 from callboard.host.serialization.encoding import (
     SIMPLE,
-    TEXTS,
+    STRING_TYPES,
     format_error,
     get_adapter,
     has_pydantic_rules,
@@ -89,7 +89,7 @@ CONTAINERS: dict[Any, Any] = {
     frozenset: frozenset,
 }
 """The concrete class that each container annotation decodes to."""
-PASSING = {
+UNSTABLE_TYPES = {
     **dict.fromkeys(("FutureDate", "FutureDatetime"), "once that time has passed: use date or datetime"),
     "PathType": "on a host with different files: use Path",
 }
@@ -142,7 +142,7 @@ class _RoundTripChecker:
     """Generates and checks sample values for every part of an annotation."""
 
     stored: bool
-    _of_classes: dict[tuple[Shape, bool], list[Any]] = attrs.Factory(dict)
+    _samples_by_class: dict[tuple[Shape, bool], list[Any]] = attrs.Factory(dict)
     _begun: set[Shape] = attrs.Factory(set)
 
     def check(self, codec: Codec, values: list[Any], name: str) -> None:
@@ -176,7 +176,7 @@ class _RoundTripChecker:
             partial(self.generate_samples, field=field, by_pydantic=by_pydantic, validated=validated),
         )
         for mark in (kind, *shape.metadata) if self.stored else ():
-            if problem := PASSING.get(getattr(mark, "__name__", type(mark).__name__)):
+            if problem := UNSTABLE_TYPES.get(getattr(mark, "__name__", type(mark).__name__)):
                 raise TypeError(f"{field}the state could not be loaded {problem}")
         _check_rules(shape, field, by_pydantic=by_pydantic)
         if is_subclass(kind, abc.Mapping) and any(map(_is_encoded_as_dict, shape.parts.get(0, ANY).kinds)):
@@ -194,8 +194,8 @@ class _RoundTripChecker:
     def _generate_instances(self, shape: Shape, *, by_pydantic: bool) -> list[Any]:
         """Generate and check instances of a class with fields."""
         key, kind = (shape, by_pydantic), shape.kind
-        if key in self._of_classes:
-            return self._of_classes[key]
+        if key in self._samples_by_class:
+            return self._samples_by_class[key]
         _check_declaration(kind, stored=self.stored)
         given = {
             name: self.generate_samples(
@@ -203,7 +203,7 @@ class _RoundTripChecker:
             )
             for name, part in shape.parts.items()
         }
-        found = self._of_classes[key] = list(_generate_objects(kind, given))
+        found = self._samples_by_class[key] = list(_generate_objects(kind, given))
         if self.stored and not is_typed_dict(kind):
             _check_defaults(shape, found[0] if found else None)
         if is_model(kind) or not by_pydantic:
@@ -253,7 +253,7 @@ def _generate_values(
     if (
         kind in SAMPLES
         or has_pydantic_schema(kind)
-        or is_subclass(kind, TEXTS)
+        or is_subclass(kind, STRING_TYPES)
         or (is_subclass(kind, SIMPLE) and not by_pydantic)
     ):
         return generate_simple_samples(shape)

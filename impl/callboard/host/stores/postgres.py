@@ -142,7 +142,7 @@ class _Session:
     def __init__(self, connection: Any, timeout_ms: int) -> None:
         self._borrow_connection = connection
         self._timeout_ms = timeout_ms
-        self._in_transaction = self._is_cut = False
+        self._in_transaction = self._is_terminated = False
         self.execute = partial(self._run, "execute")
         self.fetch = partial(self._run, "fetch")
         self.fetchrow = partial(self._run, "fetchrow")
@@ -174,7 +174,7 @@ class _Session:
         """Close the connection without waiting for the server."""
         import asyncpg
 
-        self._is_cut = True
+        self._is_terminated = True
         with suppress(asyncpg.InterfaceError):  # the pool has taken a broken connection back
             self._borrow_connection.terminate()
 
@@ -190,7 +190,7 @@ class _Session:
             yield
         except Exception:
             try:
-                if not self._is_cut:
+                if not self._is_terminated:
                     await self.execute("ROLLBACK")
             except Exception:  # noqa: BLE001  # the first error names the cause
                 self.terminate()
@@ -260,7 +260,7 @@ class PostgresStore(StateStore):
         self._batcher = Batcher(self.name, self._execute_batch, connections=connections_max, timeout_ms=timeout_ms)
         self._lock_waits = Permits("connections that wait for row locks", connections_max // 2)
         """Further accesses to locked rows poll instead, so that batches always find a connection."""
-        self._answered_s = 0.0
+        self._responded_s = 0.0
         """When the database last completed an operation, on the event loop's clock."""
 
     @staticmethod
@@ -617,9 +617,9 @@ class PostgresStore(StateStore):
                         limits = (f"SET LOCAL {limit} = {ms:d}" for limit, ms in self._limits_ms.items())
                         await session.execute("; ".join(limits))
                         yield session
-            self._answered_s = loop.time()
+            self._responded_s = loop.time()
         except RolledBackError:
-            self._answered_s = loop.time()
+            self._responded_s = loop.time()
             raise
         except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
             raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
@@ -632,7 +632,7 @@ class PostgresStore(StateStore):
         pool = self._pool
         if pool is None:
             raise StoreUnavailableError(f"store {self.name} is not open")
-        if asyncio.get_running_loop().time() - max(began_s, self._answered_s) >= self._timeout_ms / 1000:
+        if asyncio.get_running_loop().time() - max(began_s, self._responded_s) >= self._timeout_ms / 1000:
             text = f"all {self._connections_max} connections of the pool were busy for {self._timeout_ms} ms"
             raise StoreUnavailableError(f"store {self.name}: {text}, and the server responded on none")
         try:

@@ -44,7 +44,7 @@ log = get_logger(__name__)
 Result = TypeVar("Result")
 LONG_MS = 10_000
 """A delivery that has run for this long no longer counts towards `deliveries_max`."""
-LOST_NAMED = 3
+LOST_REPORT_THRESHOLD = 3
 """Lost attempts after which a reminder is reported to operators. Unrelated host crashes can cause a few."""
 NAMED_MAX = 10
 """The maximum number of reminders listed in one log line or operator report."""
@@ -74,12 +74,12 @@ class ReminderDelivery:
         self._executor = executor
         self._access = access
         self._deliveries: dict[asyncio.Task[None], QueueEntry] = {}
-        self._places: dict[QueueEntry, None] = {}
+        self._permit_holders: dict[QueueEntry, None] = {}
         """Deliveries that count toward `deliveries_max`, oldest first. Excludes queued and long-running ones."""
         self._attempts: dict[QueueEntry, tuple[Reminder, int]] = {}
         """The deliveries that the store counts as unfinished, each with the stored reminder and its fence."""
         self._resets: dict[asyncio.Task[None], None] = {}
-        self._place_check: asyncio.TimerHandle | None = None
+        self._permit_check: asyncio.TimerHandle | None = None
         self._at_store: set[QueueEntry] = set()
         """Deliveries that are waiting for the store."""
         self._delivery_throttle = LogThrottle(after_s=0)
@@ -103,7 +103,7 @@ class ReminderDelivery:
         most = self._settings.deliveries_max
         if len(self._at_store) >= self._settings.accesses_max:
             return False
-        return len(self._places) < most and len(self._deliveries) < most + self._settings.waiting_max
+        return len(self._permit_holders) < most and len(self._deliveries) < most + self._settings.waiting_max
 
     @contextmanager
     def _track_store_use(self, entry: QueueEntry) -> Iterator[None]:
@@ -117,33 +117,37 @@ class ReminderDelivery:
 
     def _acquire_permit(self, entry: QueueEntry) -> None:
         loop = asyncio.get_running_loop()
-        entry.place_since_s = loop.time()
-        self._places[entry] = None
-        if self._place_check is None:
-            self._place_check = loop.call_later(LONG_MS / 1000, self._release_overdue_permits)
+        entry.permit_since_s = loop.time()
+        self._permit_holders[entry] = None
+        if self._permit_check is None:
+            self._permit_check = loop.call_later(LONG_MS / 1000, self._release_overdue_permits)
 
     def _release_overdue_permits(self) -> None:
         """Release the permits of long-running deliveries, so that others can start."""
-        loop, self._place_check = asyncio.get_running_loop(), None
-        long = [entry for entry in self._places if loop.time() >= entry.place_since_s + LONG_MS / 1000]
+        loop, self._permit_check = asyncio.get_running_loop(), None
+        long = [entry for entry in self._permit_holders if loop.time() >= entry.permit_since_s + LONG_MS / 1000]
         for entry in long:
-            del self._places[entry]
+            del self._permit_holders[entry]
         if long:
             text = "slow reminder handlers; delivering other reminders meanwhile"
-            log.warning(text, reminders=_format_names(long), long=len(self._deliveries) - len(self._places), ms=LONG_MS)
-        if self._places:
-            oldest_s = next(iter(self._places)).place_since_s
-            self._place_check = loop.call_at(oldest_s + LONG_MS / 1000, self._release_overdue_permits)
+            log.warning(
+                text, reminders=_format_names(long), long=len(self._deliveries) - len(self._permit_holders), ms=LONG_MS
+            )
+        if self._permit_holders:
+            oldest_s = next(iter(self._permit_holders)).permit_since_s
+            self._permit_check = loop.call_at(oldest_s + LONG_MS / 1000, self._release_overdue_permits)
         self.deliver_ready()
 
     def count_running(self) -> tuple[int, int]:
         """Return the number of deliveries that hold a permit, and the number that are queued or long-running."""
-        return len(self._places), len(self._deliveries) - len(self._places)
+        return len(self._permit_holders), len(self._deliveries) - len(self._permit_holders)
 
     def describe_lost_attempts(self) -> list[str]:
         """Return operator messages about reminders whose hosts were repeatedly lost during delivery."""
         lost = (
-            each for each in chain(self._queue.entries.values(), self._deliveries.values()) if each.lost >= LOST_NAMED
+            each
+            for each in chain(self._queue.entries.values(), self._deliveries.values())
+            if each.lost >= LOST_REPORT_THRESHOLD
         )
         text = "reminder {2!r:.60} of {0:.60}/{1:.60} has lost its host {3} times while its handler ran"
         return [text.format(*entry.name, entry.lost) for entry in islice(lost, NAMED_MAX)]
@@ -151,7 +155,7 @@ class ReminderDelivery:
     def _on_delivery_done(self, done: asyncio.Task[None]) -> None:
         entry = self._deliveries.pop(done)
         self._attempts.pop(entry, None)
-        self._places.pop(entry, None)
+        self._permit_holders.pop(entry, None)
         self._at_store.discard(entry)
         self.deliver_ready()
         if not done.cancelled() and (error := done.exception()) is not None:
@@ -212,7 +216,7 @@ class ReminderDelivery:
                     current, activation.preparing = found, reminder
             if activation.running is not None:
                 waited = True
-                self._places.pop(entry, None)
+                self._permit_holders.pop(entry, None)
                 self._at_store.discard(entry)
                 self.deliver_ready()
             try:
@@ -384,8 +388,8 @@ class ReminderDelivery:
     def close(self) -> list[asyncio.Task[None]]:
         """Start no more deliveries. Returns the running ones, for the caller to cancel. Idempotent."""
         self._closed = True
-        if self._place_check is not None:
-            self._place_check.cancel()
+        if self._permit_check is not None:
+            self._permit_check.cancel()
         return [*self._deliveries, *self._resets]
 
 

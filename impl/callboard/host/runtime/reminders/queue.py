@@ -31,7 +31,7 @@ class QueueEntry:
     failures: int = 0
     lost: int = 0
     again: str = ""
-    place_since_s: float = 0.0
+    permit_since_s: float = 0.0
 
     def __str__(self) -> str:
         return "{}/{}: {}".format(*self.name)
