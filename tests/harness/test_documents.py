@@ -20,6 +20,7 @@ DOCUMENTS = (
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "spec/*.md",
+    "spec/guide/limits.md",
     "tests/*.md",
     "harness/**/*.md",
     "tla/**/*.md",
@@ -83,9 +84,10 @@ def test_the_output_in_the_readme_is_current() -> None:
 
 
 def rows(document: str, headings: str) -> list[list[str]]:
-    """The cells of the table that begins with these headings."""
-    table = (REPOSITORY / document).read_text(encoding="utf-8").partition(f"\n| {headings} |")[2].partition("\n\n")[0]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()[2:]]
+    """Return the rows of all tables that have these headings."""
+    sections = (REPOSITORY / document).read_text(encoding="utf-8").split(f"\n| {headings} |")[1:]
+    lines = [line for section in sections for line in section.partition("\n\n")[0].splitlines()[2:]]
+    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
 def names_tests(cell: str) -> bool:
@@ -101,7 +103,7 @@ def names_tests(cell: str) -> bool:
 
 
 def test_each_limit_names_the_tests_that_reach_it() -> None:
-    bounds = rows("spec/guide/limits.md", "what | bound | set by | reached by")
+    bounds = rows("spec/guide/limits.md", "Limit | Value | Set by | Tests")
     assert len(bounds) > 50
     assert [what for what, *_, tests in bounds if not names_tests(tests)] == []
 

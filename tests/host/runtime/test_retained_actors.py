@@ -26,7 +26,7 @@ DRAIN_MS, LEASE_MS = 1_500, 6_000
 
 
 class Export(Actor):
-    """Some exports take twelve minutes. Each notes where it runs, so that two of one actor at once are seen."""
+    """Some exports take twelve minutes. Each records its host, to detect overlapping exports of one actor."""
 
     begun: Counter[str]
     running: Counter[str]
