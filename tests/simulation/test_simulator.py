@@ -82,7 +82,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
-def test_the_effort_check_detects_missing_backoff() -> None:
+def test_the_bug_pauses_do_not_grow_is_caught() -> None:
     """This bug breaks no property."""
 
     def effort() -> Medians:
