@@ -1,6 +1,6 @@
-"""Encodes records of the core as messages of host.proto, and decodes them, for servers and hosts.
+"""Converts between core records and host.proto messages.
 
-Every function that decodes a message checks it, and raises ValueError naming the field and its value.
+Every decoder validates its input and raises ValueError naming the invalid field and value.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ PROTOCOL_VERSION = 2
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
 """The largest message to a host, a router or a relay. Only snapshots come near it."""
 TYPES_MAX = 1_000_000
-"""Entries that one column may have; a message is bounded in bytes besides."""
+"""Maximum entries per column, in addition to the message size limit."""
 
 _NO_REPORT = HealthReport()
 _Message = TypeVar("_Message", bound=Message)
@@ -75,29 +75,33 @@ _Record = TypeVar("_Record")
 
 
 def check_protocol_version(number: int) -> None:
-    """The handshake: within a version fields may be added, never changed. Raises ValueError."""
+    """Raise ValueError for an unsupported version. Within a version, fields may be added but never changed."""
     if number != PROTOCOL_VERSION:
-        raise ValueError(f"protocol_version {number} is not known; this replica knows {PROTOCOL_VERSION}")
+        raise ValueError(f"protocol_version {number} is not supported; this replica supports {PROTOCOL_VERSION}")
 
 
 def check_names(message: Message, *, but: Collection[str] = ()) -> None:
-    """Refuse texts that are longer than any name or have control characters, and more labels than any host has: errors
-    and logs repeat them, and operators read them on terminals.
+    """Check that a message's strings are safe to echo in errors, logs and terminals.
 
-    `but`: fields that nothing repeats. Raises ValueError.
+    Args:
+        message: The message to validate.
+        but: Fields to skip because they are never echoed.
+
+    Raises:
+        ValueError: A string is too long or contains control characters, or a map has too many entries.
     """
     for field, value in message.ListFields():
         if isinstance(value, Mapping) and len(value) > LABELS_MAX:
             raise ValueError(f"{field.name} has {len(value)} entries; the limit is {LABELS_MAX}")
-        for text in _iter_texts(value) if field.name not in but else ():
+        for text in _iter_strings(value) if field.name not in but else ():
             if len(text) > NAME_LENGTH_MAX:
                 raise ValueError(f"{field.name} has {len(text)} characters; the limit is {NAME_LENGTH_MAX}")
             if CONTROL_CHARACTER.search(text):
                 raise ValueError(f"{field.name}: {text!r} has control characters")
 
 
-def _iter_texts(value: object) -> Iterable[str]:
-    """The texts in a field, a list or a map."""
+def _iter_strings(value: object) -> Iterable[str]:
+    """Return the strings in a scalar, repeated or map field."""
     if isinstance(value, str):
         return (value,)
     if isinstance(value, Mapping):
@@ -106,18 +110,18 @@ def _iter_texts(value: object) -> Iterable[str]:
 
 
 def parse_policy(text: str) -> Policy:
-    """Return the native policy of this name. Raises ValueError."""
+    """Parse "eventual" or "exclusive", raising ValueError for anything else."""
     if text not in {Policy.EVENTUAL.value, Policy.EXCLUSIVE.value}:
         raise ValueError(f"policy {text!r} is neither eventual nor exclusive")
     return Policy(text)
 
 
 def to_message(message_class: type[_Message], record: object, **others: Any) -> _Message:
-    """Encode a record whose fields have the same names and forms in the message; `others` are fields besides."""
+    """Encode a record as a message with matching fields, plus the fields in `others`."""
     return message_class(**msgspec.to_builtins(record, builtin_types=(bytes,)), **others)
 
 
-def record_of(record_class: type[_Record], message: Message) -> _Record:
+def from_message(record_class: type[_Record], message: Message) -> _Record:
     """Decode what `to_message` encoded. Raises ValueError."""
     try:
         return msgspec.convert(message, record_class, from_attributes=True)
@@ -126,7 +130,7 @@ def record_of(record_class: type[_Record], message: Message) -> _Record:
 
 
 def build_description(host: HostRecord) -> host_pb2.HostDescription:
-    """Return the description that the host gave of itself, from the record in the log."""
+    """Reconstruct a host's description from its log record."""
     description = host_pb2.HostDescription.FromString(host.carried)
     description.MergeFrom(
         host_pb2.HostDescription(
@@ -144,7 +148,7 @@ def build_description(host: HostRecord) -> host_pb2.HostDescription:
 def build_host_record(
     name: str, description: host_pb2.HostDescription, *, process: str, store_floor: StoreOwnership | None = None
 ) -> HostRecord:
-    """Return the record for the log: the fields that the core reads, and all others of the description, encoded."""
+    """Build a host's log record. Fields that the core does not read stay serialized in `carried`."""
     carried: Message = host_pb2.HostDescription()
     carried.CopyFrom(description)
     for field in fields_dict(HostRecord).keys() & description.DESCRIPTOR.fields_by_name.keys():
@@ -164,7 +168,7 @@ def build_host_record(
 
 
 def encode_hello(hello: Hello) -> host_pb2.Hello:
-    """Encode a hello. `by_relay` does not travel: relays have their own protocol."""
+    """Encode a hello. `by_relay` is omitted because the relay protocol implies it."""
     host, ownership = hello.host, hello.host.store_floor
     return host_pb2.Hello(
         protocol_version=PROTOCOL_VERSION,
@@ -183,13 +187,14 @@ def encode_hello(hello: Hello) -> host_pb2.Hello:
 
 
 def decode_hello(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
+    """Validate and decode a host's hello."""
     check_protocol_version(message.protocol_version)
     if message.connection < 1:
-        raise ValueError(f"connection {message.connection} is not 1 or more")
+        raise ValueError(f"connection {message.connection} must be at least 1")
     check_names(message, but={"process"})  # a secret
     check_names(message.host)
     parse_host_port(message.host.address)  # other hosts and routers dial it
-    ownership = record_of(StoreOwnership, message.store_floor) if message.HasField("store_floor") else None
+    ownership = from_message(StoreOwnership, message.store_floor) if message.HasField("store_floor") else None
     return Hello(
         namespace=message.namespace,
         policy=parse_policy(message.policy),
@@ -204,14 +209,15 @@ def decode_hello(message: host_pb2.Hello, *, by_relay: bool = False) -> Hello:
 
 
 def decode_welcome(message: host_pb2.Welcome) -> Welcome:
+    """Validate and decode the leader's welcome."""
     parse_policy(message.policy)
     _check_slot_bits(message.slot_bits)
-    welcome = record_of(Welcome, message)
+    welcome = from_message(Welcome, message)
     return welcome if message.HasField("store_floor") else evolve(welcome, store_floor=None)
 
 
 def encode_held(spans: Sequence[HeldSpan]) -> host_pb2.Spans | None:
-    """Encode what a host holds, or gets; None for nothing, since an absent field takes no bytes."""
+    """Encode held or granted spans, or return None to omit an empty field."""
     if not spans:
         return None
     message, positions = host_pb2.Spans(), dict[str, int]()
@@ -226,6 +232,7 @@ def encode_held(spans: Sequence[HeldSpan]) -> host_pb2.Spans | None:
 
 
 def encode_runs(runs: Sequence[SlotRun]) -> host_pb2.Spans | None:
+    """Encode slot runs, or return None to omit an empty field."""
     if not runs:
         return None
     message, positions = host_pb2.Spans(), dict[str, int]()
@@ -261,7 +268,7 @@ def decode_held(message: host_pb2.Spans, field: str) -> tuple[HeldSpan, ...]:
         for run, since, fence in zip(runs, message.since, message.fence, strict=True)
     )
     if without or any(span.without and span.count > 1 for span in spans):
-        raise ValueError(f"{field}: actors are excepted from more than one slot at once, or from none")
+        raise ValueError(f"{field}: each list of excluded actors must match a span of exactly one slot")
     return spans
 
 
@@ -275,10 +282,15 @@ def _decode_retained(messages: Sequence[host_pb2.SlotActors], field: str) -> tup
 
 
 def decode_runs(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
-    """Check and decode what `encode_runs` encoded. Raises ValueError naming `field`.
+    """Validate and decode the output of `encode_runs`.
 
-    Spans must ascend by type and slot, and must not overlap. So no message names more slots than there are, and loops
-    over its slots are bounded.
+    Requiring sorted, disjoint spans bounds the cost of iterating over a message's slots.
+
+    Returns:
+        The runs, ordered by type and slot.
+
+    Raises:
+        ValueError: The spans are malformed, unordered or overlapping. The message names `field`.
     """
     if not message.ByteSize():
         return ()
@@ -290,7 +302,7 @@ def decode_runs(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
         raise ValueError(f"{field}: one of {len(kinds)} actor types is named twice")
     runs = []
     free = (0, 0)
-    """The first type and slot that the next span may begin with."""
+    """The lowest (type, slot) at which the next span may start."""
     for position, first, count in zip(message.types, message.first, message.count, strict=True):
         if position >= len(kinds):
             raise ValueError(f"{field}: type {position} of {len(kinds)} actor types")
@@ -304,6 +316,7 @@ def decode_runs(message: host_pb2.Spans, field: str) -> tuple[SlotRun, ...]:
 
 
 def encode_renewal(renewal: Renewal) -> host_pb2.Renewal:
+    """Encode a lease renewal."""
     return host_pb2.Renewal(
         number=renewal.number,
         incarnation=renewal.incarnation,
@@ -321,6 +334,7 @@ def encode_renewal(renewal: Renewal) -> host_pb2.Renewal:
 
 
 def decode_renewal(message: host_pb2.Renewal) -> Renewal:
+    """Validate and decode a lease renewal."""
     return Renewal(
         number=message.number,
         incarnation=message.incarnation,
@@ -347,6 +361,7 @@ def _decode_health(message: host_pb2.HealthReport) -> HealthReport:
 
 
 def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:
+    """Encode a renewal reply."""
     return host_pb2.RenewalReply(
         number=reply.number,
         incarnation=reply.incarnation,
@@ -361,6 +376,7 @@ def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:
 
 
 def decode_reply(message: host_pb2.RenewalReply) -> RenewalReply:
+    """Validate and decode a renewal reply."""
     return RenewalReply(
         number=message.number,
         incarnation=message.incarnation,
@@ -375,6 +391,7 @@ def decode_reply(message: host_pb2.RenewalReply) -> RenewalReply:
 
 
 def encode_grants(grants: Grants) -> host_pb2.Grants:
+    """Encode grants pushed by the leader."""
     return host_pb2.Grants(
         incarnation=grants.incarnation,
         epoch=grants.epoch,
@@ -384,6 +401,7 @@ def encode_grants(grants: Grants) -> host_pb2.Grants:
 
 
 def decode_grants(message: host_pb2.Grants) -> Grants:
+    """Validate and decode grants pushed by the leader."""
     return Grants(message.incarnation, message.epoch, decode_held(message.grants, "grants"), message.drained_for)
 
 
@@ -407,13 +425,13 @@ def encode_delta(delta: TableDelta) -> host_pb2.TableDelta:
         for run in group.ranges:
             columns.gap.append(run.first - end)
             end = run.first + run.length
-        columns.count.extend(_cut([run.length for run in group.ranges]))
-        columns.owner.extend(_cut([run.owner for run in group.ranges]))
-        columns.age.extend(_cut([delta.to_version - run.since for run in group.ranges]))
+        columns.count.extend(_trim_column([run.length for run in group.ranges]))
+        columns.owner.extend(_trim_column([run.owner for run in group.ranges]))
+        columns.age.extend(_trim_column([delta.to_version - run.since for run in group.ranges]))
     return message
 
 
-def _cut(column: list[int]) -> list[int]:
+def _trim_column(column: list[int]) -> list[int]:
     """Leave out repetitions of the last entry, which `_pad_column` puts back."""
     length = len(column)
     while length > 1 and column[length - 1] == column[length - 2]:
@@ -429,9 +447,10 @@ def _pad_column(column: Sequence[int], length: int, what: str) -> Iterator[int]:
 
 
 def decode_delta(message: host_pb2.TableDelta) -> TableDelta:
+    """Validate and decode a table delta or snapshot."""
     slots = 1 << _check_slot_bits(message.slot_bits)
     kinds = Counter(kind for group in message.changes for kind in group.actor_types)
-    if kinds and max(kinds.values()) > 1:  # to apply each one costs as much as a whole table
+    if kinds and max(kinds.values()) > 1:  # each duplicate could cost a full table update
         raise ValueError(f"changes: actor type {kinds.most_common(1)[0][0][:NAME_LENGTH_MAX]} is named twice")
     return TableDelta(
         from_version=message.from_version,
@@ -472,27 +491,27 @@ def _check_slot_bits(number: int) -> int:
     return number
 
 
-# -- messages as a whole: with these, a new message needs no change in the server and the host ------------
+# -- envelopes: dispatching here keeps the server and host independent of message types --------------------
 
 
 def decode_leader_event(
     stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False
 ) -> MessageFromHost | None:
-    """Decode a host's message as an event of the leader; None if only a newer callboard knows it. Raises ValueError."""
+    """Decode a host message into a leader event, or return None for an unknown message type."""
     match message.WhichOneof("message"):
         case "hello":
             return HelloReceived(stream_id, decode_hello(message.hello, by_relay=by_relay))
         case "renewal":
             return RenewalReceived(stream_id, decode_renewal(message.renewal))
         case "deregistration":
-            return DeregistrationReceived(stream_id, record_of(Deregistration, message.deregistration))
+            return DeregistrationReceived(stream_id, from_message(Deregistration, message.deregistration))
         case "table_request":
-            return TableRequested(stream_id, record_of(TableRequest, message.table_request))
+            return TableRequested(stream_id, from_message(TableRequest, message.table_request))
     return None
 
 
 def decode_host_event(connection: int, message: host_pb2.ServerMessage) -> MessageFromLeader | None:
-    """Decode a leader's message as an event of the host; None if only a newer callboard knows it. Raises ValueError."""
+    """Decode a leader message into a host event, or return None for an unknown message type."""
     match message.WhichOneof("message"):
         case "welcome":
             return WelcomeReceived(connection, decode_welcome(message.welcome))
@@ -503,11 +522,12 @@ def decode_host_event(connection: int, message: host_pb2.ServerMessage) -> Messa
         case "grants":
             return GrantsReceived(connection, decode_grants(message.grants))
         case "gone":
-            return GoneReceived(connection, record_of(Gone, message.gone))
+            return GoneReceived(connection, from_message(Gone, message.gone))
     return None
 
 
 def encode_host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
+    """Encode a message from a host to the leader."""
     match effect:
         case SendHello(_, hello):
             return host_pb2.HostMessage(hello=encode_hello(hello))
@@ -522,7 +542,7 @@ def encode_host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
 def encode_server_message(
     effect: MessageToHost, replica_id: str, *, for_development: bool = False
 ) -> host_pb2.ServerMessage:
-    """Encode a message of the leader `replica_id` for a host's stream. (Tables are encoded once for all streams.)"""
+    """Encode a message from leader `replica_id` to a host. Tables are encoded separately, once for all hosts."""
     match effect:
         case SendWelcome(_, welcome):
             message = to_message(host_pb2.Welcome, welcome, replica_id=replica_id, for_development=for_development)

@@ -1,1 +1,1 @@
-"""The placement server: one replica's services over a consensus engine and the pure protocols of the core."""
+"""The placement server: gRPC and HTTP services built on a consensus engine and the core protocols."""

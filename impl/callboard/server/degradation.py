@@ -18,7 +18,7 @@ ADMISSION_DELAY_MAX_S = 1.0
 
 
 class Degradation(StrEnum):
-    """The values are metric labels."""
+    """A condition that delays or blocks service to hosts. The values are metric labels."""
 
     NO_QUORUM = "no_quorum"
     ADMISSIONS_THROTTLED = "admissions_throttled"
@@ -49,7 +49,8 @@ class DegradationMonitor:
         while True:
             await asyncio.sleep(self._interval_s)
             found = self.describe()
-            for each in sorted(found.keys() - known - {Degradation.NO_QUORUM}):  # that is logged as a missing leader
+            # NO_QUORUM is logged as a missing leader
+            for each in sorted(found.keys() - known - {Degradation.NO_QUORUM}):
                 log.warning("this replica is degraded", condition=each.value, reason=found[each])
             known = set(found)
             on_sample()

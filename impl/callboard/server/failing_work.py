@@ -1,4 +1,4 @@
-"""Reports work that a replica repeats and that fails each time: in the log, to `callboard doctor`, and in a metric."""
+"""Tracks operations that keep failing on retry, for logs, metrics and `callboard doctor`."""
 
 from __future__ import annotations
 
@@ -13,42 +13,51 @@ from callboard.util.log_throttle import REJECTIONS_KEPT, LogThrottle
 log = get_logger(__name__)
 
 SECOND_TIME_S = 0.001
-"""Shorter than the time between two failures, so that the second one counts as lasting."""
+"""Shorter than any retry interval, so that the second failure counts as persistent."""
 OUTAGE_S = 15.0
-"""Longer than failures last that are due to an election, a full queue or a slow disk."""
+"""Long enough to outlast transient failures from an election, a full queue or a slow disk."""
 
 
 @define
 class FailingWork:
-    """The work of one replica that has failed and not succeeded since. `work`: its name, for example "RaiseFences in
-    namespace shop". Reasons that differ only in numbers count as the same."""
+    """Tracks operations that have failed and not succeeded since.
+
+    Operations are identified by name, such as "RaiseFences in namespace shop". Failure reasons that differ only in
+    numbers are treated as equal.
+    """
 
     _throttles: dict[tuple[str, str], tuple[LogThrottle, str]] = field(init=False, factory=dict)
-    """By work and reason without its numbers; with the newest reason."""
+    """Throttle and latest reason, keyed by operation and normalized reason."""
 
     def record_failure(self, work: str, reason: str, *, passing: bool) -> None:
-        """Note that `work` failed, and will be repeated. The log gets a line at the first failure, and an error when
-        the work fails again for the same reason; if that may pass by itself (`passing`), only after OUTAGE_S."""
+        """Record a failure that will be retried. Log it once, and again as an error if it persists.
+
+        Args:
+            work: The operation's name.
+            reason: Why it failed.
+            passing: Whether the cause may be transient. If so, the error is logged after OUTAGE_S instead of on the
+                second failure.
+        """
         key = work, re.sub(r"\d+", "0", reason)
         if key in self._throttles:
             throttle, _ = self._throttles.pop(key)
         else:
-            log.info("work failed, and will be repeated", work=work, reason=reason)
+            log.info("operation failed; retrying", work=work, reason=reason)
             throttle = LogThrottle(OUTAGE_S if passing else SECOND_TIME_S)
         self._throttles[key] = throttle, reason
         if len(self._throttles) > REJECTIONS_KEPT:
             del self._throttles[next(iter(self._throttles))]
         if throttle.record_failure(asyncio.get_running_loop().time()):
-            log.error("work fails again and again", work=work, reason=reason)
+            log.error("operation keeps failing", work=work, reason=reason)
 
     def record_success(self, work: str) -> None:
-        """Note that `work` is done."""
+        """Clear the failures recorded for `work`."""
         for key in [each for each in self._throttles if each[0] == work]:
             if self._throttles.pop(key)[0].record_success():
-                log.info("work succeeded after all", work=work)
+                log.info("operation recovered", work=work)
 
     def list_persistent(self) -> list[str]:
-        """The work that fails again and again now, each with the reason."""
+        """List the persistently failing operations with their reasons."""
         now_s = asyncio.get_running_loop().time()
         return [
             f"{work}: {why}" for (work, _), (throttle, why) in self._throttles.items() if throttle.is_persistent(now_s)

@@ -28,19 +28,25 @@ class GroupView:
         return self._state_machine.state
 
     def replica_ids(self) -> frozenset[str]:
-        """Replicas of the group: those that the settings name and, with etcd, those that stand for election."""
+        """Return the configured replica IDs and, with etcd, those of the election candidates."""
         named = {peer.replica_id for peer in self._settings.engine.peers} | dict(
             self._settings.host_service.replicas
         ).keys()
         return frozenset(named.union(self._engine.status().peers_connected))
 
     def leader_address(self, leader: str) -> str | None:
-        """Where this replica dials the gRPC services of `leader`; None if the leader has not announced it yet. Raises
-        UnknownLeaderAddressError if the settings give no usable address."""
+        """Resolve the leader's gRPC address.
+
+        Returns:
+            The address, or None if the leader has not announced it yet.
+
+        Raises:
+            UnknownLeaderAddressError: The address is this replica's own.
+        """
         return resolve_leader_address(leader, self.state, self._settings, self.port)
 
     def leader_id(self) -> str | None:
-        """Id of the leader, as far as this replica knows; None if it knows none."""
+        """Return the ID of the leader known to this replica, if any."""
         return self._engine.leadership().leader
 
     def reaches_quorum(self) -> bool:
@@ -59,5 +65,5 @@ class GroupView:
         return find_cluster_mismatch(self.state.cluster_id, expected)
 
     def restore_awaited(self) -> str | None:
-        """Why nobody may join or change anything before a restore, as one line, or None."""
+        """Return why joins and changes are blocked pending a restore, or None."""
         return restore_awaited(self.state, self._settings)

@@ -1,5 +1,4 @@
-"""Reports what a replica knows of its own process, files, certificates and links: for operators' commands, metrics and
-the log."""
+"""Reports a replica's process, disk, certificate and peer health to the CLI, metrics and logs."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ OPEN_FILES = Path("/proc/self/fd")
 
 
 def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_pb2.Certificate]:
-    """The certificates that a replica shows to its peers, as their files are now: one entry for each file."""
+    """Read and check each certificate file that the replica presents to its peers."""
     services, links = settings.tls, settings.engine.tls
     own = ReplicaIdentity(frozenset({settings.replica_id}))
     shown = {"services": services, "links between replicas": links}
@@ -50,7 +49,7 @@ def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_p
             file = str(files.certificate)
             states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
     client = settings.engine.client_tls
-    if client is not None and client.certificate is not None:  # its names and its authority are not callboard's
+    if client is not None and client.certificate is not None:  # issued by an external CA, so check only the dates
         not_after_s, problems = check_certificate_dates(client.certificate, now_s)
         use, file = settings.engine.name, str(client.certificate)
         states.append(admin_pb2.Certificate(use=use, file=file, not_after_s=not_after_s, problems=problems))
@@ -58,7 +57,7 @@ def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_p
 
 
 def list_certificate_problems(settings: ServerSettings, clock: Clock) -> list[str]:
-    """Return each problem of these certificates as a sentence that names the file."""
+    """Describe each certificate problem in a sentence that names the file."""
     states = inspect_certificates(settings, clock)
     return [f"the certificate {each.file} for {each.use} {problem}" for each in states for problem in each.problems]
 
@@ -99,13 +98,13 @@ class HealthReporter:
             self.files = [path for path in self._settings.engine.paths() if path in self.files or path.is_file()]
 
     def list_lost_files(self) -> list[str]:
-        """Name the replica's files that somebody has deleted. The replica still writes to them without an error."""
+        """List engine files that have been deleted. Writes to an open, deleted file still succeed."""
         if self._engine.status().disk_stalled_s:  # a stat could hang too
             return []
         return [str(path) for path in self.files if not path.exists()]
 
     def list_file_problems(self) -> list[str]:
-        """Return the sentences that the replica logs about its certificates, its files and its socket."""
+        """Describe problems with the replica's certificates, files and listening socket, for the log."""
         lost = [f"{path} is gone: run `callboard backup` before any restart" for path in self.list_lost_files()]
         return [*list_certificate_problems(self._settings, self._clock), *lost, *filter(None, [self.failure()])]
 
@@ -152,21 +151,21 @@ class HealthReporter:
 
 
 def explain_missing_leader(settings: ServerSettings, status: EngineStatus) -> str:
-    """Say which peers a replica without a leader waits for, and why they are missing if it knows."""
+    """Explain why there is no leader, naming the unreachable peers and their errors."""
     if status.disk_stalled_s:
         return f"the disk of {settings.engine.data_dir} has been stalled for {status.disk_stalled_s:.0f} s"
-    if status.needs:  # the engine's quorum is not one of replicas
+    if status.needs:  # the quorum belongs to an external service
         return f"an election: {status.needs}"
     peers = [peer.replica_id for peer in settings.engine.peers if peer.replica_id != settings.replica_id]
     missing = [peer for peer in peers if peer not in status.peers_connected]
     reasons = "; ".join(f"{peer}: {reason.text}" for peer, reason in status.problems if peer in missing)
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
-        return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has met all"
+        return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has reached every peer"
     majority, lacking = (len(peers) + 1) // 2 + 1, f"no link to {', '.join(missing)}{known}"
     if len(peers) - len(missing) + 1 >= majority:
         return f"an election, or a link to the leader; {lacking}" if missing else "an election"
-    return f"{majority} of {len(peers) + 1} replicas have to run; {lacking}"
+    return f"{majority} of {len(peers) + 1} replicas must be running; {lacking}"
 
 
 class HealthCollector(Collector):
@@ -178,10 +177,10 @@ class HealthCollector(Collector):
         self._engine = engine
 
     def collect(self) -> Iterator[Metric]:
-        """See prometheus_client: called at each scrape."""
+        """Yield the current health metrics."""
         now, status = self._health.report(), self._engine.status()
-        yield _make_gauge("build_info", "Always 1; the labels tell the version", {VERSION: 1}, "version")
-        what = "Commands and other work that this replica repeats in vain; see callboard doctor"
+        yield _make_gauge("build_info", "Always 1; the label holds the version", {VERSION: 1}, "version")
+        what = "Operations that keep failing on this replica; see callboard doctor"
         failing = len(now.failing_work) + len(now.lost_files) + (self._health.failure() is not None)
         yield GaugeMetricFamily("callboard_failing_work", what, failing)
         unfit = {each.value: int(each.value in now.unfit) for each in Condition}
@@ -190,20 +189,20 @@ class HealthCollector(Collector):
         yield _make_gauge("replica_degraded", "1 while this condition delays or stops hosts", degraded, "condition")
         what = "Times this replica stopped leading while it was unfit"
         yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.step_downs)
-        what, made_s = "When the last backup was made; 0 if none was", self._group.state.last_backup_ms / 1000
+        what, made_s = "Time of the last backup, or 0 if none", self._group.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}
         yield _make_gauge("certificate_expiry_timestamp_seconds", "When a certificate expires", expiry, "use")
         problems = {each.use: len(each.problems) for each in now.certificates}
-        what = "Reasons for which peers refuse a certificate, or soon will"
+        what = "Problems that make peers reject the certificate, now or soon"
         yield _make_gauge("certificate_problems", what, problems, "use")
         peers = {each.replica_id: int(each.connected) for each in now.peers}
-        yield _make_gauge("peer_connected", "1 with a link to this replica, else 0", peers, "peer")
+        yield _make_gauge("peer_connected", "1 if the peer is connected, else 0", peers, "peer")
         size, free = (now.disk_bytes, now.disk_free_bytes) if now.data_dir else (None, None)
         yield GaugeMetricFamily("callboard_disk_bytes", "Size of the file system that holds the data directory", size)
-        yield GaugeMetricFamily("callboard_disk_free_bytes", "Free bytes on that file system", free)
-        yield CounterMetricFamily("callboard_log_syncs", "How often the log was made durable", status.syncs)
-        yield CounterMetricFamily("callboard_log_sync_seconds", "Seconds that this took in all", status.sync_s)
+        yield GaugeMetricFamily("callboard_disk_free_bytes", "Free space for the data directory", free)
+        yield CounterMetricFamily("callboard_log_syncs", "Log syncs to disk", status.syncs)
+        yield CounterMetricFamily("callboard_log_sync_seconds", "Total time spent syncing the log", status.sync_s)
         what = "Age of the stalled sync that keeps this replica out of its group; else 0"
         yield GaugeMetricFamily("callboard_disk_stalled_seconds", what, status.disk_stalled_s)
         what = "Age of the current write to standard error; else 0"
@@ -213,7 +212,7 @@ class HealthCollector(Collector):
 
 
 def _make_gauge(name: str, what: str, values: Mapping[str, float], label: str) -> Metric:
-    """One gauge with a value for each value of its label."""
+    """Build a gauge with one sample per label value."""
     gauge = GaugeMetricFamily(f"callboard_{name}", what, labels=[label])
     for labelled, value in values.items():
         gauge.add_metric([labelled], value)

@@ -1,4 +1,4 @@
-"""HTTP: health, state, metrics and the console on one port; and the metrics port, which answers on any path."""
+"""A replica's HTTP servers: the health port (probes, state, metrics, console) and the metrics port."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from callboard.transport.http import HttpPort
 from callboard.transport.tls import CertificateReloader
 
 CONNECTIONS_MAX = 64
-"""The most connections of each port. One more ends the oldest."""
+"""Connection limit per port. Exceeding it closes the oldest connection."""
 
 
 class Health(Protocol):
     """The part of a replica that the HTTP server uses."""
 
     def failure(self) -> str | None:
-        """Why the replica cannot go on, or None while it can."""
+        """Return the replica's fatal error, if any."""
 
     def explain_not_ready(self) -> str | None:
-        """Why the replica is not ready to serve or redirect, or None if it is."""
+        """Return why the replica cannot serve or redirect, or None if it is ready."""
 
     def placement_state(self) -> dict[str, object]:
-        """Upstream's JSON of all tables. Raises NotLeadingError on a replica that does not lead."""
+        """Return all tables in Dapr's JSON format. Raise NotLeadingError on a follower."""
 
 
 class NotLeadingError(Exception):
@@ -35,7 +35,7 @@ class NotLeadingError(Exception):
 
 
 class AdminHttp:
-    """The two HTTP ports of a replica. `own_names`: see `callboard.transport.http.check_name`."""
+    """Serves a replica's two HTTP ports. See `callboard.transport.http.check_name` for `own_names`."""
 
     def __init__(
         self,
@@ -55,7 +55,14 @@ class AdminHttp:
         """Set before `start_health`, which then serves it."""
 
     async def start_health(self, host: str, port: int) -> int:
-        """Listen for /healthz and the others; returns the port. Raises AddressError."""
+        """Start serving probes, state, metrics and the console.
+
+        Returns:
+            The bound port.
+
+        Raises:
+            AddressError: The address cannot be bound.
+        """
         router = self._health_port.router
         router.add_get("/healthz", self._serve_healthz)
         router.add_get("/readyz", self._serve_readyz)
@@ -66,12 +73,19 @@ class AdminHttp:
         return await self._health_port.start("--healthz-port", host, port)
 
     async def start_metrics(self, host: str, port: int) -> int:
-        """Listen for metrics on any path; returns the port. Raises AddressError."""
+        """Start serving metrics on every path of the metrics port.
+
+        Returns:
+            The bound port.
+
+        Raises:
+            AddressError: The address cannot be bound.
+        """
         self._metrics_port.router.add_get("/{path:.*}", self._serve_metrics)
         return await self._metrics_port.start("--metrics-port", host, port)
 
     async def stop(self) -> None:
-        """Idempotent."""
+        """Close both ports. Idempotent."""
         await self._health_port.stop()
         await self._metrics_port.stop()
 

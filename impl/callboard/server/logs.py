@@ -1,4 +1,4 @@
-"""The server's log: fields on top of standard logging, so that the process decides what it prints."""
+"""Structured logging on top of `logging`, so that the embedding process controls the output."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ GATHER_S = 1.0
 
 
 class _FieldsLogger(structlog.stdlib.BoundLogger):
-    """Writes `event: field=value ...`, as hosts do, unless the process has configured structlog. By default structlog
-    would put time and level into the message, and the handler of the standard logger adds them too."""
+    """Formats records as `event: field=value ...` unless the process has configured structlog.
+
+    structlog's default format would duplicate the timestamp and level that `logging` handlers add.
+    """
 
     def _process_event(self, method_name: str, event: str | None, event_kw: dict[str, Any]) -> Any:
         if structlog.is_configured():
@@ -23,19 +25,19 @@ class _FieldsLogger(structlog.stdlib.BoundLogger):
 
 
 def get_logger(name: str) -> Any:
-    """A logger with fields, on top of the standard logger of that name: nothing below WARNING unless configured."""
+    """Return a structured logger that wraps the standard logger `name`."""
     return structlog.wrap_logger(logging.getLogger(name), wrapper_class=_FieldsLogger)
 
 
 class BatchedLog:
-    """Writes one line a second for an event that many hosts have at once, with the fields of the last one."""
+    """Coalesces repeated events into one log line per second, with a count and the latest fields."""
 
     def __init__(self, logger: Any) -> None:
         self._logger = logger
         self._noted: dict[str, tuple[int, dict[str, Any]]] = {}
 
     def info(self, event: str, **fields: Any) -> None:
-        """Note that `event` happened once more."""
+        """Record one occurrence of `event`."""
         count, _ = self._noted.get(event, (0, {}))
         self._noted[event] = (count + 1, fields)
         if count == 0:

@@ -1,4 +1,4 @@
-"""Prometheus metrics of one replica: the four that Dapr's placement service has, under its names, and our own."""
+"""A replica's Prometheus metrics, including four that match those of Dapr's placement service."""
 
 from __future__ import annotations
 
@@ -14,30 +14,26 @@ class Metrics:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         gauge = self._make_gauge
-        self.runtimes = gauge("dapr_placement_runtimes_total", "Streams of sidecars", ("host_namespace",))
+        self.runtimes = gauge("dapr_placement_runtimes_total", "Connected sidecars", ("host_namespace",))
         self.actor_runtimes = gauge(
-            "dapr_placement_actor_runtimes_total", "Streams of sidecars that host actors", ("host_namespace",)
+            "dapr_placement_actor_runtimes_total", "Connected sidecars that host actors", ("host_namespace",)
         )
         self.leader_status = gauge("dapr_placement_leader_status", "1 while this replica serves sidecars as leader")
-        what = "1 while this replica leads a group that has not ended, and awaits no restore"
+        what = "1 while this replica leads a group that is neither retired nor awaiting a restore"
         self.leading = gauge("callboard_leading", what)
         self.group_ended = gauge("callboard_group_ended", "1 once `callboard resize` has moved the cluster elsewhere")
-        self.leadership_lost = self._make_counter(
-            "callboard_leadership_lost", "Times this replica was deposed while it ran"
-        )
+        self.leadership_lost = self._make_counter("callboard_leadership_lost", "Times this replica lost leadership")
         self.joins = self._make_counter(
             "callboard_namespace_joins", "Hosts that joined under this leader", ("namespace",)
         )
         self.removals = self._make_counter(
             "callboard_namespace_removals", "Hosts that this leader removed", ("namespace", "cause")
         )
-        self.rejected_callers = self._make_counter(
-            "callboard_refused_callers", "Connections and calls that were refused"
-        )
+        self.rejected_callers = self._make_counter("callboard_refused_callers", "Rejected connections and calls")
         self.raft_leader_status = gauge("dapr_placement_raft_leader_status", "1 while this replica is elected")
         self.hosts_not_acking = gauge(
             "callboard_sidecar_round_waiting_streams",
-            "Streams whose acknowledgement the running round waits for",
+            "Streams that have not acknowledged the current round",
             ("namespace",),
         )
         self.epoch = gauge("callboard_leader_epoch", "Leader epoch in the replicated state")
@@ -54,7 +50,7 @@ class Metrics:
         )
         self.commit_seconds = Histogram(
             "callboard_commit_seconds",
-            "From proposing a command to its application here",
+            "Time from proposing a command to applying it locally",
             buckets=_LATENCY_BUCKETS,
             registry=self.registry,
         )
@@ -73,5 +69,5 @@ class Metrics:
             metric.remove_by_labels({"namespace": name})
 
     def exposition(self) -> bytes:
-        """The Prometheus text format."""
+        """Render all metrics in the Prometheus text format."""
         return generate_latest(self.registry)

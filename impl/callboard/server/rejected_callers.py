@@ -1,7 +1,7 @@
-"""A replica remembers for a day which callers it refused, and why.
+"""Records which callers a replica rejected in the last day, and why.
 
-The list is in a file of the data directory and not in the replicated log: otherwise any stranger could make all
-replicas write and sync.
+The list is kept in a local file. In the replicated log, it would let any unauthenticated client force every replica to
+write and fsync.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from callboard.transport.identity import ANONYMOUS, Claim
 from callboard.util.log_throttle import REJECTIONS_KEPT
 
 WRITE_AFTER_S = 10.0
-"""The replica writes the file so long after a refusal, and when it stops."""
+"""Delay between a rejection and saving the list. It is also saved on shutdown."""
 TEXT_LENGTH_MAX = 500
 
 
 class RejectedCallers:
-    """The newest REJECTIONS_KEPT pairs of caller and reason. `directory`: None for a replica without files."""
+    """The latest REJECTIONS_KEPT (caller, reason) pairs, persisted in `directory` if one is given."""
 
     def __init__(self, clock: Clock, counter: Counter, directory: Path | None) -> None:
         self._clock = clock
@@ -35,12 +35,12 @@ class RejectedCallers:
         self._kept: dict[tuple[str, str], admin_pb2.Rejection] = {}
         self._writing: asyncio.TimerHandle | None = None
         if self._path is not None:
-            with suppress(OSError, DecodeError):  # a replica serves without this list too
+            with suppress(OSError, DecodeError):  # the list is only diagnostic
                 stored = admin_pb2.Health.FromString(self._path.read_bytes()).rejections
                 self._kept = {(each.caller, each.reason): each for each in stored[-REJECTIONS_KEPT:]}
 
     def record(self, caller: str, reason: str, claim: Claim = ANONYMOUS) -> None:
-        """Count and remember a refusal. `caller`: whom its certificate speaks for, or else its computer."""
+        """Record a rejection. `caller` is the certificate identity if known, otherwise the remote address."""
         self._counter.inc()
         key = caller[:TEXT_LENGTH_MAX], reason[:TEXT_LENGTH_MAX]
         rejection = self._kept.pop(key, admin_pb2.Rejection(caller=key[0], reason=key[1]))
@@ -57,12 +57,12 @@ class RejectedCallers:
             self._writing = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self.write)
 
     def list_recent(self) -> list[admin_pb2.Rejection]:
-        """The refusals, the oldest first."""
+        """Return recent rejections, oldest first."""
         now_s = self._clock.wall_ms() // 1000
         return [each for each in self._kept.values() if now_s - each.last_at_s < KEPT_S]
 
     def write(self) -> None:
-        """Write the file if there are new refusals. A full disk or a crash loses only this list."""
+        """Save the list if it has changed, ignoring I/O errors."""
         if self._writing is not None and self._path is not None:
             self._writing.cancel()
             self._writing = None

@@ -1,4 +1,4 @@
-"""Checks the requests of operators, routers and commands before the methods of services see them."""
+"""Decodes and validates gRPC requests before they reach their handlers."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from google.protobuf.message import DecodeError, Message
 from callboard.protos.convert import check_names
 from callboard.transport import Code, ServerCall, StatusError, UnaryMethod, read_first_message
 
-NOT_REPEATED = frozenset({"actor_id", "after"})
-"""Fields that may have any text: no error or log line repeats them."""
+UNCHECKED_FIELDS = frozenset({"actor_id", "after"})
+"""Fields that are exempt from validation because errors and logs never echo them."""
 
 Request = TypeVar("Request", bound=Message)
 
 
 def decode_message(request_class: type[Request], payload: bytes) -> Request:
-    """The request in `payload`. Raises StatusError with one line that says what is wrong with it."""
+    """Parse and validate a request, raising StatusError (INVALID_ARGUMENT) if it is malformed."""
     request = request_class()
     try:
         request.ParseFromString(payload)
-        check_names(request, but=NOT_REPEATED)
+        check_names(request, but=UNCHECKED_FIELDS)
     except DecodeError:
-        text = f"malformed message: its bytes are no {request_class.DESCRIPTOR.name}"
+        text = f"malformed message: not a valid {request_class.DESCRIPTOR.name}"
         raise StatusError(Code.INVALID_ARGUMENT, text) from None
     except ValueError as error:
         raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
@@ -31,7 +31,7 @@ def decode_message(request_class: type[Request], payload: bytes) -> Request:
 
 
 async def read_request(request_class: type[Request], call: ServerCall) -> Request:
-    """The request of a call whose client sends one message. Raises StatusError."""
+    """Read a streaming call's only request, raising StatusError if it is missing or malformed."""
     payload = await read_first_message(call)
     if payload is None:
         raise StatusError(Code.INVALID_ARGUMENT, f"the call ended before its {request_class.DESCRIPTOR.name}")
@@ -41,7 +41,7 @@ async def read_request(request_class: type[Request], call: ServerCall) -> Reques
 def make_unary_handler(
     request_class: type[Request], method: Callable[[Request, ServerCall], Awaitable[Message]]
 ) -> UnaryMethod:
-    """`method`, which takes and returns messages, as the wire calls it."""
+    """Adapt a protobuf handler to the transport's bytes-in, bytes-out interface."""
 
     async def reply(payload: bytes, call: ServerCall) -> bytes:
         return (await method(decode_message(request_class, payload), call)).SerializeToString()

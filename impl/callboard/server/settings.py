@@ -16,7 +16,7 @@ from callboard.server.dapr.settings import SidecarSettings
 from callboard.transport.tls import TlsFiles
 
 READ_BARRIER_TIMEOUT_MS = 3000
-"""The longest wait of a linearizable read for its quorum."""
+"""Quorum timeout for linearizable reads."""
 
 
 ENGINES = {engine.name: engine for engine in (PysyncobjSettings, EtcdSettings, MemorySettings)}
@@ -25,25 +25,24 @@ ENGINES = {engine.name: engine for engine in (PysyncobjSettings, EtcdSettings, M
 
 @frozen
 class HostServiceSettings:
-    """The service of native hosts (policies `eventual` and `exclusive`)."""
+    """Settings for serving Python hosts (policies `eventual` and `exclusive`)."""
 
     policy: Policy = Policy.EXCLUSIVE
-    """The policy of namespaces that a host's first hello creates."""
+    """Policy for namespaces created implicitly when their first host registers."""
     slot_bits: int = field(default=SLOT_BITS_DEFAULT, validator=[ge(SLOT_BITS_MIN), le(SLOT_BITS_MAX)])
-    """Likewise: 2^slot_bits slots for each actor type."""
+    """Implicitly created namespaces have 2^slot_bits slots per actor type."""
     handoff: HandoffSettings = Factory(HandoffSettings)
-    """Likewise: the times, which are fixed with the namespace."""
+    """Default timing for new namespaces. It cannot change after creation."""
     auto_drain: bool = True
     """Whether this replica, while it leads, drains hosts that cannot serve. If not, it readmits them all."""
     for_development: bool = False
-    """Set by `callboard dev`. Its namespaces serve one application after another, each with a state store of its own,
-    and its hosts do not count the time at a breakpoint against calls."""
+    """Set by `callboard dev`: namespaces may switch state stores, and breakpoints do not time out calls."""
     replicas: tuple[tuple[str, str], ...] = ()
-    """(replica id, "host:port") of gRPC services that this replica dials elsewhere than their replicas announce."""
+    """(replica ID, "host:port") pairs that override the announced gRPC addresses."""
     streams_max: int = field(default=20_000, validator=ge(1))
-    """Host streams and watches that this replica holds."""
+    """Maximum concurrent host streams and watches."""
     waiting_messages_max: int = field(default=256, validator=ge(16))
-    """Messages that wait for one slow stream before it is ended."""
+    """Maximum queued messages before a slow stream is closed."""
     hello_timeout_ms: int = field(default=5000, validator=ge(1))
     leader_timeout_ms: int = field(default=60_000, validator=ge(1))
     """How long a host stream waits for a leader before it is ended."""
@@ -51,36 +50,40 @@ class HostServiceSettings:
 
 @frozen
 class ServerSettings:
-    """One replica."""
+    """Configuration of one replica."""
 
     replica_id: str = "dapr-placement-0"
     listen_address: str = "127.0.0.1"
     port: int = 50005
     advertise_host: str = ""
-    """Where other replicas reach this one's gRPC services; empty: at `listen_address`, if that is a single address."""
+    """Host that other replicas dial for gRPC. Defaults to `listen_address` unless that is a wildcard."""
     advertise_port: int = 0
-    """Likewise; 0: the port that it listens on."""
+    """Port that other replicas dial for gRPC; 0 means the listening port."""
     healthz_address: str = "127.0.0.1"
     healthz_port: int | None = 8080
-    """None: no port for health checks."""
+    """None disables the health port."""
     metrics_enabled: bool = True
     metrics_address: str = "127.0.0.1"
     metrics_port: int = 9090
     metadata_enabled: bool = False
-    """Whether /placement/state answers."""
+    """Whether to serve /placement/state."""
     tls: TlsFiles | None = None
     sentry: SentrySettings | None = None
-    """Dapr's Sentry, which certifies this replica if `tls` names no certificate. The HTTP ports have no TLS then:
-    Kubernetes' probes and Prometheus use none."""
+    """Dapr Sentry, which issues the certificate if `tls` is unset.
+
+    With Sentry, the HTTP ports stay plaintext for Kubernetes probes and Prometheus.
+    """
     feature_level: int | None = None
-    """The feature level that this replica raises its group to when it leads, once all replicas know it. None: the
-    newest in a new group, else the group stays where it is, so that its replicas can go back to an older callboard."""
+    """Feature level to enable as leader, once all replicas support it.
+
+    With None, a new group uses the latest level and an existing group keeps its own, so that rollback stays possible.
+    """
     await_restore: bool = False
-    """Whether a new group admits nobody before a backup is restored into it."""
+    """Whether a new group rejects hosts until a backup has been restored."""
     keepalive_time_ms: int = 2000
-    """A connection that was silent for so long is probed."""
+    """Idle time before a keepalive ping is sent."""
     keepalive_timeout_ms: int = 3000
-    """A connection that does not answer the probe for so long is closed."""
+    """How long to wait for a ping reply before closing the connection."""
     message_bytes_max: int = field(default=4 * 1024 * 1024, validator=ge(1024))
     """Largest message that the gRPC port accepts."""
     sidecars: SidecarSettings = Factory(SidecarSettings)
@@ -89,7 +92,7 @@ class ServerSettings:
     stop_grace_ms: int = field(default=5000, validator=ge(0))
 
     def with_certificates(self, files: TlsFiles) -> ServerSettings:
-        """The same settings with the certificate that Sentry gave, also for the links between replicas."""
+        """Return a copy that uses Sentry's certificate, including for peer links that have none."""
         engine = self.engine
         if engine.links and engine.tls is None:
             engine = evolve(engine, tls=files)

@@ -1,4 +1,4 @@
-"""Starts a replica as soon as others have provided what it needs: certificates, its ports, etcd."""
+"""Starts a replica, waiting for dependencies such as certificates, free ports and etcd."""
 
 from __future__ import annotations
 
@@ -18,16 +18,28 @@ from callboard.util.log_throttle import NotYetError
 log = structlog.get_logger(__name__)
 
 RETRY_S = 1.0
-"""Between two attempts to start."""
+"""Delay between start attempts."""
 
 
 async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity | None) -> Replica:
-    """Start a replica. While something is missing that others may still provide, log it once, and try again for ever.
-    `sentry`: gets the replica's certificate. Raises StartError, EngineStartError, AddressError if waiting would not
-    help.
+    """Start a replica, retrying indefinitely while a dependency is unavailable.
 
-    The server of `callboard dev` does not wait for a port, since its signals are blocked until its program runs. If
-    another process has the console's port, it takes a free one."""
+    `callboard dev` does not wait for ports, because it blocks signals until its program runs. If its console port is in
+    use, it picks a free one.
+
+    Args:
+        settings: The server configuration.
+        sentry: Source of the replica's certificate, if Dapr Sentry is used.
+
+    Returns:
+        The running replica.
+
+    Raises:
+        StartError: A required file is not writable.
+        EngineStartError: The engine failed in a way that retrying cannot fix.
+        AddressError: A listen address is invalid.
+        NotYetError: A dependency of `callboard dev` is unavailable.
+    """
     waiting = _StartupProbes(settings)
     try:
         while True:
@@ -54,8 +66,10 @@ async def start_when_possible(settings: ServerSettings, sentry: SentryIdentity |
 
 @define(eq=False)
 class _StartupProbes:
-    """Answers health checks while there is no replica yet, so that no orchestrator ends the process. With TLS it needs
-    the certificate for that."""
+    """Serves health checks before the replica starts, so that an orchestrator does not kill the process.
+
+    With TLS, this works only once the certificate is available.
+    """
 
     settings: ServerSettings
     _reason: str = field(init=False, default="")
@@ -64,7 +78,7 @@ class _StartupProbes:
     async def report_delay(self, reason: str) -> None:
         """Log why the replica cannot start yet, and report it to health checks."""
         if reason != self._reason:
-            log.warning("the replica cannot start yet, and tries again", reason=reason, every_s=RETRY_S)
+            log.warning("the replica cannot start yet; retrying", reason=reason, every_s=RETRY_S)
         self._reason = reason
         settings = self.settings
         if self._http is None and settings.healthz_port is not None:
@@ -76,7 +90,7 @@ class _StartupProbes:
                 await self.stop()
 
     async def stop(self) -> None:
-        """Let go of the port. Idempotent."""
+        """Release the port. Idempotent."""
         if self._http is not None:
             await self._http.stop()
             self._http = None

@@ -1,4 +1,4 @@
-"""The replicated state as the consensus engine feeds it, with observers for what changed."""
+"""Applies committed commands to the replicated state and notifies observers."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ log = get_logger(__name__)
 
 
 class ReplicatedStateMachine:
-    """Implements `callboard.consensus.interface.StateMachine` over the pure `apply`.
+    """Implements `callboard.consensus.interface.StateMachine` using the core's pure `apply`.
 
-    A command or snapshot that needs a newer callboard sets `halted` to a one-line reason; nothing is applied
-    from then on, and the server stops. Everything else is answered, never raised.
+    A command or snapshot that needs a newer release sets `halted`, after which no command is applied and the server
+    stops. Other invalid commands produce an error result instead of an exception.
     """
 
     def __init__(self, trace: TraceSink | None = None) -> None:
@@ -40,6 +40,7 @@ class ReplicatedStateMachine:
         self._halt_observers.append(observer)
 
     def apply(self, index: int, command: bytes) -> CommandResult:
+        """Apply the command at log position `index` and return its result."""
         if self.halted is not None:
             return CommandResult(ResultCode.UNSUPPORTED, detail=self.halted)
         before = self.state
@@ -58,9 +59,11 @@ class ReplicatedStateMachine:
         return result
 
     def snapshot(self) -> bytes:
+        """Serialize the current state."""
         return encode_state(self.state)
 
     def restore(self, snapshot: bytes) -> None:
+        """Replace the state with a snapshot, or halt if its feature level is unsupported."""
         before = self.state
         try:
             self.state = decode_state(snapshot)
@@ -79,5 +82,5 @@ class ReplicatedStateMachine:
         for observer in self._observers:
             try:
                 observer(before, self.state)
-            except Exception:  # an observer's fault must not look like a fault of the log
+            except Exception:  # an observer bug must not be reported as a failed command
                 log.exception("an observer of the replicated state failed")

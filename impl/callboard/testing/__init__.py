@@ -1,4 +1,4 @@
-"""Runs a whole cluster in a test's own event loop, on virtual time, for the tests of applications.
+"""Test actors against a complete in-process cluster on virtual time.
 
     from callboard.host import Actor, method, persistent
     from callboard.testing import ActorTestCluster
@@ -18,17 +18,17 @@
             await cluster.kill(cluster.owner(Cart, "alice"))
             assert await cart.add(1) == 3  # waits until another host serves the cart
 
-Replicas, hosts and the client are those of production. Only the network between them, the log and the clocks are
-simulated, so that an hour passes in a moment, and a test takes the same course each time.
+Replicas, hosts and the client run production code. Only the network, the consensus log and the clocks are simulated,
+so tests are deterministic and an hour passes almost instantly.
 
-While a cluster is open, the event loop keeps virtual time for everything that runs on it, `asyncio.sleep` included: the
-clock stands still while anything has something to do, and then goes to the next timer. This works under `asyncio.run`
-and pytest-asyncio. On other event loops than asyncio's own (uvloop), run the test by `callboard.testing.run(main())`.
+While a cluster is open, everything on the event loop uses virtual time, including `asyncio.sleep`: when all tasks
+are waiting, the clock jumps to the next timer. This works under `asyncio.run` and pytest-asyncio. With another event
+loop, such as uvloop, use `callboard.testing.run(main())`.
 
 Actors may use threads and real sockets, for example a store in PostgreSQL. While a function runs under
-`asyncio.to_thread` or `run_in_executor`, or a socket waits for an answer (for a second at most), the clock runs no
-faster than outside, so that calls do not time out. The clock does not wait for asyncio's subprocesses, nor for threads
-that a library starts itself, as aiosqlite does.
+`asyncio.to_thread` or `run_in_executor`, or a socket awaits a response (for up to a second), the clock
+runs no faster than real time, so calls do not time out. It does not wait for asyncio subprocesses, or for threads
+that a library such as aiosqlite starts itself.
 """
 
 from callboard.core.state.slot_records import HandoffSettings

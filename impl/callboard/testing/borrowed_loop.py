@@ -1,13 +1,14 @@
-"""Virtual time on a loop of asyncio that runs already, as under `asyncio.run` or pytest-asyncio.
+"""Virtual time on an asyncio loop that is already running, as under `asyncio.run` or pytest-asyncio.
 
+Threads and real sockets keep working: while an executor job runs or a socket awaits a response, the clock runs no
+faster than real time. A socket that gets no response for a second is assumed to be idle. Timers that were set earlier
+keep counting real time.
+
+Example:
     async with virtual_time():
-        await asyncio.sleep(3600)  # returns at once
-
-Threads and real sockets work there as ever, and get the time that they need: while a function runs in an executor, or
-a socket waits for an answer, the clock runs no faster than outside. A socket that got no answer for a second is taken
-for one that expects none. Timers that were set before go on counting real time.
+        await asyncio.sleep(3600)  # returns immediately
 """
-# ruff: noqa: SLF001 - the loops of asyncio have no public way to replace their clock
+# ruff: noqa: SLF001 - asyncio has no public API for replacing a loop's clock
 
 from __future__ import annotations
 
@@ -27,24 +28,33 @@ from typing import Any, ClassVar, TypeVar, TypeVarTuple
 from callboard.testing.virtual_time import VirtualTime, call_outside, guard_context, settle
 
 IO_TIMEOUT_S = 1.0
-"""The time for which a real socket counts as waiting for an answer after it sent something."""
+"""How long to wait for a response after a real socket sends data."""
 LARGE_BYTES = 4096
 REST_S = 0.2
-"""The time for which a real socket counts as waiting for the rest of an answer after it received `LARGE_BYTES`."""
+"""How long to wait for the rest of a response after a read of at least `LARGE_BYTES`."""
 
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
 
 _awaited_s: dict[int, float] = {}
-"""Until when a real socket counts as waiting for an answer, by file descriptor."""
+"""Real-time deadline for each socket's pending response, by file descriptor."""
 
 
 def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
-    """Run a test on virtual time, as `asyncio.run` does on real time. Threads and real sockets work, and so does
-    `PostgresStore`. The event loop is asyncio's own, also if the program has installed another kind.
+    """Run a coroutine like `asyncio.run`, but on virtual time.
+
+    Threads and real sockets work, and so does `PostgresStore`. The standard asyncio loop is used even if another one,
+    such as uvloop, is installed.
+
+    Args:
+        main: The coroutine to run.
+        debug: Whether to enable asyncio's debug mode. None keeps the global setting.
+
+    Returns:
+        The coroutine's result.
 
     Raises:
-        StuckError: the test cannot go on, because all its tasks wait for ever.
+        StuckError: The test is deadlocked or livelocked.
     """
 
     async def on_virtual_time() -> Result:
@@ -57,10 +67,10 @@ def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Resu
 
 @asynccontextmanager
 async def virtual_time() -> AsyncIterator[None]:
-    """Let the running loop keep virtual time inside this context. Such contexts may overlap.
+    """Switch the running loop to virtual time inside this context. Contexts may overlap.
 
     Raises:
-        TypeError: the loop cannot do that.
+        TypeError: The running loop is not an asyncio selector loop.
     """
     loop = asyncio.get_running_loop()
     if isinstance(loop, VirtualTime) and not isinstance(loop, _BorrowedLoop):
@@ -68,7 +78,7 @@ async def virtual_time() -> AsyncIterator[None]:
         return
     if not isinstance(loop, _BorrowedLoop):
         if not isinstance(loop, asyncio.SelectorEventLoop):
-            text = "cannot keep virtual time: run the program by callboard.testing.run, or on a loop of asyncio itself"
+            text = "does not support virtual time: use callboard.testing.run or a standard asyncio loop"
             raise TypeError(f"{loop!r} {text}")
         own = type(loop)
         loop.__class__ = type(own.__name__, (_BorrowedLoop, own), {"own_class": own})
@@ -83,28 +93,28 @@ async def virtual_time() -> AsyncIterator[None]:
 
 
 class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
-    """A loop of asyncio while it keeps virtual time. The queues that it has of asyncio hold what comes from outside."""
+    """An asyncio loop switched to virtual time. Its original queues hold real I/O events and timers."""
 
     own_class: ClassVar[type[asyncio.SelectorEventLoop]]
     borrowers = 0
     _threads = 0
-    """Functions that run in threads."""
+    """Number of running executor jobs."""
 
-    # Of asyncio:
+    # Inherited from asyncio:
     _ready: deque[Any]
     _scheduled: list[Any]
     _selector: selectors.BaseSelector
     _process_events: Callable[[list[tuple[selectors.SelectorKey, int]]], None]
 
     def begin(self) -> None:
-        """Take the clock over. What waits already stays in the queues of asyncio."""
+        """Switch to virtual time. Pending callbacks and timers stay in asyncio's queues."""
         self.begin_virtual_time()
         sys.set_asyncgen_hooks(firstiter=self._asyncgen_firstiter_hook)
         for key in self._selector.get_map().values():
             _watch(key.data[0])
 
     def _end(self) -> None:
-        """Give the clock back, and what waits for it."""
+        """Switch back to real time and reschedule pending callbacks and timers."""
         self._free_held_processes()
         ready, timers, now_s = self._soon, sorted(self._timers), self._now_s
         self.__class__ = self.own_class  # type: ignore[assignment]
@@ -128,7 +138,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
 
     def _io_timeout_s(self) -> float:
         now_s, open_files = time.monotonic(), self._selector.get_map()
-        if self._threads or (len(open_files) > 1 and self._next_due_s() == math.inf):  # one file is the loop's own
+        if self._threads or (len(open_files) > 1 and self._next_due_s() == math.inf):  # 1: the loop's self-pipe
             return math.inf
         for file, until_s in list(_awaited_s.items()):
             if now_s >= until_s or file not in open_files:
@@ -136,7 +146,7 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
         return max(_awaited_s.values(), default=now_s) - now_s
 
     def _poll_real_io(self, timeout_s: float) -> bool:
-        """Wait so long for sockets, threads and the timers of real time. Returns whether something came."""
+        """Wait up to `timeout_s` for sockets, threads or real timers; return whether any became ready."""
         if self._scheduled:
             timeout_s = max(0, min(timeout_s, self._scheduled[0].when() - time.monotonic()))
         events = self._selector.select(None if timeout_s == math.inf else timeout_s)
@@ -146,14 +156,14 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
         self._process_events(events)
         while self._scheduled and self._scheduled[0].when() <= time.monotonic():
             self._ready.append(heappop(self._scheduled))
-        came, of_sockets = bool(self._ready), {handle for key, _ in events for handle in key.data}
+        any_ready, socket_handles = bool(self._ready), {handle for key, _ in events for handle in key.data}
         while self._ready:
             handle = self._ready.popleft()
             if not handle.cancelled():
-                # All hosts of a test may share a connection: it stays in use if the host that opened it is held.
-                context = guard_context(handle._context) if handle in of_sockets else handle._context
+                # Hosts may share a connection, which must outlive a freeze or kill of the host that opened it.
+                context = guard_context(handle._context) if handle in socket_handles else handle._context
                 self.call_soon(handle._callback, *handle._args, context=context)
-        return came
+        return any_ready
 
     def run_in_executor(
         self, executor: Executor | None, func: Callable[[*Args], Result], *args: *Args
@@ -169,22 +179,22 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
     def _add_reader(self, fd: int, callback: Callable[..., object], *args: Any, **named: Any) -> Any:
         handle = super()._add_reader(fd, callback, *args, **named)  # type: ignore[misc]
         if not _watch(handle):
-            _awaited_s[fd] = time.monotonic() + IO_TIMEOUT_S  # somebody waits for an answer already
+            _awaited_s[fd] = time.monotonic() + IO_TIMEOUT_S  # assume that a response is pending
         return handle
 
 
 def _watch(reader: Any) -> bool:
-    """Notice what the socket of a transport sends from now on. Returns whether `reader` belongs to a transport."""
+    """Track traffic on the reader's socket; return False if the reader has no transport."""
     transport: Any = getattr(getattr(reader, "_callback", None), "__self__", None)
     if not issubclass(type(transport), asyncio.Transport):
         return False
-    if type(transport._sock) is socket.socket and transport._server is None:  # clients ask, and servers answer
+    if type(transport._sock) is socket.socket and transport._server is None:  # only clients await responses
         transport._sock.__class__ = _Socket
     return True
 
 
 class _Socket(socket.socket):
-    """Notes when it sent something, or received what may be only a part of an answer."""
+    """A socket that expects more data after each send and each large read."""
 
     __slots__ = ()
 

@@ -56,19 +56,19 @@ from callboard.util.futures import TimeLimit
 
 NAMESPACE = "test"
 LIMIT_MS = 600_000
-"""How much time `run` and `until` let pass at most."""
+"""Virtual-time limit for `run` and `until`."""
 REPLICA_PORT, HOST_PORT = 50005, 7301
 ADMIN = "callboard.admin.v1.Admin"
 OPERATOR_MS = 5_000
 KEEPALIVE_MS = 86_400_000
-"""Replicas seldom ask for signs of life: hosts renew leases."""
+"""Keepalive pings are effectively off, since lease renewals already detect failures."""
 CLIENT = "client"
-"""Node of the network from which the test calls actors."""
+"""Network node from which the test calls actors."""
 OPERATOR = "operator"
-"""Node of the network from which `ActorTestCluster.operate` makes changes."""
+"""Network node from which `ActorTestCluster.operate` sends admin requests."""
 OTHER_LOOP = (
     "this test cluster runs in another event loop: enter it in the test itself or in a fixture with the test's "
-    "loop_scope, and call a web application by httpx.AsyncClient instead of TestClient"
+    "loop_scope, and call a web application with httpx.AsyncClient instead of TestClient"
 )
 STEADY = LogTimes(
     commit_ms=(0, 0),
@@ -79,34 +79,57 @@ STEADY = LogTimes(
     late_percent=0,
     replies_lost_percent=0,
 )
-"""A log that costs no time and does nothing unusual."""
+"""Log settings with no commit latency and no injected faults."""
 
 Result = TypeVar("Result")
 
 
 class ActorTestCluster:
-    """Runs actors for a test; see the package's description. An async context manager.
+    """An in-process cluster for testing actors on virtual time. Use it with `async with`.
 
-    `hosts`: how many there are at first, named host-1, host-2 ... `replicas`: of the placement service, named
-    replica-1, replica-2 ... `store`: where actors keep state; by default in memory. A cluster that gets the store of an
-    earlier one takes it over, unless that one is open (HostRefusedError). With the same store object, its date goes on
-    from where the earlier one ended. `handoff`: leases and drain times of the namespace. `leave_timeout_ms`, `calls`,
-    `limits`: as in `HostSettings`. `slot_bits`: 6 gives each actor type 64 slots, where production has 1,024. `client`
-    calls from outside; each host has its own.
+    When every task is waiting, the clock jumps to the next timer. Periods in which hosts would only renew leases are
+    skipped. Calls to available actors take no virtual time unless `latency_ms` or `log_times` adds some. The cluster is
+    bound to the event loop in which it was entered, and raises RuntimeError in any other.
 
-    Time passes only while every task waits, and then at once; time in which hosts would only renew their leases is
-    skipped. Calls to actors that are served take none, unless `latency_ms` or `log_times` say so. All chance comes from
-    `seed`: the same test takes the same course each time, as far as the actors themselves do. A cluster works only in
-    the event loop in which it was entered, and raises RuntimeError in others.
+    Args:
+        actors: Actor classes that every host serves.
+        hosts: Initial number of hosts, named host-1, host-2 and so on.
+        replicas: Number of placement service replicas, named replica-1, replica-2 and so on.
+        store: State store; in memory by default. A cluster takes over an earlier cluster's store, or fails with
+            HostRefusedError if that cluster is still open. Given the same store object, the wall clock resumes where
+            the earlier cluster stopped.
+        policy: The namespace's handoff policy.
+        handoff: The namespace's lease and drain times.
+        slot_bits: Each actor type has `2 ** slot_bits` slots: 64 by default, versus 1,024 in production.
+        calls: Call settings for the client and hosts; see `HostSettings`.
+        limits: Per-host runtime limits; see `HostSettings`.
+        leave_timeout_ms: Graceful shutdown timeout; see `HostSettings`.
+        seed: Random seed. Runs are deterministic as long as the actors are.
+        latency_ms: Minimum and maximum one-way network latency.
+        log_times: Latencies and fault rates of the simulated consensus log.
 
-    For faults there are the methods below and, beyond them: `network` cuts and delays links between hosts, replicas and
-    the "client"; `processes` freeze, thaw, and have clocks that run fast or slow; `log` elects leaders, and loses or
-    slows down the disk of a replica.
+    Attributes:
+        hosts: Running hosts by name.
+        store: The state store that all hosts share.
+        network: Cuts and delays links between hosts, replicas and the "client" node.
+        processes: Simulated processes by name, for injecting pauses and clock drift.
+        log: Forces elections and injects replica disk faults.
+
+    Raises:
+        TypeError: An actor class or the store is invalid.
+        ValueError: `actors` is empty, or a setting is out of range.
+
+    Example:
+        async with ActorTestCluster(actors=[Cart], hosts=3) as cluster:
+            cart = cluster.client.actor(Cart, "alice")
+            await cart.add(2)
+            await cluster.kill(cluster.owner(Cart, "alice"))
+            assert await cart.add(1) == 3
     """
 
     _running: ClassVar[list[ActorTestCluster]] = []
     _ended_at_ms: ClassVar[WeakKeyDictionary[StateStore, int]] = WeakKeyDictionary()
-    """The wall time at which the last cluster of each store ended. A loop's virtual time may begin anew after it."""
+    """Wall time at which each store's last cluster stopped. Virtual time may restart between clusters."""
 
     def __init__(
         self,
@@ -125,14 +148,14 @@ class ActorTestCluster:
         latency_ms: tuple[float, float] = (0, 0),
         log_times: LogTimes = STEADY,
     ) -> None:
-        build_actor_types(actors)  # raises TypeError for a mistake in a class
+        build_actor_types(actors)  # fail early on an invalid actor class
         if not actors:
-            raise ValueError("actors is empty: there is nothing to run")
+            raise ValueError("actors is empty: pass at least one actor class")
         for what, number in (("hosts", hosts), ("replicas", replicas)):
             if number < 1:
-                raise ValueError(f"{what} is {number}: a cluster has at least one")
+                raise ValueError(f"{what} is {number}: a cluster needs at least one")
         if not (isinstance(latency_ms, Sequence) and len(latency_ms) == 2 and min(latency_ms) >= 0):
-            raise ValueError(f"latency_ms is {latency_ms!r}: give the least and the greatest delay, such as (0, 2)")
+            raise ValueError(f"latency_ms is {latency_ms!r}: expected a minimum and a maximum delay, such as (0, 2)")
         handoff = handoff or HandoffSettings()
         problem = handoff.find_problem(policy)
         if problem is not None:
@@ -141,9 +164,9 @@ class ActorTestCluster:
         self.store: StateStore = store if store is not None else _make_store(seed)
         check_store(self.store)
         self.hosts: dict[str, Host] = {}
-        """The running hosts by name, without those that were killed or stopped."""
+        """Running hosts by name."""
         self.replicas: dict[str, Replica] = {}
-        """Likewise."""
+        """Running replicas by name."""
         self.processes: dict[str, Process] = {}
         """The processes of hosts, replicas and the client, by name."""
         self.network: Network
@@ -170,7 +193,11 @@ class ActorTestCluster:
 
     @property
     def client(self) -> Client:
-        """Calls actors from outside of the hosts. Raises RuntimeError before `async with`."""
+        """A client that calls actors from outside the hosts.
+
+        Raises:
+            RuntimeError: The cluster has not been started with `async with`.
+        """
         if not hasattr(self, "_router"):
             raise RuntimeError("this test cluster is not started: use `async with ActorTestCluster(...) as cluster`")
         return self._router.client
@@ -189,10 +216,10 @@ class ActorTestCluster:
     async def _begin(self) -> None:
         ActorTestCluster._running.append(self)
         self.clock.loop, self.clock.is_in_use = asyncio.get_running_loop(), True
-        with suppress(KeyError, TypeError):  # TypeError: a store of the application need not be hashable
+        with suppress(KeyError, TypeError):  # a custom store may be unhashable
             self.clock.ahead_ms += max(0, self._ended_at_ms[self.store] - self.clock.wall_ms())
         await self.store.open()
-        # A cluster must not take itself for the one that had the store before, or for one that runs beside it.
+        # Vary the seed so that the cluster ID differs from those of earlier and concurrent clusters.
         former = await self.store.get_ownership(NAMESPACE)
         self._seed = f"{self._seed} {former.owner} {len(ActorTestCluster._running)}"
         self.network = Network(self._make_random("network"), latency_ms=self._latency_ms)
@@ -222,8 +249,10 @@ class ActorTestCluster:
         await self.operate("CreateNamespace", request)
 
     async def _create_namespace_after(self, former: StoreOwnership) -> None:
-        """Create the namespace for a store that an earlier cluster has used: with higher fences, but without a wait for
-        the leases of that cluster's hosts, which have ended with their test."""
+        """Create the namespace for a store that an earlier cluster used.
+
+        Fencing tokens start above the earlier cluster's. Its hosts are gone, so their leases are not waited out.
+        """
         await self.store.set_ownership(NAMESPACE, StoreOwnership(fence=former.fence), replaces=former.owner)
         await self.until(lambda: self._find_leader() is not None, "a replica leads")
         leader = self.replicas[self._find_leader() or ""]
@@ -236,7 +265,7 @@ class ActorTestCluster:
             await proposer.propose(RemoveTombstones(NAMESPACE, tombstones))
 
     async def _end(self) -> None:
-        """Cancel what runs in hosts, and end all processes."""
+        """Cancel all host tasks and kill all processes."""
         ActorTestCluster._running.remove(self)
         ends: list[asyncio.Task[None]] = []
         self.clock.is_in_use = False
@@ -259,61 +288,108 @@ class ActorTestCluster:
     # -- time ------------------------------------------------------------------------------------------------------
 
     async def advance(self, duration_ms: int) -> None:
-        """Let so much time pass: leases, timers and reminders take their course."""
+        """Advance virtual time, running the timers and reminders that become due.
+
+        Args:
+            duration_ms: How far to advance.
+
+        Raises:
+            TypeError: `duration_ms` is not a number.
+            ValueError: `duration_ms` is negative.
+        """
         self.clock.check_loop()
         if not isinstance(duration_ms, int | float):
-            raise TypeError(f"duration_ms: {duration_ms!r:.80} is no number of milliseconds")
+            raise TypeError(f"duration_ms: {duration_ms!r:.80} is not a number of milliseconds")
         if duration_ms < 0:
-            raise ValueError(f"duration_ms: {duration_ms} is negative, and time does not go back")
+            raise ValueError(f"duration_ms: {duration_ms} is negative")
         await advance(duration_ms)
 
     async def run(self, awaited: Awaitable[Result]) -> Result:
-        """Await something that may take for ever: raises TimeoutError after ten minutes of virtual time.
+        """Await an operation that might hang, with a timeout.
 
-        Calls of actors have deadlines of their own: `await call` is enough.
+        Actor calls have their own deadlines and can be awaited directly.
+
+        Args:
+            awaited: The operation.
+
+        Returns:
+            The operation's result.
+
+        Raises:
+            TimeoutError: Ten minutes of virtual time have passed.
         """
         async with TimeLimit(LIMIT_MS / 1000):
             return await awaited
 
     async def until(self, condition: Callable[[], bool], what: str = "the condition holds") -> None:
-        """Let time pass until the condition holds. Raises TimeoutError that names `what` after ten minutes of it;
-        TypeError if `condition` returns something to await, as a call of an actor does."""
+        """Advance virtual time until a condition holds.
+
+        Args:
+            condition: A synchronous predicate, evaluated whenever all tasks are waiting.
+            what: Description of the condition, for the timeout message.
+
+        Raises:
+            TimeoutError: The condition is still false after ten minutes of virtual time.
+            TypeError: `condition` returned an awaitable, such as an actor call.
+        """
         self.clock.check_loop()
         end_ms = self.clock.now_ms() + LIMIT_MS
         await settle()
         while not (holds := cast("object", condition())):
             left_ms = end_ms - self.clock.now_ms()
             if left_ms <= 0:
-                raise TimeoutError(f"{what}: not within {LIMIT_MS} ms of the cluster's time")
+                raise TimeoutError(f"timed out after {LIMIT_MS} ms of virtual time waiting until {what}")
             await step(left_ms)
         if isinstance(holds, Awaitable):  # an awaitable is always true, whatever its result would be
             if isinstance(holds, Coroutine):
                 holds.close()
             advice = "write `while not await ...: await cluster.advance(100)`"
-            raise TypeError(f"until cannot await its condition, such as a call of an actor: {advice}")
+            raise TypeError(f"until cannot await its condition, such as an actor call: {advice}")
 
     # -- actors ----------------------------------------------------------------------------------------------------
 
     def owner(self, actor_class: type[Actor], actor_id: str) -> str:
-        """Name of the host that the newest table gives the actor to. Raises LookupError if there is none."""
+        """Look up an actor's host in the client's placement table.
+
+        Args:
+            actor_class: The actor's class.
+            actor_id: The actor's ID.
+
+        Returns:
+            The host name.
+
+        Raises:
+            LookupError: No host owns the actor.
+            TypeError: `actor_class` is not a class.
+        """
         if not isinstance(actor_class, type):
-            raise TypeError(f"{actor_class!r:.80} is no class that extends Actor")
+            raise TypeError(f"{actor_class!r:.80} is not an Actor subclass")
         entry = self.client.owner(get_type_name(actor_class), actor_id)
         if entry is None:
-            raise LookupError(f"nobody owns actor {get_type_name(actor_class)}/{actor_id}")
+            raise LookupError(f"no host owns actor {get_type_name(actor_class)}/{actor_id}")
         return entry.name
 
     def activations(self) -> dict[str, int]:
-        """How many actors are active, by host."""
+        """Count active actors.
+
+        Returns:
+            The number of activations by host name.
+        """
         return {name: len(host.runtime.table) for name, host in self.hosts.items()}
 
     def settled(self) -> bool:
-        """Whether the host that the newest table names serves every slot of every actor type, each host that reaches
-        the placement service is in that table, and the client has it."""
+        """Check whether placement has converged.
+
+        Returns:
+            True if the client has the latest table, the table lists every host that can reach the placement service,
+            and every slot is being served by its owner.
+        """
         namespace, view = self._get_namespace(), self._router.view
         if namespace is None or view is None or view.version != namespace.version.wire or not namespace.tables:
             return False
-        hosts = {host.runner.protocol.incarnation: name for name, host in self.hosts.items() if self._is_in_touch(name)}
+        hosts = {
+            host.runner.protocol.incarnation: name for name, host in self.hosts.items() if self._can_reach_replica(name)
+        }
         if not hosts.keys() <= view.hosts.keys():
             return False
         for kind, table in namespace.tables.items():
@@ -323,12 +399,12 @@ class ActorTestCluster:
         return True
 
     def _get_namespace(self) -> HostNamespace | None:
-        """The namespace's state at the replica that has applied most."""
+        """Return the namespace state from the most up-to-date replica."""
         states = [replica.state for replica in self.replicas.values()]
         newest = max(states, key=lambda state: state.applied_index, default=ReplicatedState())
         return newest.native.get(NAMESPACE)
 
-    def _is_in_touch(self, host: str) -> bool:
+    def _can_reach_replica(self, host: str) -> bool:
         """Whether a host can exchange messages with a replica."""
         return any(self._is_reachable(host, replica) and self._is_reachable(replica, host) for replica in self.replicas)
 
@@ -337,11 +413,21 @@ class ActorTestCluster:
         return isinstance(self.hosts[name].runner.protocol.admit(kind, slot, now_ms), HeldGrant)
 
     async def move(self, actor_class: type[Actor], actor_id: str) -> str:
-        """Drain the host that has the actor, and wait until another one serves it. Returns that one's name.
+        """Move an actor by draining its host, and wait until another host serves it.
 
-        The drained host stays, without actors, until the next `move`. Raises ValueError if there is no other host.
+        The old host stays drained until the next `move`.
+
+        Args:
+            actor_class: The actor's class.
+            actor_id: The actor's ID.
+
+        Returns:
+            The name of the new host.
+
+        Raises:
+            ValueError: There is only one host.
         """
-        owner = self.owner(actor_class, actor_id)  # first: the end of the last drain may move the actor too
+        owner = self.owner(actor_class, actor_id)  # look up first: ending the last drain may move the actor
         if self._drained is not None:
             await self._drain(self._drained, draining=False)
             self._drained = None
@@ -359,15 +445,19 @@ class ActorTestCluster:
         await self.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=host, draining=draining))
 
     def _find_leader(self) -> str | None:
-        """The replica that was elected last, once it serves as leader."""
+        """Return the elected leader's name, or None if no leader is serving yet."""
         replica = self.replicas.get(self.log.leader or "")
         return self.log.leader if replica is not None and replica.leads() else None
 
     async def operate(self, method: str, request: Message) -> None:
-        """Make an operator's change, as the commands of `callboard` do: `method` of callboard.admin.v1.Admin.
+        """Send an admin request to the leader, as the CLI does.
+
+        Args:
+            method: A method name from callboard.admin.v1.Admin.
+            request: The request message.
 
         Raises:
-            StatusError: the leader refuses the change, or does not answer.
+            StatusError: The leader rejected the request or did not respond.
         """
         await self.until(lambda: self._find_leader() is not None, "a replica leads")
         channel = self.network.transport(OPERATOR).dial(
@@ -381,10 +471,17 @@ class ActorTestCluster:
     # -- hosts and replicas ----------------------------------------------------------------------------------------
 
     async def add_host(self, name: str | None = None) -> str:
-        """Start one more host, or one that was killed or stopped before. Returns its name once it has its share.
+        """Start a host and wait until it serves its share of the slots.
+
+        Args:
+            name: A new name, or that of a killed or stopped host. Defaults to the next free host-N.
+
+        Returns:
+            The host name.
 
         Raises:
-            HostRefusedError: the placement service does not take the host.
+            HostRefusedError: The placement service rejected the host.
+            ValueError: The host is already running.
         """
         name = name or self._next_name()
         await self._start_hosts([name])
@@ -427,7 +524,14 @@ class ActorTestCluster:
         self.hosts[name] = host
 
     async def start_replica(self, name: str) -> None:
-        """Start a replica that was killed."""
+        """Restart a killed or stopped replica.
+
+        Args:
+            name: The replica name.
+
+        Raises:
+            ValueError: The replica is already running.
+        """
         settings = ServerSettings(
             replica_id=name,
             listen_address=name,
@@ -445,50 +549,79 @@ class ActorTestCluster:
         self.replicas[name] = replica
 
     async def kill(self, name: str) -> None:
-        """End a host or a replica at once, as kill -9 does. Returns before the actors of a host have moved.
+        """Kill a host or replica, like `kill -9`, without waiting for failover.
 
-        Raises LookupError if there is no such host or replica.
+        Args:
+            name: The host or replica name.
+
+        Raises:
+            LookupError: No such host or replica is running.
         """
         self._get_process(name).kill()
         await settle()
 
     async def stop(self, name: str) -> None:
-        """Stop a host or a replica in order. The turns of a host end, its actors move, and callers only wait."""
+        """Stop a host or replica gracefully.
+
+        A host finishes its turns and hands off its actors, so callers only see a delay.
+
+        Args:
+            name: The host or replica name.
+
+        Raises:
+            LookupError: No such host or replica is running.
+        """
         process = self._get_process(name)
         stopping = process.start(self.hosts[name].leave() if name in self.hosts else self.replicas[name].stop())
-        # `leave` waits this long for each of: its turns, callers with old tables, its last answers, its own calls.
+        # `leave` has four waits: running turns, callers with stale tables, final responses and outgoing calls.
         await asyncio.wait([stopping], timeout=4 * self._host_settings.leave_timeout_ms / 1000)
         await self.until(lambda: stopping.done() or not process.alive, f"{name} stops")
         process.kill()
         await settle()
 
     async def isolate(self, name: str) -> None:
-        """Cut a host off from the placement service, but not from callers: it serves until its lease runs out."""
+        """Partition a host from the placement service.
+
+        Callers can still reach the host, which keeps serving until its lease expires.
+
+        Args:
+            name: The host name.
+
+        Raises:
+            LookupError: No such host is running.
+        """
         self._get_process(name)
         for replica in self._replica_names:
             self.network.cut(name, replica)
         await settle()
 
     async def rejoin(self, name: str) -> None:
-        """End `isolate`; return when every actor is served again."""
+        """Undo `isolate` and wait until every actor is served again.
+
+        Args:
+            name: The host name.
+
+        Raises:
+            LookupError: No such host is running.
+        """
         self._get_process(name)
         for replica in self._replica_names:
             self.network.heal(name, replica)
         await self.until(self.settled, "every actor is served")
 
-    # -- what processes get from outside ---------------------------------------------------------------------------
+    # -- simulated processes ----------- ---------------------------------------------------------------------------
 
     def _get_process(self, name: str) -> Process:
         self.clock.check_loop()
         process = self.processes.get(name)
         if process is None:
-            raise LookupError(f"there is no host {name!r}; there are {', '.join(sorted(self.hosts))}")
+            raise LookupError(f"there is no host {name!r}; running hosts: {', '.join(sorted(self.hosts))}")
         return process
 
     def _start_process(self, name: str) -> Process:
         self.clock.check_loop()
         if name in self.processes:
-            raise ValueError(f"{name} runs already")
+            raise ValueError(f"{name} is already running")
         process = self.processes[name] = Process(name)
         process.at_exit(partial(self._on_ended, name))
         return process
@@ -510,16 +643,16 @@ class ActorTestCluster:
         )
 
     def _make_random(self, name: str) -> Random:
-        """A generator of its own for each start of each process: two processes of one name have different tokens."""
+        """Create a distinctly seeded generator, so that a restarted process gets a new token."""
         self._generators += 1
-        return Random(f"{self._seed} {name} {self._generators}")  # noqa: S311 - nobody guesses tokens here
+        return Random(f"{self._seed} {name} {self._generators}")  # noqa: S311 - simulation only
 
     @property
     def _cluster(self) -> str:
         return ",".join(map(_address_of, self._replica_names))
 
     def _is_reachable(self, sender: str, receiver: str) -> bool:
-        """Whether a message would get through, and both processes run."""
+        """Return whether both processes are running and a message would be delivered."""
         runs = all(name in self.processes and not self.processes[name].frozen for name in (sender, receiver))
         return runs and self.network.reachable(sender, receiver)
 
@@ -535,17 +668,17 @@ def _make_store(seed: int) -> MemoryStore:
 
 
 class _Clock:
-    """The clock of the process that asks. It stands at the beginning before the cluster is started."""
+    """The calling process's virtual clock. It reads its initial value until the cluster starts."""
 
     loop: asyncio.AbstractEventLoop | None = None
-    """That of the cluster, once it is started. Threads of actors have no running loop."""
+    """The cluster's loop, kept here because worker threads have no running loop."""
 
     is_in_use = False
     ahead_ms = 0
     """How far the cluster's wall clock is ahead of the loop's."""
 
     def check_loop(self) -> None:
-        """Raises RuntimeError in another event loop than the cluster's, where a call would wait for ever."""
+        """Raise RuntimeError if called from a different event loop, where a call would hang."""
         if self.is_in_use and _get_running_loop() not in (self.loop, None):
             raise RuntimeError(OTHER_LOOP)
 
@@ -556,32 +689,32 @@ class _Clock:
         return self.ahead_ms + (self.loop.wall_ms() if isinstance(self.loop, VirtualTime) else WALL_START_MS)
 
     def call_later(self, delay_ms: int, callback: Callable[[], object]) -> None:
-        """Call a function in so much virtual time, in the process that asks."""
+        """Schedule a callback in the calling process after `delay_ms` of virtual time."""
         asyncio.get_running_loop().call_later(delay_ms / 1000, callback)
 
 
 class _SharedStore:
-    """The state store as one host sees it.
+    """One host's handle on the shared state store.
 
-    The store is outside of the host's process: it stays open when the host closes it, and carries out what the host
-    asked for although the host is killed meanwhile.
+    Like an external database, the store stays open when the host closes it, and completes in-flight requests even if
+    the host is killed.
     """
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
 
     async def close(self) -> None:
-        """See `StateStore`."""
+        """Leave the shared store open."""
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
                 # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts.
-                raise StoreError(f"{process.name} does not run")
+                raise StoreError(f"{process.name} is not running")
             method = partial(ping_store, self._store) if name == "ping" else getattr(self._store, name)
             accessed = method(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to ask
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been killed
             return task
 
         return access

@@ -1,8 +1,8 @@
-"""Skips the virtual time in which a test cluster would do nothing but renew leases, so that days take a moment.
+"""Fast-forwards an idle test cluster, so that simulating days does not require millions of lease renewals.
 
-While all is well and only timers of actors, of reminders and of the test lie ahead, the clock jumps to the next of
-them. The replicas, and the protocols of the hosts, do not see the jump: for them no lease has aged, and they go on
-where they were. Everything else sees the whole time. While a fault lasts, or the cluster changes, nothing is skipped.
+When only actor, reminder and test timers are pending, the clock jumps to the next one. The jump is hidden from replicas
+and from each host's placement protocol, so leases do not age. Everything else sees the full duration. Nothing is
+skipped during a fault or while the cluster is changing.
 """
 # ruff: noqa: SLF001 - this module has to know the timers of hosts and routers
 
@@ -21,17 +21,16 @@ from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop
 
 if TYPE_CHECKING:
-    from callboard.testing.cluster import ActorTestCluster  # which imports this module
+    from callboard.testing.cluster import ActorTestCluster  # circular import
 
 QUIET_MS_MIN = 60_000
-"""A cluster is quiet once it has not changed for so long, and for two failure timeouts."""
+"""A cluster is idle once it has been unchanged for this long, and for at least two failure timeouts."""
 OUT_OF_STEP_MS = 377
-"""The cluster waits this much longer between attempts to skip time. A message in flight prevents a skip, and attempts
-at whole minutes could each coincide with a periodic message."""
+"""Offset that keeps skip attempts out of phase with periodic messages, which block a skip while in flight."""
 
 
 async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) -> None:
-    """Skip the quiet time of a cluster, until this task is cancelled."""
+    """Skip the cluster's idle periods until cancelled."""
     while True:
         before = _capture_state(cluster)
         await advance(max(QUIET_MS_MIN, 2 * failure_timeout_ms) + OUT_OF_STEP_MS)
@@ -44,9 +43,13 @@ async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) ->
 
 
 def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
-    """Skip whole seconds until the next timer. If that is one of a host, return the seconds that remain.
+    """Skip ahead by whole seconds toward the next timer.
 
-    Else leave the replicas `settling_s` before the timer, so that the test finds done whatever they still had to do.
+    Unless the timer belongs to a host, stop `settling_s` early so that replicas finish pending work before the test
+    resumes.
+
+    Returns:
+        The seconds remaining until the timer if it belongs to a host, otherwise None.
     """
     loop = get_virtual_loop("a test cluster")
     hosts = {cluster.processes[name]: host for name, host in cluster.hosts.items()}
@@ -73,7 +76,7 @@ def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
 
 
 def _wait_for_reminder(queue: ReminderQueue) -> None:
-    """Set the timer for the time of the next reminder. A host wakes every few seconds before, to compare its clocks."""
+    """Set the timer directly to the next reminder, bypassing the periodic checks for wall clock jumps."""
     if queue._timer is not None and queue._heap:
         queue._timer.cancel()
         delay_ms = queue._heap[0][0] - queue._clock.wall_ms()
@@ -81,7 +84,7 @@ def _wait_for_reminder(queue: ReminderQueue) -> None:
 
 
 def _capture_state(cluster: ActorTestCluster) -> object:
-    """What must stay the same in a quiet cluster; None while there is a fault."""
+    """Return a value that stays equal while the cluster is idle, or None during a fault."""
     processes: list[Process] = list(cluster.processes.values())
     if any(each.clock_rate != 1 or each.processor is not None for each in processes) or cluster._find_leader() is None:
         return None
@@ -92,13 +95,13 @@ def _capture_state(cluster: ActorTestCluster) -> object:
             return None
     for host in cluster.hosts.values():
         protocol = host.runner.protocol
-        if protocol.drained_for and not protocol.health.faults:  # the leader has to see the time until readmission
+        if protocol.drained_for and not protocol.health.faults:  # the readmission delay must elapse on the leader
             return None
     return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
 
 
 def _hide_skipped_time(runner: HostRunner, skipped_ms: int) -> None:
-    """Keep skipped time from the protocol of a host. The runner's timer was put off by as much."""
+    """Hide skipped time from the host protocol. The runner's timer must already have been postponed."""
     connection: Any = runner.connection
     if not isinstance(connection, _LateConnection):
         connection = _LateConnection(connection)
@@ -136,7 +139,7 @@ class _LateConnection:
 
 @define
 class _LateProtocol:
-    """The `HostProtocol` of a late connection, with the methods to which the runtime gives the time."""
+    """Wraps a `HostProtocol`, subtracting the skipped time from each `now_ms` argument."""
 
     of: _LateConnection
 

@@ -1,7 +1,4 @@
-"""Simulated links between nodes: how long messages take, and between which nodes none arrives.
-
-`callboard.testing.network` stands on them, and so can any other protocol that a simulation runs beside it.
-"""
+"""Simulated links with latency and partitions, shared by `network` and other simulated protocols."""
 
 from __future__ import annotations
 
@@ -16,9 +13,11 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class Links:
-    """Between nodes, each of which is one process. A test chooses latencies and cuts.
+    """The links between simulated nodes, each of which runs one process.
 
-    `latency_ms`: the shortest and the longest time that a message takes, unless `set_latency` says otherwise.
+    Args:
+        random: Source of random latencies.
+        latency_ms: Default minimum and maximum one-way latency.
     """
 
     def __init__(self, random: Random, *, latency_ms: tuple[float, float] = (0.1, 1.0)) -> None:
@@ -27,26 +26,27 @@ class Links:
         self._latencies_ms: dict[tuple[str, str], tuple[float, float]] = {}
         """The shortest and longest latency by sender and receiver."""
         self._cuts: set[tuple[str, str]] = set()
-        """Senders and receivers. Nothing depends on their order."""
+        """Blocked (sender, receiver) pairs. Never iterated, so a set is deterministic."""
         self._held: list[Line] = []
-        """Lines with messages that would have arrived without a cut."""
+        """Lines with messages held up by a partition."""
 
     def set_latency(self, one: str, other: str, latency_ms: tuple[float, float]) -> None:
-        """From now on, a message between both nodes takes a time between these two."""
+        """Set the minimum and maximum latency between two nodes, in both directions."""
         self._latencies_ms[one, other] = self._latencies_ms[other, one] = latency_ms
 
     def cut(self, sender: str, receiver: str, *, one_way: bool = False) -> None:
-        """Let no message arrive until `heal`; from receiver to sender neither, unless `one_way`."""
+        """Block messages until `heal`, in both directions unless `one_way` is set."""
         self._cuts.add((sender, receiver))
         if not one_way:
             self._cuts.add((receiver, sender))
 
     def heal(self, one: str, other: str) -> None:
-        """End the cuts between both nodes. What was sent meanwhile arrives in order."""
+        """Reconnect two nodes and deliver the blocked messages in order."""
         self._cuts -= {(one, other), (other, one)}
         self._resume()
 
     def heal_all(self) -> None:
+        """Heal all partitions."""
         self._cuts.clear()
         self._resume()
 
@@ -60,51 +60,51 @@ class Links:
         self._held.append(line)
 
     def reachable(self, sender: str, receiver: str) -> bool:
+        """Return whether the link from sender to receiver is up."""
         return (sender, receiver) not in self._cuts
 
     def delay_s(self, sender: str, receiver: str) -> float:
-        """How long the next message takes."""
+        """Sample the latency of the next message."""
         return self._random.uniform(*self._latencies_ms.get((sender, receiver), self._latency_ms)) / 1000
 
 
 class Line:
-    """Calls functions at a receiver, in the order in which a sender sent them, as over TCP.
+    """A one-way channel that delivers function calls in order, like TCP.
 
-    The functions run in `context`, which has to be of the receiver: whoever freezes or kills a process by its context
-    also stops what arrives there.
+    The functions run in `context`, which must be the receiver's, so that freezing or killing the receiver also stops
+    delivery.
     """
 
     def __init__(self, links: Links, sender: str, receiver: str, context: Context) -> None:
         self.closed = False
-        """Whether nothing can be sent any more."""
         self.heard_s = 0.0
-        """When the receiver heard of the sender last, by its own clock."""
+        """Time of the last delivery, on the receiver's clock."""
         self._links = links
         self._sender = sender
         self._receiver = receiver
         self._context = context
-        self._travelling: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
+        self._in_flight: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._overdue = 0
-        """How many of them would have arrived without a cut."""
+        """Number of messages held up by a partition."""
 
     def send(self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
         """Call a function at the receiver, unless the line is closed."""
         if not self.closed:
-            self._travelling.append((function, arguments))
+            self._in_flight.append((function, arguments))
             self._schedule_delivery()
 
     def close(self, function: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
-        """Send for the last time."""
+        """Send a final message and close the line."""
         self.send(function, *arguments)
         self.closed = True
 
     def drop(self) -> None:
-        """Close, and lose what travels: the receiver is no more."""
+        """Close the line and discard in-flight messages, as when the receiver dies."""
         self.closed = True
-        self._travelling.clear()
+        self._in_flight.clear()
 
     def resume(self) -> None:
-        """Let what is overdue travel again."""
+        """Reschedule the messages held up by a partition."""
         overdue, self._overdue = self._overdue, 0
         for _ in range(overdue):
             self._schedule_delivery()
@@ -114,12 +114,12 @@ class Line:
         asyncio.get_running_loop().call_later(delay_s, self._deliver_next, context=self._context)
 
     def _deliver_next(self) -> None:
-        """Deliver the oldest message, whichever message the timer was set for: none overtakes another."""
+        """Deliver the oldest message, regardless of whose timer fired, to preserve ordering."""
         if not self._links.reachable(self._sender, self._receiver):
             if not self._overdue:
                 self._links.hold(self)
             self._overdue += 1
-        elif self._travelling:
+        elif self._in_flight:
             self.heard_s = asyncio.get_running_loop().time()
-            function, arguments = self._travelling.popleft()
+            function, arguments = self._in_flight.popleft()
             function(*arguments)

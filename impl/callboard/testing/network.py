@@ -1,10 +1,10 @@
-"""`Transport` in memory: connects processes of one event loop by a simulated network, whose faults a test chooses.
+"""An in-memory `Transport` over a simulated network with fault injection.
 
-Callers observe what `callboard.transport.grpc_transport` would show them. Time passes by the running event loop alone,
-and chance comes from one generator: on a loop with virtual time, one seed gives one run.
+It mirrors the observable behavior of `callboard.transport.grpc_transport`. It uses only the event loop's clock and one
+random generator, so runs on virtual time are deterministic.
 
-Each connection has a client's and a server's end, and each call a client's and a server's side. Everything of an end or
-side runs in the context (`contextvars`) in which its process dialled or bound its server, never in the other's.
+Connections and calls each have a client half and a server half. Each half runs in the `contextvars` context of its own
+process, captured when that process dialed or bound.
 """
 
 from __future__ import annotations
@@ -38,21 +38,20 @@ from callboard.util.futures import TimeLimit
 logger = logging.getLogger(__name__)
 
 WINDOW_BYTES = 64 * 1024
-"""The unread bytes of a call in one direction before its writer waits. gRPC begins with the same window."""
+"""Flow control window per call and direction. Matches gRPC's initial window."""
 CALLS_MAX = 20_000
-"""The calls that one channel runs at once."""
+"""Maximum concurrent calls per channel."""
 CONNECT_MS = 1_000
-"""The longest wait of a unary call for a connection to its server."""
+"""Connect timeout for unary calls."""
 
 CONNECTION_RESET = "Connection reset by peer"
-OUT_OF_TIME = Status(Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+TIMED_OUT = Status(Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
 GIVEN_UP = Status(Code.CANCELLED, "the call was given up")
 CLIENT_GONE = Status(Code.CANCELLED, "the client is gone")
 
 
 class Network(Links):
-    """Connects processes, as far as the links between their nodes allow. Addresses are "host:port", as processes give
-    them; each belongs to the node that bound it last."""
+    """A simulated network. Each "host:port" address belongs to the node that last bound it."""
 
     def __init__(self, random: Random, *, latency_ms: tuple[float, float] = (0.1, 1.0)) -> None:
         super().__init__(random, latency_ms=latency_ms)
@@ -64,15 +63,20 @@ class Network(Links):
         """The connections that no side has closed."""
 
     def transport(self, node: str, *, identity: Identity | None = None) -> Transport:
-        """The network as the process on `node` sees it.
+        """Create a node's transport.
 
-        `identity`: whom its certificate speaks for. A process with an identity has secure connections, and its TLS
-        files are not read.
+        Args:
+            node: The node name.
+            identity: The identity in the node's simulated certificate. If set, connections behave as if they used TLS,
+                although no certificate files are read.
+
+        Returns:
+            A transport that listens and dials from that node.
         """
         return _Transport(self, node, identity)
 
     def reset(self, one: str, other: str) -> int:
-        """Break all connections between both nodes, and return how many there were. New ones can be made at once."""
+        """Reset all connections between two nodes and return their count. Reconnecting is not blocked."""
         broken = [each for each in self._connections if each.nodes in ((one, other), (other, one))]
         for connection in broken:
             self.on_closed(connection)
@@ -81,10 +85,7 @@ class Network(Links):
         return len(broken)
 
     def fail(self, node: str) -> None:
-        """Close the ports and reset the connections of a process that ended, as its kernel does.
-
-        The tasks of the process are not touched.
-        """
+        """Close a dead process's ports and reset its connections, as the kernel would. Its tasks are unaffected."""
         for server in list(self._servers.values()):
             if server.node == node:
                 self.unlisten(server)
@@ -98,10 +99,17 @@ class Network(Links):
                 connection.server_end.line.close(connection.on_lost, CONNECTION_RESET)
                 connection.line.drop()
 
-    # -- for its wires -----------------------------------------------------------------------------------
+    # -- for transports -----------------------------------------------------------------------------------
 
     def listen(self, host: str, port: int, server: _Server) -> int:
-        """Give an address to a server; returns the port. Raises OSError."""
+        """Bind a server to an address.
+
+        Returns:
+            The bound port, which is chosen automatically if `port` is 0.
+
+        Raises:
+            OSError: The address is in use.
+        """
         if port == 0:
             port = next(free for free in range(49152, 65536) if f"{host}:{free}" not in self._servers)
         address = f"{host}:{port}"
@@ -116,19 +124,19 @@ class Network(Links):
             del self._servers[address]
 
     def find(self, address: str) -> tuple[str, _Server | None]:
-        """The node that has an address, and the server that listens there."""
+        """Return the node that owns an address, and the server listening there, if any."""
         return self._nodes.get(address, ""), self._servers.get(address)
 
     def on_opened(self, connection: ClientEnd) -> None:
-        """Let faults hit a connection."""
+        """Track a new connection for fault injection."""
         self._connections[connection] = None
 
     def on_closed(self, connection: ClientEnd) -> None:
-        """One side closed a connection. Idempotent."""
+        """Stop tracking a connection. Idempotent."""
         self._connections.pop(connection, None)
 
     def on_failed(self, client: str, address: str, status: Status) -> None:
-        """Do nothing, when a call or stream from a node to an address has failed. Subclasses may count it."""
+        """Observe a failed call or stream. Does nothing unless overridden."""
 
 
 class _Transport:
@@ -194,7 +202,7 @@ class _Server:
             connection.accept(self)
 
     def on_dial(self, connection: _ServerEnd, expects: ServingIdentity) -> None:
-        """A client dials. Before `start`, it gets no answer."""
+        """Handle an incoming connection. It stays pending until `start`."""
         if self.stopping:
             connection.close("Connection refused")
         elif (connection.peer is None) != (self.identity is None) or len(self.connections) == self.limits.connections:
@@ -226,7 +234,7 @@ class _Server:
 
 
 def _find_rejection(identity: Identity, expected: Identity) -> str:
-    """Why a client refuses a server's certificate; empty if it does not."""
+    """Return why a client would reject the server's certificate, or "" if it is acceptable."""
     try:
         check(identity, expected)
     except CertificateError as error:
@@ -247,7 +255,7 @@ class _Channel:
         self._connection: ClientEnd | None = None
         """The connection for new calls."""
         self._failure = ""
-        """Why the last attempt to connect failed. Calls fail at once until another one succeeds."""
+        """The last connect error. Calls fail immediately until a reconnect succeeds."""
         self._redial_ms: float = 100
         self._redialling: asyncio.TimerHandle | None = None
         self._closed = False
@@ -282,7 +290,14 @@ class _Channel:
     # -- for its calls and connections -------------------------------------------------------------------
 
     def take(self, call: _ClientCall) -> ClientEnd | None:
-        """A connection for a call, which has to be released; None if the call failed at once. Raises StatusError."""
+        """Register a call, which must later be passed to `release`.
+
+        Returns:
+            The connection to use, or None if the call failed immediately.
+
+        Raises:
+            StatusError: The channel is closed or has too many open calls.
+        """
         if self._closed:
             raise StatusError(Code.CANCELLED, "the channel is closed", sent=False)
         if len(self._calls) >= CALLS_MAX:
@@ -297,7 +312,7 @@ class _Channel:
         return connection
 
     def release(self, call: _ClientCall) -> None:
-        """A call was closed. Idempotent."""
+        """Forget a closed call. Idempotent."""
         self._calls.pop(call, None)
 
     def _dial(self) -> ClientEnd:
@@ -305,12 +320,12 @@ class _Channel:
         return self._connection
 
     def on_connected(self) -> None:
-        """The server answered."""
+        """Clear the connect error and reset the backoff."""
         self._failure = ""
         self._redial_ms = 100
 
     def on_connect_failed(self, reason: str) -> None:
-        """An attempt to connect failed: make another one after a pause."""
+        """Record the error and schedule a reconnect with backoff."""
         self._connection = None
         self._failure = reason
         if not self._closed:
@@ -335,14 +350,14 @@ class ClientEnd:
         self.nodes = client, node
         """The network nodes of the client and of the server."""
         self.processes = channel.transport, server
-        """The client's, and the server's if it listens."""
+        """The client's transport and the listening server, if any."""
         self.line = Line(network, client, node, context if server is None else server.context)
         """To the server."""
         self.server_end = _ServerEnd(self, server, channel.transport.identity, Line(network, node, client, context))
         self.server: _Server | None = None
-        """Once it answered."""
+        """Set once the server accepts the connection."""
         self.calls: dict[_ClientCall, None] = {}
-        """Calls that are not over."""
+        """Calls in progress."""
         self._channel = channel
         self._retired = False
         self._closed = False
@@ -353,7 +368,7 @@ class ClientEnd:
         self.line.send(self.server_end.on_dial, channel.expects)
 
     def on_accepted(self, server: _Server) -> None:
-        """The server answers: begin the calls that wait for it."""
+        """Start the calls that were waiting for the connection."""
         if self._closed:
             return
         self._timeout.cancel()
@@ -363,7 +378,7 @@ class ClientEnd:
             call.begin(self, server)
 
     def on_lost(self, reason: str) -> None:
-        """The connection broke, or could not be made. Idempotent."""
+        """Fail all calls after a connection loss or connect error. Idempotent."""
         if self._closed:
             return
         self._close()
@@ -375,12 +390,13 @@ class ClientEnd:
             call.abort(Status(Code.UNAVAILABLE, reason))
 
     def retire(self) -> None:
-        """Take no more calls, and close after the last one."""
+        """Stop accepting calls, and close once the last one finishes."""
         self._retired = True
         self._channel.leave(self)
         self._close_if_unused()
 
     def ended(self, call: _ClientCall) -> None:
+        """Forget a finished call."""
         del self.calls[call]
         self._close_if_unused()
 
@@ -395,26 +411,26 @@ class ClientEnd:
         self._channel.transport.network.on_closed(self)
 
     def on_ping(self) -> None:
-        """The server asks for a sign of life."""
+        """Reply to a keepalive ping."""
         self.line.send(self.server_end.on_pong)
 
 
 class _ServerEnd:
-    """The server's end of a connection. `server`: None if nobody listens."""
+    """The server's end of a connection. `server` is None if nothing listens on the address."""
 
     def __init__(self, client_end: ClientEnd, server: _Server | None, peer: Identity | None, line: Line) -> None:
         self.line = line
         """To the client."""
         self.peer = peer
-        """Whom the client's certificate speaks for."""
+        """The identity in the client's certificate."""
         self.calls: dict[_ServerCall, None] = {}
-        """Calls that are not over."""
+        """Calls in progress."""
         self.closed = False
         self._client_end = client_end
         self._server = server
 
     def on_dial(self, expects: ServingIdentity) -> None:
-        """The client dials."""
+        """Handle the client's connection attempt."""
         if self._server is None:
             self.close("Connection refused")
         else:
@@ -430,7 +446,7 @@ class _ServerEnd:
         self.line.send(self._client_end.retire)
 
     def close(self, reason: str = CONNECTION_RESET) -> None:
-        """End the connection, unless the client did or it broke: then note that. Idempotent."""
+        """Close the connection and abort its calls. Idempotent."""
         self.closed = True
         self.line.close(self._client_end.on_lost, reason)
         if self._server is not None:
@@ -439,7 +455,7 @@ class _ServerEnd:
             call.abort(CLIENT_GONE)
 
     def _keep_alive(self, keepalive_ms: int, timeout_ms: int) -> None:
-        """After `keepalive_ms` of silence, ask the client for a sign of life. Close if none comes in time."""
+        """Ping the client after `keepalive_ms` of silence, and close the connection if the ping times out."""
         if self.closed:
             return
         loop, heard_s = asyncio.get_running_loop(), self._client_end.line.heard_s
@@ -448,24 +464,23 @@ class _ServerEnd:
             loop.call_later(left_ms / 1000, self._keep_alive, keepalive_ms, timeout_ms)
             return
 
-        def look() -> None:
+        def check_pong() -> None:
             if self._client_end.line.heard_s == heard_s:
                 self.close("ping timeout")
             self._keep_alive(keepalive_ms, timeout_ms)
 
         self.line.send(self._client_end.on_ping)
-        loop.call_later(timeout_ms / 1000, look)
+        loop.call_later(timeout_ms / 1000, check_pong)
 
     def on_pong(self) -> None:
-        """The client gave a sign of life. Its line has noted when."""
+        """Ignore a ping reply; the line has already recorded its arrival time."""
 
 
 # -- calls ---------------------------------------------------------------------------------------------------------
 
 
 class _Call:
-    """One side of a call: it keeps what arrives until it is read, and writes no further ahead of the other side
-    than WINDOW_BYTES."""
+    """One side of a call, with a receive buffer and flow control."""
 
     line: Line
     """To the other side."""
@@ -479,21 +494,21 @@ class _Call:
         self._message_bytes = message_bytes
         self._unread: deque[bytes] = deque()
         self._complete = False
-        """Whether the other side writes no more."""
+        """Whether the peer has finished writing."""
         self._ahead_bytes = 0
-        """Written, and not read by the other side as far as this side knows."""
+        """Bytes written but not yet acknowledged by the peer."""
         self._read_bytes = 0
-        """Read, and not reported to the other side."""
+        """Bytes read but not yet acknowledged to the peer."""
         self._waiting: list[asyncio.Future[None]] = []
 
     def abort(self, status: Status) -> None:
-        """End the call from this side, and lose what was not read. Idempotent."""
+        """Abort the call and discard unread messages. Idempotent."""
         raise NotImplementedError
 
     # -- called by the other side ------------------------------------------------------------------------
 
     def receive(self, message: bytes) -> None:
-        """The other side wrote a message."""
+        """Buffer a message from the peer."""
         if self.status is not None:
             return
         rejection = self._find_rejection(message)
@@ -504,26 +519,26 @@ class _Call:
             self.abort(rejection)
 
     def receive_end(self) -> None:
-        """The other side writes no more."""
+        """Record that the peer has finished writing."""
         self._complete = True
         self._wake()
 
     def make_room(self, read_bytes: int) -> None:
-        """The other side read so much."""
+        """Apply a flow control window update from the peer."""
         self._ahead_bytes -= read_bytes
         self._wake()
 
     # -- for both sides ----------------------------------------------------------------------------------
 
     def _find_rejection(self, message: bytes) -> Status | None:
-        """How the call ends if the message is too large."""
+        """Return an error status if the message is too large."""
         if len(message) <= self._message_bytes:
             return None
         text = f"Received message larger than max ({len(message)} vs. {self._message_bytes})"
         return Status(Code.RESOURCE_EXHAUSTED, text)
 
     def _take(self) -> bytes:
-        """The oldest unread message."""
+        """Pop the oldest unread message."""
         message = self._unread.popleft()
         self._read_bytes += len(message)
         if self._read_bytes >= WINDOW_BYTES // 2 and self.status is None:
@@ -532,12 +547,12 @@ class _Call:
         return message
 
     async def _write(self, message: bytes) -> None:
-        """Send a message. Return when there is room for another one. Raises StatusError."""
+        """Send a message and wait for room in the window. Raise StatusError if the call has ended."""
         if self.status is None:
             self._ahead_bytes += len(message)
             self.line.send(self.other.receive, message)
             while self._ahead_bytes > WINDOW_BYTES and self.status is None:
-                await self._change()
+                await self._wait_for_event()
             if self._ahead_bytes <= WINDOW_BYTES:
                 return
         raise self._make_error()
@@ -546,7 +561,7 @@ class _Call:
         assert self.status is not None
         return StatusError(self.status.code, self.status.text, sent=self._sent)
 
-    async def _change(self) -> None:
+    async def _wait_for_event(self) -> None:
         """Wait until something arrives."""
         waiter = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
@@ -585,7 +600,7 @@ class _ClientCall(_Call):
             self._timer = loop.call_later(min(CONNECT_MS, timeout_ms) / 1000, self.abort, not_connected)
 
     def begin(self, connection: ClientEnd, server: _Server) -> None:
-        """The server answers: send the call."""
+        """Send the call over an established connection."""
         self._sent = True
         self.line = connection.line
         self.other = _ServerCall(self, connection.server_end, server)
@@ -595,12 +610,12 @@ class _ClientCall(_Call):
         if self._until_s is not None:
             loop = asyncio.get_running_loop()
             left_s = self._until_s - loop.time()
-            self._timer = loop.call_at(self._until_s, self.abort, OUT_OF_TIME)
+            self._timer = loop.call_at(self._until_s, self.abort, TIMED_OUT)
         self.line.send(self.other.begin, self._method, self._request, left_s)
         self._wake()
 
     def end(self, status: Status, reply: bytes | None = None) -> None:
-        """The call ended. If both sides end it, the first status that this side learns of counts."""
+        """Finish the call. If both sides end it, the first status seen here wins."""
         if reply is not None:
             self.receive(reply)
         if self.status is None:
@@ -623,13 +638,13 @@ class _ClientCall(_Call):
     async def ended(self) -> None:
         """Return once the call is over. Cancel-safe."""
         while self.status is None:
-            await super()._change()
+            await super()._wait_for_event()
 
     # -- for the caller ----------------------------------------------------------------------------------
 
     async def read(self) -> bytes | None:
         while not self._unread and self.status is None:
-            await self._change()
+            await self._wait_for_event()
         if self._unread:
             return self._take()
         if self.status != OK:
@@ -651,12 +666,12 @@ class _ClientCall(_Call):
 
     async def _wait_started(self) -> None:
         while not self._sent and self.status is None:
-            await self._change()
+            await self._wait_for_event()
 
-    async def _change(self) -> None:
-        """See `_Call`. A task that is cancelled while it reads or writes ends the call, as over gRPC."""
+    async def _wait_for_event(self) -> None:
+        """Wait for an event. As in gRPC, cancelling a read or write cancels the call."""
         try:
-            await super()._change()
+            await super()._wait_for_event()
         except asyncio.CancelledError:
             self.close()
             raise
@@ -680,23 +695,21 @@ class _ServerCall(_Call):
         self._reading = False
 
     def begin(self, method: str, request: bytes | None, timeout_s: float | None) -> None:
-        """The client calls a method."""
+        """Dispatch an incoming call to its handler."""
         if self._connection.closed:
             self.status = CLIENT_GONE
             return
         self._connection.calls[self] = None
         loop = asyncio.get_running_loop()
         if self._server.stopping:
-            self._end(
-                Status(Code.CANCELLED, "CANCELLED")
-            )  # over gRPC, its client cannot know either that it did not run
+            self._end(Status(Code.CANCELLED, "CANCELLED"))  # as in gRPC, the client cannot tell that the call never ran
         elif method not in (self._server.streams if request is None else self._server.unary):
             self._end(Status(Code.UNIMPLEMENTED, "Method not found!"))
         elif request is not None and (rejection := self._find_rejection(request)) is not None:
             self._end(rejection)
         else:
             if timeout_s is not None:
-                self._timer = loop.call_later(timeout_s, self.abort, OUT_OF_TIME)
+                self._timer = loop.call_later(timeout_s, self.abort, TIMED_OUT)
             self.task = loop.create_task(self._run(method, request), context=self._server.context.copy())
             self._server.tasks.add(self.task)
             self.task.add_done_callback(self._server.tasks.discard)
@@ -719,7 +732,7 @@ class _ServerCall(_Call):
                 raise
             status = Status(Code.CANCELLED, "the method was cancelled")
         except Exception as error:
-            logger.exception("unexpected exception of method %s", method)
+            logger.exception("unexpected exception in method %s", method)
             status = Status(Code.UNKNOWN, f"Unexpected {type(error)}: {error}")
         self._end(status, response)
 
@@ -733,7 +746,7 @@ class _ServerCall(_Call):
             self._wake()
 
     def abort(self, status: Status) -> None:
-        """See `_Call`. As over gRPC, a method that reads learns first that no more messages come, then is cancelled."""
+        """Abort the call. As in gRPC, a reading handler sees end of stream before it is cancelled."""
         if self.status is None:
             self._unread.clear()
             self._end(status)
@@ -749,7 +762,7 @@ class _ServerCall(_Call):
         assert not self._reading, "a read was cancelled: over gRPC, the message that it waited for would be lost"
         self._reading = True
         while not self._unread and not self._complete and self.status is None:
-            await self._change()
+            await self._wait_for_event()
         self._reading = False
         return self._take() if self._unread else None
 

@@ -1,12 +1,7 @@
-"""Tries actor classes with values that Hypothesis draws by their annotations. Needs `pip install hypothesis`.
+"""Property-based checks for actor serialization. Requires `pip install hypothesis`.
 
-    def test_values_come_back() -> None:
-        check_values(Cart)
-
-    def test_a_rollback_loses_nothing() -> None:
-        check_releases(shop_1_4.Cart, Cart)
-
-Both checks use the code by which hosts load, save and send values. They run no method of the actor.
+The checks generate values from type annotations and pass them through the code that hosts use to load, save and send
+values. They never call actor methods.
 """
 
 from __future__ import annotations
@@ -44,12 +39,12 @@ except ModuleNotFoundError as missing:
 Strategies = Mapping[Any, st.SearchStrategy[Any]]
 ITEMS_MAX = 3
 DEPTH_MAX = 6
-"""Lists and dicts deeper than this are empty, so that values of recursive classes end."""
+"""Containers below this depth are empty, which bounds recursive types."""
 _PLAIN = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5)
 _ZONES: st.SearchStrategy[Any] = st.sampled_from([None, UTC, timezone(timedelta(hours=-5))])
 _SIMPLE: Strategies = {
     Any: _PLAIN | st.lists(_PLAIN, max_size=2) | st.dictionaries(st.text(max_size=3), _PLAIN, max_size=2),
-    ForwardRef: st.integers(),  # within an alias that has itself as a part, as JSON has
+    ForwardRef: st.integers(),  # inside a recursive alias, such as a JSON type
     bool: st.booleans(),
     bytes: st.binary(max_size=8),
     date: st.dates(),
@@ -63,15 +58,22 @@ _SIMPLE: Strategies = {
 def check_values(
     actor_class: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
 ) -> None:
-    """Check that drawn values of an actor's state, arguments and results come back equal when they are stored or sent.
+    """Check that an actor's state, arguments and results survive a serialization round trip.
 
-    `strategies`: by annotation, for types whose validators accept too few of the drawn values. `data`: draw one example
-    from `st.data()` of a test that Hypothesis runs already; without it, 100 examples are drawn.
+    Args:
+        actor_class: The class to check.
+        strategies: Custom strategies by annotation, for types whose validators reject most generated values.
+        data: The `st.data()` of an enclosing Hypothesis test, from which to draw one example. By default, the check
+            runs 100 examples.
 
     Raises:
-        AssertionError: a value is refused, or comes back as another one. The message names the field.
-        TypeError: no host can run the class.
-        ValueError: no value that the classes accept could be drawn.
+        AssertionError: A value was rejected or changed. The message names the field.
+        TypeError: The actor class is invalid.
+        ValueError: No valid value could be generated.
+
+    Example:
+        def test_values_round_trip() -> None:
+            check_values(Cart)
     """
     kind = ActorType.from_class(actor_class)
 
@@ -97,12 +99,26 @@ def check_values(
 def check_releases(
     older: type[Actor], newer: type[Actor], *, strategies: Strategies | None = None, data: st.DataObject | None = None
 ) -> None:
-    """Check that two releases of an actor class can take turns with one stored state, as in an update and a rollback.
+    """Check that two releases of an actor class can share stored state across an upgrade and a rollback.
 
-    One release stores a drawn state. The other one loads it, reorders or removes its parts, and saves it. The
-    first one must find what it would have had if it had made these changes itself. If `newer` has a higher `version`,
-    which `older` refuses, only its `upgrade` is tried. `strategies`, `data` and the errors are those of `check_values`.
-    Also raises TypeError if the two classes have different type names, or one has no persistent attribute.
+    One release saves a generated state. The other loads it, reorders or removes items, and saves it. The first must
+    then load the same value as if it had made those changes itself. If `newer` has a higher `version`, rollback is
+    impossible, so only its `upgrade` is checked.
+
+    Args:
+        older: The class in the earlier release.
+        newer: The class in the later release.
+        strategies: See `check_values`.
+        data: See `check_values`.
+
+    Raises:
+        AssertionError: One release loses, changes or rejects the other's state.
+        TypeError: A class is invalid or has no persistent attribute, or the type names differ.
+        ValueError: No valid value could be generated.
+
+    Example:
+        def test_rollback_loses_nothing() -> None:
+            check_releases(shop_1_4.Cart, Cart)
     """
     if (name := ActorType.from_class(older).name) != ActorType.from_class(newer).name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')
@@ -129,7 +145,7 @@ def check_releases(
 
 
 def _compare_fields(old: Shape, new: Shape, path: str, seen: set[tuple[Shape, Shape]]) -> None:
-    """Raises AssertionError for a change after which stored values load without an error, but not into their fields."""
+    """Raise AssertionError if a schema change would silently drop or misassign stored fields."""
     if (old, new) in seen:
         return
     seen.add((old, new))
@@ -158,9 +174,12 @@ def _describe_field_change(old: Shape, new: Shape) -> str | None:
 
 
 def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> None:
-    """Raises AssertionError if two releases allow different lengths, which the short drawn values would not show.
+    """Compare length limits directly, since generated values are too short to reach them.
 
-    `left_out`: annotations for which the caller has strategies, and pairs of shapes that have been compared.
+    `left_out` holds annotations with custom strategies and shape pairs that were already compared.
+
+    Raises:
+        AssertionError: The releases have different limits.
     """
     if any(each in left_out for each in ((old, new), old.annotation, old.kind, new.annotation, new.kind)):
         return
@@ -170,15 +189,17 @@ def _compare_lengths(old: Shape, new: Shape, path: str, left_out: list[Any]) -> 
             continue
         if before != after:
             text = f"{path}: max_length was {before} and is {after}"
-            raise AssertionError(f"{text}: one release refuses states of the other")
+            raise AssertionError(f"{text}: one release may reject state saved by the other")
         for key in filter(other.parts.__contains__, one.parts):
             _compare_lengths(one.parts[key], other.parts[key], f"{path}.{key}" if one.has_fields else path, left_out)
 
 
 def _list_members(shape: Shape, outer: int | None = None) -> list[tuple[Shape, int | None]]:
-    """List the members of a union but None, or else the shape itself, each with its `max_length` or that of the union.
+    """Flatten a union into its non-None members. Any other shape is its own only member.
 
-    The list is sorted by kind. Classes with fields keep their order, since a release may rename them.
+    Returns:
+        (member, `max_length`) pairs sorted by kind. Classes with fields keep their declared order, since a release may
+        rename them.
     """
     limit = _read_constraints(shape).get("max_length") if outer is None else outer
     if shape.kind is not Union:
@@ -196,7 +217,7 @@ def _take_turns(own: Persistent, other: Persistent, value: Any, changes: list[st
         try:
             stored = _encode_state(other, loaded)
             _encode_state(own, value)
-        except (TypeError, ValueError):  # the classes do not allow this change: a list has a least length, for instance
+        except (TypeError, ValueError):  # the change violates a constraint, such as a minimum length
             return
         if unknown is not None:
             stored, unknown = other.restore_fields([unknown], loaded, stored)
@@ -207,7 +228,7 @@ _CHANGES = ("nothing", "copy the root", "reverse lists", "drop first items")
 
 
 def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
-    """Make one change at every depth of a value, and of its twin of the other release, in the parts that both have."""
+    """Apply the same change recursively to a value and to its counterpart from the other release."""
     if isinstance(value, list | tuple) and type(value) in (list, tuple) and type(twin) is type(value):
         pairs = [_mutate(*pair, change) for pair in zip(value, twin, strict=True)]
         if isinstance(value, list):
@@ -226,7 +247,7 @@ def _mutate(value: Any, twin: Any, change: str) -> tuple[Any, Any]:
 
 
 def _encode_state(declared: Persistent, value: Any) -> bytes:
-    """What a host stores when a turn has given a new actor this state."""
+    """Encode and validate state as a host would on an actor's first save."""
     encoded = declared.encode(value)
     declared.check(value, encoded, declared.encode_baseline(None, None))
     return encoded
@@ -250,13 +271,13 @@ def _run(check: Callable[[st.DataObject], None], data: st.DataObject | None) -> 
     if data is not None:
         check(data)
         return
-    patient = settings(
+    configure = settings(
         deadline=None, database=None, suppress_health_check=list(HealthCheck), report_multiple_bugs=False
     )
     try:
-        patient(given(st.data())(check))()
+        configure(given(st.data())(check))()
     except Unsatisfiable:
-        raise ValueError("the classes accept none of the drawn values: give `strategies` for their types") from None
+        raise ValueError("all generated values failed validation: pass `strategies` for their types") from None
 
 
 # -- values ------------------------------------------------------------------------------------------------------------
@@ -270,7 +291,17 @@ def _draw(data: st.DataObject, shape: Shape, strategies: Strategies | None) -> A
 def _build_strategy(
     shape: Shape, own: tuple[tuple[Any, st.SearchStrategy[Any]], ...], depth: int, in_model: bool = False
 ) -> st.SearchStrategy[Any]:
-    """Values of an annotation. `own`: the caller's strategies, by annotation. `in_model`: a model validates them."""
+    """Build a strategy for an annotation.
+
+    Args:
+        shape: The parsed annotation.
+        own: The caller's (annotation, strategy) overrides.
+        depth: Current nesting depth.
+        in_model: Whether an enclosing pydantic model validates the values.
+
+    Returns:
+        The matching override, or else a derived strategy.
+    """
     for annotation, strategy in own:
         if annotation in (shape.annotation, shape.kind):
             return strategy
@@ -281,13 +312,13 @@ def _build_strategy(
         shape, {name: _build_strategy(part, own, depth + 1, validates) for name, part in shape.parts.items()}, depth
     )
     has_rules = any(has_pydantic_rules(shape) or isinstance(mark, msgspec.Meta) for mark in shape.metadata)
-    if has_rules and not in_model:  # else no class would check the rules when it is made
+    if has_rules and not in_model:  # no enclosing model enforces the constraints
         return values.filter(partial(_fits, Codec(shape.annotation)))
     return values
 
 
 def _fits(codec: Codec, value: Any) -> bool:
-    """Whether the rules of an annotation accept a value, and leave a text or a number as it is."""
+    """Return whether a value passes validation and, if it is a scalar, is left unchanged."""
     with suppress(msgspec.ValidationError, ValueError):
         return codec.decode(codec.encode(value)) == value or bool(codec.shape.parts)
     return False
@@ -296,11 +327,11 @@ def _fits(codec: Codec, value: Any) -> bool:
 def _build_composite_strategy(
     shape: Shape, parts: dict[Any, st.SearchStrategy[Any]], depth: int
 ) -> st.SearchStrategy[Any]:
-    """Values of an annotation, from those of its parts."""
+    """Combine the strategies for an annotation's parts."""
     kind = shape.kind
     if shape.has_fields:
         fields = st.fixed_dictionaries(parts)
-        return st.none().flatmap(lambda _: fields).map(partial(_build_object, kind))  # else its repr has all depths
+        return st.none().flatmap(lambda _: fields).map(partial(_build_object, kind))  # flatmap keeps the repr short
     if kind is Union:
         return st.one_of(*parts.values())
     if kind is tuple and ... not in parts:
@@ -309,7 +340,7 @@ def _build_composite_strategy(
     least = limits.get("min_length", 0)
     if kind in CONTAINERS or is_subclass(
         kind, (dict, deque)
-    ):  # pydantic makes defaultdicts, counters and deques of these
+    ):  # pydantic converts these to defaultdicts, counters and deques
         made = CONTAINERS.get(kind, dict if is_subclass(kind, dict) else list)
         sizes = {"min_size": least, "max_size": limits.get("max_length", least + ITEMS_MAX * (depth < DEPTH_MAX))}
         parts = parts or {0: st.text(max_size=8)}  # a bare `deque` or `Counter` does not say what it holds
@@ -329,23 +360,23 @@ def _build_composite_strategy(
 
 
 def _read_constraints(shape: Shape) -> dict[str, Any]:
-    """The constraints of an annotation, for which pydantic and msgspec have the same names."""
+    """Read an annotation's constraints. pydantic and msgspec use the same names."""
     marks = [each for mark in shape.metadata for each in (mark, *getattr(mark, "metadata", ()))]
     names = ("ge", "gt", "le", "lt", "min_length", "max_length", "pattern", "decimal_places")
     return {name: limit for mark in marks for name in names if (limit := getattr(mark, name, None)) is not None}
 
 
 def _build_pattern_strategy(pattern: str) -> st.SearchStrategy[str]:
-    """Texts that match a pattern. Raises ValueError for syntax that pydantic knows, but Python does not."""
+    """Build a strategy for matching strings. Raise ValueError if `re` does not support the pattern."""
     try:
         return st.from_regex(re.compile(pattern), fullmatch=True)
     except re.error as error:
-        raise ValueError(f"cannot draw texts for {pattern} ({error}): give `strategies` for their type") from None
+        raise ValueError(f"cannot generate strings for {pattern} ({error}): pass `strategies` for their type") from None
 
 
 def _build_number_strategy(kind: Any, limits: dict[str, Any]) -> st.SearchStrategy[Any]:
     low, high = limits.get("ge", limits.get("gt")), limits.get("le", limits.get("lt"))
-    if kind is not int:  # Hypothesis refuses limits that the type cannot represent exactly, as the float 0.01
+    if kind is not int:  # Hypothesis rejects bounds that the type cannot represent exactly, such as 0.01
         low, high = (None if each is None else kind(str(each)) for each in (low, high))
     numbers: st.SearchStrategy[Any]
     if kind is Decimal:
@@ -359,12 +390,12 @@ def _build_number_strategy(kind: Any, limits: dict[str, Any]) -> st.SearchStrate
 
 
 def _is_key(value: Any) -> bool:
-    """Whether a set or a dict would find the value again, which it cannot for nan."""
+    """Return whether the value is usable as a dict key: hashable and not NaN."""
     return value.__hash__ is not None and value == value  # noqa: PLR0124
 
 
 def _build_object(kind: Any, fields: dict[str, Any]) -> Any:
-    """Make an object. Fields whose drawn values a pydantic model refuses get a made-up input, or their defaults."""
+    """Construct an object, replacing fields that pydantic rejects with sample inputs or defaults."""
     for instead in (*INPUTS, None):
         try:
             return make_object(kind, fields)

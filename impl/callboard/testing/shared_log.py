@@ -1,26 +1,24 @@
-"""A simulated consensus engine for clusters that run in one event loop: all replicas share one log.
+"""A simulated consensus engine in which all replicas share one in-memory log.
 
-`SharedLog` decides centrally which replica leads and what is committed. The engine of each replica keeps what a real
-engine would have: what the replica has applied, and which replica it takes for the leader. Both may be out of date.
-`SharedLog` goes as far as the contract in `callboard.consensus.interface` allows; `LogTimes` says how often:
+`SharedLog` decides centrally which replica leads and what is committed. Each replica's engine has its own applied index
+and view of the leader, both of which may be stale. The simulation exercises the worst behavior that
+`callboard.consensus.interface` allows, at rates set by `LogTimes`:
 
-* A commit takes a while, and proposals that wait together commit in any order. Followers apply a commit later than the
-  leader, now and then much later.
-* Another replica succeeds a leader that died, is frozen or lost its majority, after an election time-out. The deposed
-  leader may believe for a while that it still leads. Meanwhile its proposals are not acknowledged, its confirmed reads
-  fail.
-* The commands that a leader did not commit are committed by its successor, or later, or never. The answer to a
-  committed proposal may be lost.
-* A replica that missed many entries gets a snapshot instead.
+- Concurrent proposals commit in any order. Followers lag behind the leader, sometimes by a lot.
+- A leader that dies, freezes or loses its majority is replaced after an election timeout. It may still believe that it
+  leads, but its proposals are not acknowledged and its linearizable reads fail.
+- A deposed leader's pending commands are committed by its successor, much later, or never.
+- The response to a committed proposal may be lost.
+- A replica that falls far behind receives a snapshot.
 
+Runs on virtual time are deterministic for a given random generator. Replica callbacks run in the `contextvars` context
+that started the engine, so they stop when that simulated process is frozen or killed. Group callbacks run in the
+context that created the `SharedLog`.
+
+Example:
     log = SharedLog(Random(seed), ["r1", "r2", "r3"], network.reachable)
-    engine = log.engine("r1", machine)  # a new engine for each start of the replica
+    engine = log.build_engine("r1", machine)  # a new engine for each restart
     await engine.start()
-
-All times are those of the event loop, and all chance comes from the given generator, so that a run on a virtual clock
-can be repeated. The callbacks of a replica run in the `contextvars` context in which its engine was started, and those
-of the group in the context in which `SharedLog` was made. A simulator that freezes or kills a process finds the
-callbacks of the process by their context.
 """
 
 from __future__ import annotations
@@ -34,6 +32,7 @@ from random import Random
 from typing import Any, ClassVar, TypeAlias
 
 from attrs import define, field, frozen
+from typing_extensions import override
 
 from callboard.consensus.common import LeadershipFeed, apply_safely
 from callboard.consensus.interface import (
@@ -57,44 +56,44 @@ from callboard.consensus.interface import (
 from callboard.util.futures import resolve
 
 Reachable: TypeAlias = Callable[[str, str], bool]
-"""Whether a message of the first replica gets to the second one now. False if one of the two is frozen."""
+"""Whether the first replica can currently reach the second. False if either is frozen."""
 
 Span: TypeAlias = tuple[float, float]
-"""The shortest and the longest time, in milliseconds. Each time is drawn between them."""
+"""Bounds of a uniformly random duration, in milliseconds."""
 
 
 @frozen
 class LogTimes:
-    """How long everything takes, and how often something goes wrong."""
+    """Latencies and fault rates of a `SharedLog`."""
 
     commit_ms: Span = (0.5, 4.0)
-    """Until a majority has answered the leader: a commit, or the confirmation of a confirmed read."""
+    """Quorum round-trip time, for commits and linearizable reads."""
     follow_ms: Span = (0.2, 3.0)
-    """From a commit until a follower applies it."""
+    """Delay between a commit and a follower applying it."""
     lag_ms: Span = (50.0, 500.0)
-    """The `follow_ms` of the `lag_percent` of a leader's messages that come late."""
+    """Replaces `follow_ms` for `lag_percent` of the leader's messages."""
     lag_percent: float = 1.0
     heartbeat_ms: float = 50.0
-    """The group asks `Reachable` at this interval which replicas hear of the leader."""
+    """Interval between checks of which replicas the leader can reach."""
     election_ms: Span = (200.0, 400.0)
-    """After so long without a leader, or as a leader without a majority, a replica stands for election."""
+    """Election timeout, for followers without a leader and leaders without a majority."""
     check_quorum: bool = True
     """False: a leader without a majority believes that it leads until it hears of its successor."""
     disturbing_percent: float = 50.0
-    """The share of replicas that lost an election while isolated and depose the leader when they reach it again."""
+    """Chance that a replica that campaigned while isolated deposes the leader on reconnecting."""
     inherited_percent: float = 50.0
-    """The share of a leader's uncommitted commands that its successor commits, if they can have reached it."""
+    """Chance that a new leader commits a pending command that could have reached it."""
     late_percent: float = 30.0
-    """The share of the other uncommitted commands that still commit `late_ms` later."""
+    """Chance that an abandoned command still commits after `late_ms`."""
     late_ms: Span = (20.0, 1500.0)
     replies_lost_percent: float = 1.0
     """The share of committed commands that end with `OutcomeUnknown`."""
     snapshot_entries: int = 200
-    """The entries between two snapshots. As many older ones are kept for replicas that lag."""
+    """Entries between snapshots, and also the number retained for lagging replicas."""
 
 
 class CoverageGoal(StrEnum):
-    """Seldom events that the tests of a cluster should include. `SharedLog.seen` counts them."""
+    """Rare events that cluster tests should cover, counted in `SharedLog.seen`."""
 
     REPLY_LOST = "a committed command is reported as unknown"
     UNKNOWN = "an outcome is unknown"
@@ -114,7 +113,7 @@ class _Snapshot:
 
 @define(eq=False)
 class _Entry:
-    """A proposed command, in the log or on its way there."""
+    """A pending or committed command."""
 
     command: bytes
     proposer: _Engine
@@ -125,37 +124,39 @@ class _Entry:
 
 @define(eq=False)
 class _Replica:
-    """A replica's place in the group, and its disk."""
+    """A group member's election state and simulated disk."""
 
     name: str
     engine: _Engine | None = None
-    """None while the replica does not run."""
+    """None while the replica is down."""
     snapshot: _Snapshot = _Snapshot()
     lost_upto: int = 0
-    """After the loss of its disk a replica counts for no majority before it has applied the log up to here."""
-    stands_at: float | None = None
+    """After disk loss, the index that the replica must apply before it counts toward a majority."""
+    campaign_at: float | None = None
     """Time at which the replica stands for election; None while it is in touch with a leader."""
-    stood_in_vain: bool = False
-    """Whether the replica stood for election without a majority since it heard of a leader."""
+    lost_election: bool = False
+    """Whether the replica has lost an election since it last heard from a leader."""
     more_ms: float = 0.0
     """See `SharedLog.slow_down`."""
 
 
 @frozen(eq=False)
 class SimulatedEngine(EngineSettings):
-    """Settings of an engine that a simulation makes: `make` takes the id and the state machine of the replica."""
+    """Settings for a simulated engine. `make` builds it from a replica ID and a state machine."""
 
     name: ClassVar[str] = "simulated"
     make: Callable[[str, Any], Engine] = field(kw_only=True)
 
+    @override
     def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> Engine:
         return self.make(replica_id, state_machine)
 
 
 class SharedLog:
-    """The log and the elections of one group of replicas. Has to be made in the running event loop.
+    """Simulates log replication and elections for one replica group. Requires a running event loop.
 
-    `seen` counts the situations that occurred.
+    Attributes:
+        seen: How often each coverage goal has occurred.
     """
 
     def __init__(
@@ -183,15 +184,15 @@ class SharedLog:
         self._dropped = 0
         self._snapshot = _Snapshot()
         self._uncommitted: dict[_Entry, None] = {}
-        """The uncommitted entries of the present leader, or of the last one."""
+        """Uncommitted entries of the most recent leader."""
 
     def build_engine(self, replica_id: str, state_machine: StateMachine) -> Engine:
-        """Build the engine for one start of a replica, over a new state machine."""
+        """Build an engine. Each replica restart needs a new engine and state machine."""
         return _Engine(self, self._replicas[replica_id], state_machine)
 
     @property
     def leader(self) -> str | None:
-        """The replica elected last, which alone can commit; None if it ended or gave up."""
+        """The only replica that can currently commit, or None if it crashed or stepped down."""
         return None if self._leader is None else self._leader.name
 
     @property
@@ -202,7 +203,7 @@ class SharedLog:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def elect(self, replica_id: str) -> bool:
-        """Let a replica stand for election now. False if it does not run or reaches no majority."""
+        """Force a replica's election. Return False if it is down or cannot reach a majority."""
         replica = self._replicas[replica_id]
         if replica.engine is None or not self._has_majority(replica):
             return False
@@ -210,45 +211,48 @@ class SharedLog:
         return True
 
     def on_crash(self, replica_id: str) -> None:
-        """Learn that the process of a replica ended, by a crash or with the power. Committed entries are safe."""
+        """Record a replica's crash or power loss. Committed entries survive."""
         engine = self._replicas[replica_id].engine
         if engine is not None:
             self.leave(engine)
 
     def break_engine(self, replica_id: str, reason: str) -> None:
-        """Let the engine of a running replica stop itself, as after a failed write. `Engine.wait_failed` returns."""
+        """Inject a fatal engine error, such as a failed write, which `Engine.wait_failed` then returns."""
         engine = self._replicas[replica_id].engine
-        assert engine is not None, f"{replica_id} does not run"
+        assert engine is not None, f"{replica_id} is not running"
         self._loop.call_soon(engine.fail, EngineFailed(reason), context=engine.context)
 
     def lose_disk(self, replica_id: str) -> None:
-        """Delete what a replica that does not run has stored. After the loss of a majority of disks nobody can lead."""
+        """Wipe a stopped replica's disk. If a majority is wiped, no leader can be elected."""
         replica = self._replicas[replica_id]
-        assert replica.engine is None, f"{replica_id} runs"
+        assert replica.engine is None, f"{replica_id} is still running"
         replica.snapshot, replica.lost_upto = _Snapshot(), self.last
 
     def slow_down(self, replica_id: str, more_ms: float) -> None:
-        """Let commits and messages of a replica take `more_ms` longer, as on a slow disk. 0 ends the delay."""
+        """Simulate a slow disk by adding `more_ms` to a replica's commits and messages. Pass 0 to undo."""
         self._replicas[replica_id].more_ms = more_ms
 
     def compact(self, replica_id: str) -> None:
         """Replace all entries that a running replica has applied by a snapshot of its state."""
         engine = self._replicas[replica_id].engine
-        assert engine is not None, f"{replica_id} does not run"
+        assert engine is not None, f"{replica_id} is not running"
         self._compact(engine, keep_entries=0)
 
-    # -- what engines ask for ------------------------------------------------------------------------------------------
+    # -- called by engines -- ------------------------------------------------------------------------------------------
 
     def join(self, engine: _Engine) -> _Snapshot:
-        """Take a started engine into the group. Returns the snapshot on the disk of its replica.
+        """Add a starting engine to the group.
+
+        Returns:
+            The snapshot on the replica's disk.
 
         Raises:
-            EngineStartError: the replica runs already.
+            EngineStartError: The replica is already running.
         """
         replica = engine.replica
         if replica.engine is not None:
             raise EngineStartError(
-                f"replica {replica.name} runs already: stop it, or call failed() if its process died"
+                f"replica {replica.name} is already running: stop it, or call on_crash() if its process died"
             )
         replica.engine = engine
         if replica.snapshot.position:
@@ -263,12 +267,12 @@ class SharedLog:
         engine.running = False
         replica = engine.replica
         if replica.engine is engine:
-            replica.engine, replica.stands_at, replica.stood_in_vain = None, None, False
+            replica.engine, replica.campaign_at, replica.lost_election = None, None, False
             if self._leader is replica:
                 self._leader = None
 
     def replicate(self, entry: _Entry) -> None:
-        """Put a proposal on its way into the log. The proposer may have been deposed without knowing it."""
+        """Start replicating a proposal. The proposer may have been deposed without knowing it."""
         leader = self._leader
         if leader is not None and entry.proposer is leader.engine:
             entry.spread = any(
@@ -283,7 +287,7 @@ class SharedLog:
             self._give_up(entry)
 
     def has_live_leader(self, engine: _Engine) -> bool:
-        """Whether the leader that an engine knows still leads and answers, so that the engine may serve reads."""
+        """Return whether the engine's known leader is current, reachable and backed by a majority."""
         leader = self._leader
         return (
             leader is not None
@@ -293,15 +297,15 @@ class SharedLog:
         )
 
     def entry_at(self, position: int) -> _Entry | None:
-        """A committed entry, or None for an empty one."""
+        """Return a committed entry, or None for a new leader's no-op entry."""
         return self._entries[position - self._dropped - 1]
 
     def snapshot_for(self, engine: _Engine) -> _Snapshot | None:
-        """The snapshot, if an engine needs it: the log has dropped entries that the engine has not applied."""
+        """Return the snapshot if entries that the engine still needs have been compacted."""
         return self._snapshot if engine.applied < self._dropped else None
 
     def has_applied(self, engine: _Engine) -> None:
-        """Take a snapshot of a replica's state if enough entries were applied, and note what its disk has."""
+        """Record an engine's progress, and take a snapshot if one is due."""
         replica = engine.replica
         if engine.applied - self._snapshot.position >= self.times.snapshot_entries:
             self._compact(engine, keep_entries=self.times.snapshot_entries)
@@ -311,27 +315,27 @@ class SharedLog:
             replica.lost_upto = 0
 
     def send(self, replica: _Replica) -> None:
-        """Send a replica the leader's news, unless a message is under way already or the replica is unreachable."""
+        """Send a replica the leader's term and commit index, unless it is unreachable or a message is in flight."""
         leader, engine = self._leader, replica.engine
-        if leader is None or engine is None or engine.message_under_way:
+        if leader is None or engine is None or engine.message_in_flight:
             return
         if replica is leader or self._reachable(leader.name, replica.name):
-            engine.message_under_way = True
+            engine.message_in_flight = True
             times = self.times
             delay_s = self._draw_s(times.lag_ms if self._roll(times.lag_percent) else times.follow_ms, replica)
             message = leader.name, self._term, self.last
             self._loop.call_later(delay_s, engine.on_message, *message, context=engine.context)
 
     def reply_time_s(self, replica: _Replica) -> float:
-        """Draw how long a majority takes to answer a replica."""
+        """Sample a quorum round-trip time for a replica."""
         return self._draw_s(self.times.commit_ms, replica)
 
     def reply_is_lost(self) -> bool:
-        """Draw whether the proposer of a committed command does not learn of the commit."""
+        """Decide at random whether to drop a commit response."""
         return self._roll(self.times.replies_lost_percent)
 
     def peers_of(self, engine: _Engine) -> tuple[str, ...]:
-        """The other replicas with which a running one exchanges messages."""
+        """Return the peers that an engine is connected to."""
         replica = engine.replica
         if replica.engine is not engine:
             return ()
@@ -339,7 +343,7 @@ class SharedLog:
             other.name for other in self._replicas.values() if other is not replica and self._are_linked(replica, other)
         )
 
-    # -- chance and links ----------------------------------------------------------------------------------------------
+    # -- randomness and links ------------------------------------------------------------------------------------------
 
     def _roll(self, percent: float) -> bool:
         return self._random.random() * 100 < percent
@@ -349,7 +353,7 @@ class SharedLog:
         return (self._random.uniform(*span) + more_ms) / 1000
 
     def _are_linked(self, one: _Replica, other: _Replica) -> bool:
-        """Whether both run, and messages between them get through in both directions."""
+        """Return whether both replicas are running and can reach each other."""
         if one.engine is None or other.engine is None:
             return False
         return one is other or (self._reachable(one.name, other.name) and self._reachable(other.name, one.name))
@@ -372,7 +376,7 @@ class SharedLog:
         self._loop.call_later(delay_s, self._commit, entry, self._term, context=leader.context)
 
     def _commit(self, entry: _Entry, term: int) -> None:
-        """The leader of `term` has waited for a majority to store an entry."""
+        """Commit an entry if the leader of `term` still leads, retrying while it lacks a majority."""
         leader = self._leader
         if leader is None or leader.engine is None or term != self._term:
             return  # the leader was deposed, and `_elect` decides what becomes of the entry
@@ -388,7 +392,7 @@ class SharedLog:
                 self.send(replica)
 
     def _give_up(self, entry: _Entry) -> None:
-        """Let an entry that no leader tries to commit turn up later, or never."""
+        """Abandon an entry, with a random chance that it still commits later."""
         if self._roll(self.times.late_percent):
             self._loop.call_later(self._draw_s(self.times.late_ms), self._commit_late, entry, context=self._context)
 
@@ -412,10 +416,10 @@ class SharedLog:
     # -- elections -----------------------------------------------------------------------------------------------------
 
     def _send_heartbeats(self) -> None:
-        """Let the leader send its news, and a replica without a leader stand for election when its time-out ends."""
+        """Send heartbeats, and start an election if a replica has timed out."""
         running = [replica for replica in self._replicas.values() if replica.engine is not None]
         if not running or (len(self._replicas) == 1 and self._leader is not None):
-            self._beating = False  # nobody listens
+            self._beating = False
             return
         self._loop.call_later(self.times.heartbeat_ms / 1000, self._send_heartbeats, context=self._context)
         if self._leader is not None and (successor := self._find_successor(self._leader)):
@@ -424,13 +428,13 @@ class SharedLog:
         now = self._loop.time()
         for replica in running:
             if self._is_in_contact(replica):
-                replica.stands_at = None
+                replica.campaign_at = None
                 self._send_updates(replica)
-            elif replica.stands_at is None:
-                replica.stands_at = now + self._draw_s(self.times.election_ms)
-        due = [(replica.stands_at, replica) for replica in running if replica.stands_at is not None]
-        stands_at, first = min(due, key=lambda each: each[0], default=(now, None))
-        if first is not None and stands_at <= now:
+            elif replica.campaign_at is None:
+                replica.campaign_at = now + self._draw_s(self.times.election_ms)
+        due = [(replica.campaign_at, replica) for replica in running if replica.campaign_at is not None]
+        campaign_at, first = min(due, key=lambda each: each[0], default=(now, None))
+        if first is not None and campaign_at <= now:
             self._campaign(first)
 
     def _find_successor(self, replica: _Replica) -> _Replica | None:
@@ -441,19 +445,19 @@ class SharedLog:
         return next((each for each in eligible if self._are_linked(replica, each) and self._has_majority(each)), None)
 
     def _is_in_contact(self, replica: _Replica) -> bool:
-        """Whether a follower hears of the leader, or the leader of a majority."""
+        """Return whether a follower hears from the leader, or the leader from a majority."""
         leader = self._leader
         if leader is None:
             return False
         return self._has_majority(leader) if replica is leader else self._reachable(leader.name, replica.name)
 
     def _send_updates(self, replica: _Replica) -> None:
-        """Send a replica the news that it lacks. Its newer term, after an election in vain, may depose the leader."""
+        """Bring a replica up to date. If it campaigned while isolated, its higher term may depose the leader."""
         leader, engine = self._leader, replica.engine
         assert leader is not None
         assert engine is not None
-        if replica.stood_in_vain and self._are_linked(replica, leader):
-            replica.stood_in_vain = False
+        if replica.lost_election and self._are_linked(replica, leader):
+            replica.lost_election = False
             if self._roll(self.times.disturbing_percent):
                 self._depose(leader)
                 return
@@ -464,15 +468,15 @@ class SharedLog:
     def _campaign(self, replica: _Replica) -> None:
         engine = replica.engine
         assert engine is not None
-        replica.stands_at = None
+        replica.campaign_at = None
         if self._has_majority(replica):
             self._elect(self._find_successor(replica) or replica)
         elif self.times.check_quorum or not engine.leadership().is_local:
-            replica.stood_in_vain = True
+            replica.lost_election = True
             self._depose(replica)
 
     def _depose(self, replica: _Replica) -> None:
-        """Tell a replica that it has no leader, and does not lead either."""
+        """Clear a replica's known leader, making it step down if it leads."""
         if replica is self._leader:
             self._leader = None
         if replica.engine is not None:
@@ -496,12 +500,12 @@ class SharedLog:
                 self.seen[CoverageGoal.DROPPED] += 1
                 self._give_up(entry)
         for replica in self._replicas.values():
-            replica.stands_at, replica.stood_in_vain = None, False
+            replica.campaign_at, replica.lost_election = None, False
             self.send(replica)
 
 
 class _Engine:
-    """An `Engine`, from one start of a replica to its end. Its callbacks run in the context in which it was started."""
+    """An `Engine` for one run of a replica. Callbacks run in the context that started it."""
 
     def __init__(self, log: SharedLog, replica: _Replica, state_machine: StateMachine) -> None:
         self.replica = replica
@@ -509,7 +513,7 @@ class _Engine:
         self.eligible = True
         self.applied = 0
         self.context = Context()
-        self.message_under_way = False
+        self.message_in_flight = False
         """Whether the leader has sent this replica a message that has not arrived yet."""
         self._log = log
         self._state_machine = state_machine
@@ -551,10 +555,10 @@ class _Engine:
         )
 
     async def start(self) -> None:
-        """Restore the snapshot on the replica's disk. The leader sends the entries after the snapshot.
+        """Restore the on-disk snapshot. The leader sends any later entries.
 
         Raises:
-            EngineStartError: this engine was started before, or another one of the replica runs.
+            EngineStartError: The engine was already started, or the replica has another running engine.
         """
         if self._started:
             raise EngineStartError("this engine was started before: build a new one")
@@ -569,7 +573,7 @@ class _Engine:
         self._end("the engine stopped")
 
     async def wait_failed(self) -> EngineFailed:
-        """Return only when `SharedLog.break_engine` broke this engine."""
+        """Wait for a failure injected by `SharedLog.break_engine`."""
         await self._has_failed.wait()
         assert self._failure is not None
         return self._failure
@@ -582,7 +586,7 @@ class _Engine:
         if not self._feed.current.is_local:
             raise NotLeader(self._feed.current.leader)
         if len(self._proposed) >= self.limits.pending_proposals:
-            raise QueueFull(f"{len(self._proposed)} proposals wait already")
+            raise QueueFull(f"{len(self._proposed)} proposals are already pending")
         loop = asyncio.get_running_loop()
         entry = _Entry(command, self, loop.create_future())
         error = OutcomeUnknown(f"not committed within {timeout_ms} ms")
@@ -618,21 +622,21 @@ class _Engine:
             raise outcome
         return outcome
 
-    # -- what the group tells a replica --------------------------------------------------------------------------------
+    # -- called by SharedLog ---------- --------------------------------------------------------------------------------
 
     def on_elected(self, term: int) -> None:
-        """Learn that this replica was elected. It may not have applied the whole log yet."""
+        """Become leader, possibly before the whole log has been applied."""
         if self.running:
             self._set_leadership(Leadership(self.replica_id, term, is_local=True))
 
     def lose_leader(self) -> None:
-        """Learn that no leader can be reached, or that this replica leads no longer."""
+        """Clear the known leader, stepping down if necessary."""
         if self.running:
             self._set_leadership(Leadership(None, self._feed.current.term, is_local=False))
 
     def on_message(self, leader: str, term: int, committed: int) -> None:
-        """Take a message that the leader of `term` sent a while ago."""
-        self.message_under_way = False
+        """Handle a possibly stale message from the leader of `term`."""
+        self.message_in_flight = False
         if not self.running:
             return
         if leader != self.replica_id and term >= self._feed.current.term:
@@ -642,7 +646,7 @@ class _Engine:
             self._log.send(self.replica)
 
     def apply_upto(self, position: int) -> None:
-        """Apply committed entries, and answer the proposals among them that were made here."""
+        """Apply committed entries and complete the local proposals among them."""
         log = self._log
         snapshot = log.snapshot_for(self)
         if snapshot is not None:
@@ -657,14 +661,14 @@ class _Engine:
             if entry.proposer is self and not entry.reply.done():
                 if log.reply_is_lost():
                     log.seen[CoverageGoal.REPLY_LOST] += 1
-                    entry.reply.set_result(OutcomeUnknown("the answer was lost"))
+                    entry.reply.set_result(OutcomeUnknown("the response was lost"))
                 else:
                     entry.reply.set_result(ApplyResult(self.applied, result))
         if self.running:
             log.has_applied(self)
 
     def take_snapshot(self) -> _Snapshot:
-        """The state as applied here."""
+        """Snapshot the locally applied state."""
         return _Snapshot(self.applied, self._state_machine.snapshot())
 
     def fail(self, failure: EngineFailed) -> None:

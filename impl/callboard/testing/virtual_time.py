@@ -1,8 +1,7 @@
 """An event loop on virtual time, and simulated processes that run on it.
 
-`run(main())` runs a program as `asyncio.run` does. Time does not pass while the program computes; when all its tasks
-wait, the loop sets its clock to the time of the next timer. Hours of waiting take milliseconds, and the same program
-takes the same course each time.
+`run(main())` replaces `asyncio.run`. Computation takes no virtual time, and when all tasks are waiting, the clock
+jumps to the next timer. Hours of waiting take milliseconds, and runs are deterministic.
 
     async def main() -> None:
         host = Process("host-1", clock_rate=1.01)
@@ -24,7 +23,7 @@ import inspect
 import logging
 import math
 import warnings
-from asyncio.events import _get_running_loop, _set_running_loop  # asyncio has them for other loops than its own
+from asyncio.events import _get_running_loop, _set_running_loop  # intended for custom event loops
 from asyncio.tasks import _register_task, _unregister_task  # documented in "Extending asyncio"
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Generator
@@ -36,16 +35,18 @@ from heapq import heapify, heappop, heappush
 from typing import Any, NoReturn, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
 
+from typing_extensions import override
+
 START_S = 1000.0
-"""The first time of `VirtualLoop.time`."""
+"""Initial value of `VirtualLoop.time`."""
 WALL_START_MS = 1_700_000_000_000
-"""The first time of `VirtualLoop.wall_ms`: 2023-11-14 22:13:20 UTC."""
+"""Initial value of `VirtualLoop.wall_ms`: 2023-11-14 22:13:20 UTC."""
 RESOLUTION_S = 1e-6
-"""Timers that are due within so much count as due at the same time: times are sums, and have rounding errors."""
+"""Timers this close together count as simultaneous, to absorb rounding errors."""
 SLICE_MS = 2.0
 """See `Processor`."""
 ROUNDS_MAX = 1_000_000
-"""How often the loop runs all callbacks that are ready without any time passing, before it gives up."""
+"""Loop iterations without the clock advancing, after which a livelock is reported."""
 _TASKS_NAMED_MAX = 30
 _CLOSE_ATTEMPTS = 100
 
@@ -56,24 +57,27 @@ _current: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class StuckError(RuntimeError):
-    """The program cannot go on: all tasks wait for ever, or tasks keep each other busy while no time passes."""
+    """The program is deadlocked, or livelocked so that virtual time cannot advance."""
 
 
 def run(main: Coroutine[Any, Any, Result], *, debug: bool | None = None) -> Result:
-    """Run a program on virtual time, as `asyncio.run` does on real time.
+    """Run a coroutine like `asyncio.run`, but on a `VirtualLoop`.
+
+    Returns:
+        The coroutine's result.
 
     Raises:
-        StuckError: the program cannot go on.
+        StuckError: The program is deadlocked or livelocked.
     """
     with asyncio.Runner(debug=debug, loop_factory=VirtualLoop) as runner:
         return runner.run(main)
 
 
 async def settle() -> None:
-    """Return once every task waits for time to pass, or for something that never comes.
+    """Wait until all other tasks are blocked, without advancing virtual time.
 
     Raises:
-        TypeError: the running loop does not keep virtual time.
+        TypeError: The running loop is not on virtual time.
     """
     loop = get_virtual_loop("settle")
     settled: asyncio.Future[None] = loop.create_future()
@@ -82,13 +86,13 @@ async def settle() -> None:
 
 
 async def advance(duration_ms: float) -> None:
-    """Let so much time pass. Then `settle`."""
+    """Advance virtual time by `duration_ms`, then `settle`."""
     await asyncio.sleep(duration_ms / 1000)
     await settle()
 
 
 async def step(most_ms: float) -> None:
-    """Let time pass until the next timer is due, but not longer than `most_ms`. Then `settle`."""
+    """Advance to the next timer, by at most `most_ms`, then `settle`."""
     loop = get_virtual_loop("step")
     passed: asyncio.Future[None] = loop.create_future()
     loop.call_at(min(loop._next_due_s(), loop.time() + most_ms / 1000), passed.set_result, None)
@@ -97,17 +101,20 @@ async def step(most_ms: float) -> None:
 
 
 def compute(duration_ms: float) -> None:
-    """Let time pass in which nothing else runs, as during a long computation. Timers that are due fire afterwards."""
+    """Simulate CPU work that blocks the loop for `duration_ms`. Due timers fire afterwards."""
     loop = get_virtual_loop("compute")
     loop._now_s += duration_ms / 1000
     loop.computed_s += duration_ms / 1000
 
 
 def get_virtual_loop(needed_by: str) -> VirtualTime:
-    """Return the running loop.
+    """Return the running virtual-time loop.
+
+    Args:
+        needed_by: The caller's name, for the error message.
 
     Raises:
-        TypeError: the loop does not keep virtual time, which `needed_by` needs.
+        TypeError: The running loop is not on virtual time.
     """
     loop = asyncio.get_running_loop()
     if not isinstance(loop, VirtualTime):
@@ -116,14 +123,15 @@ def get_virtual_loop(needed_by: str) -> VirtualTime:
 
 
 def current_process() -> Process | None:
-    """The simulated process whose code asks; None outside of all processes."""
+    """Return the calling code's simulated process, if any."""
     return _current.get()
 
 
 def call_outside(function: Callable[..., Result], *args: Any) -> Result:
-    """Call a function outside of all processes. Simulated networks and disks use it when a process calls them.
+    """Return `function(*args)`, called outside any simulated process.
 
-    Tasks, callbacks and timers that the function creates outlive the calling process, and follow no process's clock.
+    Tasks, callbacks and timers that it creates outlive the calling process and use the loop's own clock. Simulated
+    networks and disks rely on this.
     """
     return _call_in(None, function, *args)
 
@@ -137,12 +145,12 @@ def _call_in(process: Process | None, function: Callable[..., Result], *args: An
 
 
 class Process:
-    """A simulated process on the running loop with virtual time, with clocks of its own.
+    """A simulated process with its own clocks. It owns the tasks, callbacks and timers that its code creates.
 
-    All tasks, callbacks and timers that code of the process creates belong to the process.
-
-    `clock_rate`: 1.05 lets its clocks run 5 % fast. `clock_offset_ms`: how far `loop.time()` is ahead in the
-    process, as on a computer that was started earlier.
+    Args:
+        name: Process name, for diagnostics.
+        clock_rate: Relative clock speed; 1.05 runs 5% fast.
+        clock_offset_ms: Offset added to `loop.time()`, as on a machine that booted earlier.
     """
 
     def __init__(self, name: str, *, clock_rate: float = 1.0, clock_offset_ms: int = 0) -> None:
@@ -154,7 +162,7 @@ class Process:
         self.wall_offset_ms = 0
         """How far `loop.wall_ms()` is ahead in the process. May be changed at any time."""
         self.processor: Processor | None = None
-        """What runs the process; None runs everything in no time. May be changed at any time."""
+        """The simulated CPU, or None for instantaneous execution. May be changed at any time."""
         self._loop = loop
         self._clock_rate = clock_rate
         self._clock_offset_s = clock_offset_ms / 1000
@@ -172,10 +180,13 @@ class Process:
         return f"<Process {self.name} {state}>"
 
     def start(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run a coroutine in this process. If the process is killed, the task never ends.
+        """Run a coroutine in this process.
+
+        Returns:
+            Its task, which never completes if the process is killed.
 
         Raises:
-            RuntimeError: the process is dead.
+            RuntimeError: The process is dead.
         """
         if not self.alive:
             coroutine.close()
@@ -194,10 +205,10 @@ class Process:
         return self.alive and self._held is not None
 
     def kill(self) -> None:
-        """End the process as SIGKILL does: no code of it runs again, not even `finally` blocks. Idempotent.
+        """Kill the process like SIGKILL, without running `finally` blocks. Idempotent.
 
-        Code of the process that calls this method itself still runs up to its next `await`. What the process held is
-        freed when the loop is closed, or keeps virtual time no longer; Python runs `finally` blocks then.
+        A process that kills itself still runs until its next `await`. Its coroutines are finalized, and their `finally`
+        blocks run, only when the loop closes or returns to real time.
         """
         if not self.alive:
             return
@@ -208,12 +219,12 @@ class Process:
         self._exit_callbacks.clear()
 
     def freeze(self) -> None:
-        """Stop the process as SIGSTOP does, until `thaw`. Its clocks go on. Idempotent."""
+        """Pause the process like SIGSTOP until `thaw`. Its clocks keep running. Idempotent."""
         if self.alive:
             self._hold()
 
     def thaw(self) -> None:
-        """Let a frozen process go on. First it runs what became ready meanwhile, in order. Idempotent."""
+        """Resume a frozen process, starting with the callbacks queued while it was frozen. Idempotent."""
         if self._held is None or not self.alive:
             return
         for task in self._held_tasks:
@@ -225,7 +236,7 @@ class Process:
         self._held_generators.clear()
 
     def send_signal(self, number: int) -> None:
-        """Run what the process has set by `loop.add_signal_handler` for this signal; kill the process if nothing."""
+        """Run the process's handler for a signal, or kill the process if it has none."""
         handler = self._signal_handlers.get(number)
         if handler is None or handler.callback is None:
             self.kill()
@@ -233,14 +244,14 @@ class Process:
             self._loop.call_soon(handler.callback, *handler.args, context=handler.context)
 
     def at_exit(self, callback: Callable[[], object]) -> None:
-        """Have a function called once the process was killed, outside of the process, as systems close its sockets."""
+        """Register a callback to run outside the process after it dies, for example to close its sockets."""
         if self.alive:
             self._exit_callbacks.append(callback)
         else:
             call_outside(self._loop.call_soon, callback)
 
     def _hold(self) -> None:
-        """Keep the process from running, and Python from freeing its coroutines, which would run `finally` blocks."""
+        """Suspend the process, keeping its coroutines alive so that garbage collection cannot run `finally` blocks."""
         if self._held is not None:
             return
         self._held = []
@@ -252,19 +263,20 @@ class Process:
 
     def _hold_task(self, task: asyncio.Task[Any]) -> None:
         self._held_tasks.append(task)
-        _unregister_task(task)  # or asyncio.run would cancel the task at the end, and wait for it for ever
+        _unregister_task(task)  # otherwise asyncio.run would hang trying to cancel it on exit
 
     def _close_coroutines(self) -> None:
-        """Run the `finally` blocks of a process that never goes on, whose errors concern nobody.
+        """Close the coroutines of a process that will never resume, ignoring errors.
 
-        If Python ran them when it frees the coroutines, that might be in the middle of the next simulation.
+        Left to the garbage collector, their `finally` blocks could run during the next simulation.
         """
-        while self._held_tasks:  # a `finally` block may create further ones
+        while self._held_tasks:  # a `finally` block may create more tasks
             task = self._held_tasks.pop()
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             coroutine = task.get_coro()
-            for _ in range(_CLOSE_ATTEMPTS if inspect.iscoroutine(coroutine) else 0):  # one for each `await` in them
-                with suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):  # a TaskGroup makes one
+            # each `await` in cleanup needs one
+            for _ in range(_CLOSE_ATTEMPTS if inspect.iscoroutine(coroutine) else 0):
+                with suppress(Exception, asyncio.CancelledError, BaseExceptionGroup):  # groups come from TaskGroup
                     coroutine.close()
                     break
         self._held = []
@@ -273,7 +285,7 @@ class Process:
 
     @property
     def clock_rate(self) -> float:
-        """How fast the clocks of the process run. A new rate applies to timers that are set already, too."""
+        """Relative clock speed. Changing it also affects pending timers."""
         return self._clock_rate
 
     @clock_rate.setter
@@ -292,7 +304,7 @@ class Process:
         return self._time_then_s + (true_s - self._rate_since_s) * self._clock_rate
 
     def _to_true_time(self, time_s: float) -> float:
-        """When the clock reads this time. Not a rounding error earlier, or a timer would find that it is not due."""
+        """Convert process time to loop time, rounding up so that timers never fire early."""
         true_s = self._rate_since_s + (time_s - self._time_then_s) / self._clock_rate
         while self._time_at(true_s) < time_s:
             true_s += max(math.ulp(true_s), math.ulp(time_s) / self._clock_rate)
@@ -300,9 +312,9 @@ class Process:
 
 
 class Processor:
-    """A slow processor for one simulated process, or for several that share it: each callback takes `callback_ms`.
+    """A slow CPU, shared by one or more simulated processes, on which each callback costs `callback_ms`.
 
-    It runs callbacks for up to `SLICE_MS` at one moment of virtual time, and then none for as long as they take.
+    It runs `SLICE_MS` worth of callbacks instantaneously, then pauses for their total cost.
     """
 
     def __init__(self, callback_ms: float) -> None:
@@ -314,7 +326,7 @@ class Processor:
         """Callbacks that became ready while it was busy; None while it is free."""
 
     def _try_run(self, handle: _Handle) -> bool:
-        """Whether the processor runs a callback now; otherwise the callback waits for it."""
+        """Charge for a callback and return True, or queue it and return False if the CPU is busy."""
         if self._waiting is not None:
             self._waiting.append(handle)
             return False
@@ -333,7 +345,7 @@ class Processor:
 
 def _check_rate(rate: float) -> None:
     if not 0 < rate < math.inf:
-        raise ValueError(f"clock_rate is {rate}: a clock runs forward")
+        raise ValueError(f"clock_rate is {rate}: it must be positive and finite")
 
 
 def guard_context(context: Context) -> Context:
@@ -347,7 +359,7 @@ def guard_context(context: Context) -> Context:
 
 
 class _Handle:
-    """A callback that waits. Not of attrs, and without a constructor: most of the loop's time went there."""
+    """A scheduled callback. It has no constructor because construction dominated the loop's profile."""
 
     __slots__ = ("args", "callback", "context")
 
@@ -384,7 +396,7 @@ class _Timer(_Handle):
 
 
 class _Task(asyncio.Task[Result]):
-    """Sets of tasks have the same order in each run, since their hashes are no addresses."""
+    """A task hashed by sequence number, so that sets of tasks iterate deterministically."""
 
     __slots__ = ("number", "process")
 
@@ -398,31 +410,28 @@ class _Task(asyncio.Task[Result]):
 
 
 class VirtualTime(asyncio.BaseEventLoop):
-    """The part of an event loop that keeps virtual time.
+    """Base class for event loops whose clock jumps to the next timer when all tasks are waiting."""
 
-    The clock moves only when all tasks wait, and then to the time of the next timer.
-    """
-
-    # Of asyncio:
+    # Inherited from asyncio:
     _task_factory: Any
     _stopping: bool
     _closed: bool
 
     def begin_virtual_time(self) -> None:
-        """Set the clocks to their first values. Nothing waits yet."""
+        """Initialize the virtual clock and empty queues."""
         self._now_s = START_S
         self.computed_s = 0.0
         """The time that has passed in `compute`."""
         self._soon: deque[_Handle] = deque()
         """Callbacks that are ready."""
         self._timers: list[tuple[float, int, _Timer]] = []
-        """A heap: when the timer is due, a number that rises, the timer."""
+        """Heap of (due time, sequence number, timer)."""
         self._timers_max = 1000
         """The number of timers at which the loop removes cancelled ones."""
         self._last_timer = 0
         self._last_task = 0
         self._rounds = 0
-        """How often callbacks ran since the clock moved."""
+        """Loop iterations since the clock last advanced."""
         self._before_time_passes: list[asyncio.Future[None]] = []
         """The futures of callers of `settle`."""
         self._held_processes: list[Process] = []
@@ -431,16 +440,16 @@ class VirtualTime(asyncio.BaseEventLoop):
     # -- clocks ----------------------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Seconds on the clock of the process that asks, or on the loop's own outside of all processes."""
+        """Return seconds on the calling process's clock, or on the loop's clock outside any process."""
         process = _current.get()
         return self._now_s if process is None else process._time_at(self._now_s)
 
     def now_ms(self) -> int:
-        """`time` in whole milliseconds: a timer for a certain millisecond finds that this one has begun."""
+        """Return `time` in whole milliseconds, compensating for rounding so that timers never appear early."""
         return math.floor(self.time() * 1000 + 0.001)
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970 on the wall clock of the process that asks."""
+        """Return the calling process's wall clock in Unix milliseconds."""
         process = _current.get()
         if process is None:
             return WALL_START_MS + math.floor((self._now_s - START_S) * 1000 + 0.001)
@@ -449,6 +458,7 @@ class VirtualTime(asyncio.BaseEventLoop):
 
     # -- callbacks -------------------------------------------------------------------------------------------------
 
+    @override
     def call_soon(
         self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.Handle:
@@ -461,6 +471,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         self._soon.append(handle)
         return handle  # type: ignore[return-value]
 
+    @override
     def call_later(
         self, delay: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
@@ -469,7 +480,7 @@ class VirtualTime(asyncio.BaseEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """See `asyncio.AbstractEventLoop`. `when` is a time on the clock of the process that calls this method."""
+        """Schedule a callback for time `when` on the calling process's clock."""
         return self._add_timer(when, callback, args, context)
 
     def _add_timer(
@@ -495,11 +506,7 @@ class VirtualTime(asyncio.BaseEventLoop):
     # -- running ---------------------------------------------------------------------------------------------------
 
     def _run_once(self) -> None:
-        """Run the callbacks that are ready; if there are none, let time pass. Loops of asyncio have this method too.
-
-        Raises:
-            StuckError: the program cannot go on.
-        """
+        """Run ready callbacks or advance the clock. Raise StuckError on deadlock or livelock."""
         timers, ready = self._timers, self._soon
         while timers and timers[0][0] <= self._now_s:
             ready.append(heappop(timers)[2])
@@ -509,7 +516,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             return
         self._rounds += 1
         if self._rounds > ROUNDS_MAX:
-            raise StuckError(f"tasks keep each other busy, and no time passes:{self._describe_tasks()}")
+            raise StuckError(f"livelock: tasks keep running, so virtual time cannot advance:{self._describe_tasks()}")
         for _ in range(len(ready)):
             handle = ready.popleft()
             callback, args, context = handle.callback, handle.args, handle.context
@@ -523,7 +530,7 @@ class VirtualTime(asyncio.BaseEventLoop):
                 if process.processor is not None and not process.processor._try_run(handle):
                     continue
             try:
-                if not args:  # a call with a star takes twice as long
+                if not args:  # argument unpacking doubles the call overhead
                     context.run(callback)
                 elif len(args) == 1:
                     context.run(callback, args[0])
@@ -536,7 +543,7 @@ class VirtualTime(asyncio.BaseEventLoop):
                 context.run(self.call_exception_handler, what)
 
     def _advance_time(self) -> None:
-        """Set the clock to the time of the next timer, unless somebody wants to know that everything waits for it."""
+        """Wake any `settle` callers, or else advance the clock to the next timer."""
         self._rounds = 0
         next_s = self._next_due_s()
         if self._before_time_passes and next_s > self._now_s + RESOLUTION_S:
@@ -546,7 +553,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             self._before_time_passes.clear()
             return
         if next_s == math.inf:
-            raise StuckError(f"all tasks wait for ever, since no timer is set:{self._describe_tasks()}")
+            raise StuckError(f"deadlock: all tasks are blocked and no timer is set:{self._describe_tasks()}")
         self._now_s = next_s
 
     def _next_due_s(self) -> float:
@@ -559,8 +566,11 @@ class VirtualTime(asyncio.BaseEventLoop):
         return math.inf
 
     def find_next_timer(self, paused: Collection[Process], owners: Collection[object]) -> tuple[float, Process | None]:
-        """In how many seconds the next timer is due, and its process. Timers of the processes `paused`, and those that
-        call methods of `owners`, do not count. (0, None) while something outside of virtual time is awaited."""
+        """Find the next timer, ignoring those in `paused` processes and those that call methods of `owners`.
+
+        Returns:
+            The seconds until it is due, and its process; (0, None) if callbacks are ready or real I/O is pending.
+        """
         if self._soon or self._io_timeout_s() > 0:
             return 0, None
         others = [each for each in self._timers if not each[2].cancelled() and not each[2].is_of(paused, owners)]
@@ -570,8 +580,10 @@ class VirtualTime(asyncio.BaseEventLoop):
         return due_s - self._now_s, timer.context.get(_current)
 
     def skip(self, duration_s: int, paused: Collection[Process], owners: Collection[object]) -> None:
-        """Set the clock forward, and put off the timers that `find_next_timer` leaves out. Of the processes `paused`
-        only the wall clocks go forward."""
+        """Advance the clock and postpone the timers that `find_next_timer` ignores.
+
+        In `paused` processes, only the wall clock advances.
+        """
         self._now_s += duration_s
         for process in paused:
             process._rate_since_s += duration_s
@@ -587,7 +599,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         heapify(self._timers)
 
     def _io_timeout_s(self) -> float:
-        """The time that threads and sockets still get to answer before virtual time passes."""
+        """Return how long to wait for threads and real sockets before advancing virtual time."""
         return 0
 
     def _describe_tasks(self) -> str:
@@ -599,6 +611,7 @@ class VirtualTime(asyncio.BaseEventLoop):
 
     # -- tasks and async generators --------------------------------------------------------------------------------
 
+    @override
     def create_task(
         self,
         coro: Generator[Any, None, Result] | Coroutine[Any, Any, Result],
@@ -630,7 +643,7 @@ class VirtualTime(asyncio.BaseEventLoop):
         super()._asyncgen_firstiter_hook(generator)  # type: ignore[misc]
 
     def _free_held_processes(self) -> None:
-        """Free what killed and frozen processes hold, since they never go on. What their code logs concerns nobody."""
+        """Finalize killed and frozen processes, suppressing their logs and warnings."""
         disabled = logging.root.manager.disable
         logging.disable()
         try:
@@ -651,16 +664,16 @@ class VirtualTime(asyncio.BaseEventLoop):
 
 def _reject(*_: object, **__: object) -> NoReturn:
     raise NotImplementedError(
-        "virtual time has no sockets, pipes or subprocesses, because real ones take real time: connect simulated "
-        "processes by callboard.testing.network, or run this program on a loop of asyncio"
+        "virtual time has no sockets, pipes or subprocesses: connect simulated processes with "
+        "callboard.testing.network, or use a standard asyncio loop"
     )
 
 
 class VirtualLoop(VirtualTime):
-    """An event loop for programs that do nothing but compute and wait.
+    """A virtual-time event loop without real I/O.
 
-    Programs on asyncio run on it unchanged, apart from sockets, pipes and subprocesses. `run_in_executor` runs its
-    function at once, in the thread of the loop. The loop does not wait for other threads.
+    Sockets, pipes and subprocesses are unsupported. `run_in_executor` runs its function synchronously, and the loop
+    does not wait for other threads.
     """
 
     def __init__(self) -> None:
@@ -670,7 +683,7 @@ class VirtualLoop(VirtualTime):
     call_soon_threadsafe = VirtualTime.call_soon
 
     def close(self) -> None:
-        """Free what killed and frozen processes held, and close the loop."""
+        """Finalize killed and frozen processes, and close the loop."""
         if not self.is_closed() and not self.is_running():
             running_loop = _get_running_loop()
             _set_running_loop(self)
@@ -679,13 +692,13 @@ class VirtualLoop(VirtualTime):
             finally:
                 _set_running_loop(running_loop)
             for task in asyncio.all_tasks(self):
-                task._log_destroy_pending = False  # type: ignore[attr-defined]  # the program was stuck, and said so
+                task._log_destroy_pending = False  # type: ignore[attr-defined]  # StuckError already reported it
         super().close()
         self._soon.clear()
         self._timers.clear()
 
     async def shutdown_asyncgens(self) -> None:
-        """Close generators in the order in which they began, without those of killed and frozen processes."""
+        """Close async generators in start order, skipping those of killed and frozen processes."""
         open_ones = [one for one, process in self._generators.items() if process is None or process._held is None]
         self._generators.clear()
         results = await asyncio.gather(*(generator.aclose() for generator in open_ones), return_exceptions=True)
@@ -702,13 +715,13 @@ class VirtualLoop(VirtualTime):
         func: Callable[[*Args], Result],
         *args: *Args,
     ) -> asyncio.Future[Result]:
-        """Run a function at once, in this thread. Callbacks of its future run a little later, as those of any other."""
+        """Run a function synchronously in this thread and return a future for its result."""
         outcome: ThreadFuture[Result] = ThreadFuture()
         running_loop = _get_running_loop()
         _set_running_loop(None)  # as in another thread
         try:
             outcome.set_result(func(*args))
-        except BaseException as error:  # noqa: BLE001 - whoever awaits the future gets it
+        except BaseException as error:  # noqa: BLE001 - propagated through the future
             outcome.set_exception(error)
         finally:
             _set_running_loop(running_loop)
@@ -718,12 +731,13 @@ class VirtualLoop(VirtualTime):
         """Has no effect: see `run_in_executor`."""
 
     def add_signal_handler(self, sig: int, callback: Callable[[*Args], object], *args: *Args) -> None:
-        """Have a function called by `Process.send_signal`. Has no effect outside of all processes."""
+        """Register a handler for `Process.send_signal`. Does nothing outside a simulated process."""
         process = _current.get()
         if process is not None:
             handler = process._signal_handlers[sig] = _Handle()
             handler.callback, handler.args, handler.context = callback, args, copy_context()
 
+    @override
     def remove_signal_handler(self, sig: int) -> bool:
         process = _current.get()
         return process is not None and process._signal_handlers.pop(sig, None) is not None
@@ -739,7 +753,7 @@ class VirtualLoop(VirtualTime):
 
 
 def _describe(task: asyncio.Task[Any]) -> str:
-    """Say which task of which process waits, and in which function, with its callers."""
+    """Format a task's name, process and await stack."""
     process, places = getattr(task, "process", None), []
     awaited: Any = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None:

@@ -1,7 +1,7 @@
-"""Handlers of the admin service that change something. Only the leader carries them out, through the log.
+"""Mutating admin handlers, which run on the leader and commit through the log.
 
-The log keeps each request's id with the answer, so that any leader gives a repeated request the first answer. It has no
-answers to requests that changed nothing: the leader keeps these in memory, for its epoch.
+Results are replicated with their request IDs, so a retry gets the original response from any leader. Responses to no-op
+requests are only cached in the leader's memory, for the current epoch.
 """
 
 from __future__ import annotations
@@ -57,31 +57,31 @@ log = get_logger(__name__)
 
 
 RESULTS_KEPT = 1024
-"""The most answers that a leader keeps in memory."""
+"""Size of the in-memory response cache."""
 
 ONLY_THE_LEADER = "only the leader can"
-"""Replicas that do not lead begin a refusal with these words: commands then ask the next address."""
+"""Prefix of a follower's rejection. The CLI matches it and tries the next address."""
 
-LEADER_NOT_KNOWN = "it is not known"
-"""Replicas that know no leader end such a refusal with these words."""
+LEADER_NOT_KNOWN = "the leader is unknown"
+"""Suffix of that rejection when no leader is known."""
 
 NOTHING_CHANGED = "nothing was changed"
-"""The leader begins a refusal with these words if it changed nothing and may do so later."""
+"""Prefix of an error for a request that had no effect and can be retried."""
 
 
 def make_not_leader_error(leader: str | None, what: str) -> StatusError:
-    """Return the refusal of a replica that does not lead to do `what`."""
-    text = f"{ONLY_THE_LEADER} {what}; {f'it is {leader}' if leader else LEADER_NOT_KNOWN}"
+    """Build the error that a follower returns for the leader-only action `what`."""
+    text = f"{ONLY_THE_LEADER} {what}; {f'the leader is {leader}' if leader else LEADER_NOT_KNOWN}"
     return StatusError(Code.FAILED_PRECONDITION, text)
 
 
 def identify_operator(peer: Identity | None) -> str:
-    """Name the operator with this certificate for the log."""
+    """Return the operator's name for the audit log."""
     return peer.name if isinstance(peer, OperatorIdentity) else "(no certificate)"
 
 
 def log_change(operator: str, request: Message, reply: str = "") -> None:
-    """Log which operator changed what. Tickets and contents of files stay out of the log."""
+    """Write an audit log entry, omitting binary fields such as tickets and file contents."""
     given = {field.name: value for field, value in request.ListFields() if not isinstance(value, bytes)}
     fields = MessageToString(type(request)(**given), as_one_line=True)
     name = type(request).__name__
@@ -89,11 +89,11 @@ def log_change(operator: str, request: Message, reply: str = "") -> None:
 
 
 async def run_logged(operator: str, change: Callable[[Any], Awaitable[Message]], request: Message) -> Message:
-    """Carry out an operator's request by `change`, and log it unless it is refused. Raises what `change` does."""
+    """Run an operator's change, and audit it unless it was definitely rejected."""
     try:
         reply = await change(request)
     except asyncio.CancelledError:
-        log_change(operator, request, "the caller has given up, and the change may still happen")
+        log_change(operator, request, "cancelled by the caller; the change may still be applied")
         raise
     except StatusError as error:
         if error.code is Code.UNAVAILABLE and not error.text.startswith(NOTHING_CHANGED):
@@ -113,12 +113,12 @@ STATUS_OF = {
 }
 
 
-CommandOf: TypeAlias = "Callable[[LeaderEpoch], Command | admin_pb2.ChangeReply]"
-"""Makes the command for the log, or the answer if there is nothing to change."""
+CommandFactory: TypeAlias = "Callable[[LeaderEpoch], Command | admin_pb2.ChangeReply]"
+"""Builds the command to propose, or the response if the request is a no-op."""
 
 
 class AdminChanges:
-    """Handlers of the changing calls of callboard.admin.v1.Admin."""
+    """Implements the mutating methods of callboard.admin.v1.Admin. Handlers raise StatusError on failure."""
 
     def __init__(
         self, group: GroupView, epochs: EpochManager, engine: Engine, settings: ServerSettings, clock: Clock
@@ -129,23 +129,23 @@ class AdminChanges:
         self._settings = settings
         self._clock = clock
         self._replies: OrderedDict[tuple[int, str], tuple[OperatorRequest, admin_pb2.ChangeReply]] = OrderedDict()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.ChangeReply:
-        """Create a namespace with its policy and times, for good."""
+        """Create a namespace. Its policy and timing cannot be changed later."""
 
         def command(_: LeaderEpoch) -> Command:
             try:
                 policy = Policy(request.policy)
             except ValueError:
                 choices = ", ".join(policy.value for policy in Policy)
-                raise ValueError(f"policy {request.policy!r} is none of {choices}") from None
-            # The name stands in SPIFFE ids and on command lines. Core looks at its length.
+                raise ValueError(f"policy {request.policy!r} is not one of {choices}") from None
+            # The name appears in SPIFFE IDs and command lines. The core checks its length.
             if not re.fullmatch(r"[^\s/\x00-\x1f\x7f]*", request.name):
                 raise ValueError(f"namespace name {request.name!r} has spaces, slashes or control characters")
             if policy is Policy.BARRIER:
                 if request.slot_bits or any(value for _, value in request.settings.ListFields()):
-                    raise ValueError(f"namespace {request.name}: policy barrier has no slots and no times")
+                    raise ValueError(f"namespace {request.name}: policy barrier has no slot or timing settings")
                 return CreateNamespace(request.name)
             existing = self._group.state.native.get(request.name)
             if existing is not None:
@@ -160,13 +160,13 @@ class AdminChanges:
         return await self._change(request, command)
 
     async def delete_namespace(self, request: admin_pb2.DeleteNamespaceRequest) -> admin_pb2.ChangeReply:
-        """Delete a namespace in which nobody is."""
+        """Delete an empty namespace."""
 
         def command(_: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
             state = self._group.state
             known = request.name in state.namespaces or request.name in state.native
             if not known and request.name in state.deleted:
-                return admin_pb2.ChangeReply(text=f"namespace {request.name} was deleted before")
+                return admin_pb2.ChangeReply(text=f"namespace {request.name} was already deleted")
             return DeleteNamespace(request.name)
 
         return await self._change(request, command)
@@ -176,13 +176,18 @@ class AdminChanges:
         return await self._change(request, lambda _: TakeStore(request.namespace))
 
     async def record_backup(self, request: admin_pb2.RecordBackupRequest) -> admin_pb2.ChangeReply:
-        """Note when the backup was made that an operator has stored. A time in the future would silence the alert."""
+        """Record a backup's time, capped at now so that a future timestamp cannot silence the backup alert."""
         made_ms = min(request.made_ms, self._clock.wall_ms())
         return await self._change(request, lambda _: RecordBackup(made_ms))
 
     async def mark_host(self, request: admin_pb2.MarkHostRequest) -> admin_pb2.ChangeReply:
-        """Cordon, drain or weigh a host, whether or not it is a member now; or all members with certain labels, in one
-        change of the tables, so that nothing moves from one of them to another."""
+        """Cordon, drain or reweight a named host (even a non-member), or all members with given labels.
+
+        All hosts are marked in one table update, so that slots do not move between them.
+
+        Returns:
+            The outcome of the change.
+        """
 
         def command(leader_epoch: LeaderEpoch) -> Command:
             namespace = self._get_namespace(request.namespace)
@@ -193,13 +198,13 @@ class AdminChanges:
         return await self._change(request, command)
 
     async def remove_host(self, request: admin_pb2.RemoveHostRequest) -> admin_pb2.ChangeReply:
-        """Remove the present incarnation of a host, or acknowledge that a host has vanished."""
+        """Remove a host's current incarnation, or acknowledge that it was lost."""
 
         def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
             namespace, now_s = self._get_namespace(request.namespace), leader_epoch.clock.wall_ms() // 1000
             member = namespace.members.get(request.host) or find_recent_loss(namespace, request.host, now_s)
             if member is None:
-                return admin_pb2.ChangeReply(text=f"host {request.host} is no member")
+                return admin_pb2.ChangeReply(text=f"host {request.host} is not a member")
             removals = (Removal(request.host, member.incarnation),)
             return CommitHostBatch(
                 leader_epoch.number, request.namespace, removals=removals, reason="operator", at_s=now_s
@@ -208,19 +213,27 @@ class AdminChanges:
         return await self._change(request, command)
 
     async def end_group(self, successor: str, addresses: tuple[str, ...]) -> None:
-        """End this group of replicas for good, so that `successor` can go on with its state. Raises StatusError."""
+        """Permanently retire this replica group so that another can take over its state.
+
+        Args:
+            successor: The new group's name.
+            addresses: The new group's addresses, to which hosts are redirected.
+
+        Raises:
+            StatusError: This replica is not the leader, an address is invalid, or the proposal failed.
+        """
         leader_epoch = self._epochs.current
         if leader_epoch is None:
             raise make_not_leader_error(self._group.leader_id(), "end its group")
         try:
-            for address in addresses:  # hosts that cannot read one of them would follow to none
+            for address in addresses:  # one invalid address would make hosts ignore the redirect
                 parse_host_port(address)
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"successor_addresses: {error}") from None
         try:
             result, _ = await leader_epoch.proposer.propose_at(EndGroup(successor, addresses))
         except ProposalError as error:
-            raise StatusError(Code.UNAVAILABLE, f"{error}; this can be repeated") from None
+            raise StatusError(Code.UNAVAILABLE, f"{error}; it is safe to retry") from None
         if not result.succeeded:
             raise StatusError(STATUS_OF.get(result.code, Code.UNAVAILABLE), result.detail)
 
@@ -230,7 +243,7 @@ class AdminChanges:
             raise LookupError(explain_no_host_namespace(self._group.state, name))
         return namespace
 
-    async def _change(self, request: Any, command_of: CommandOf) -> admin_pb2.ChangeReply:
+    async def _change(self, request: Any, make_command: CommandFactory) -> admin_pb2.ChangeReply:
         leader_epoch = self._epochs.current
         if leader_epoch is None:
             raise make_not_leader_error(self._group.leader_id(), "change this")
@@ -240,12 +253,12 @@ class AdminChanges:
         if len(request.request_id) > REQUEST_ID_LENGTH_MAX:
             text = f"request_id has {len(request.request_id)} characters; the limit is {REQUEST_ID_LENGTH_MAX}"
             raise StatusError(Code.INVALID_ARGUMENT, text)
-        # One change at a time: each reads marks, and looks for an earlier answer, before it writes its own.
-        async with self._turn:
-            return await self._change_locked(request, leader_epoch, command_of)
+        # Serialize changes, since each reads the marks and the response cache before updating them.
+        async with self._lock:
+            return await self._change_locked(request, leader_epoch, make_command)
 
     async def _change_locked(
-        self, request: Any, leader_epoch: LeaderEpoch, command_of: CommandOf
+        self, request: Any, leader_epoch: LeaderEpoch, make_command: CommandFactory
     ) -> admin_pb2.ChangeReply:
         asked = _identify_request(request)
         if asked is not None:
@@ -254,7 +267,7 @@ class AdminChanges:
                 if known[0] != asked:
                     raise StatusError(Code.INVALID_ARGUMENT, describe_reused_request_id(asked.request_id))
                 return known[1]
-        reply = await self._execute(leader_epoch, command_of, asked)
+        reply = await self._execute(leader_epoch, make_command, asked)
         if asked is not None and self._find_logged_reply(asked.request_id) is None:
             self._replies[leader_epoch.number, asked.request_id] = (asked, reply)
             while len(self._replies) > RESULTS_KEPT:
@@ -264,7 +277,7 @@ class AdminChanges:
     def _find_reply(
         self, leader_epoch: LeaderEpoch, request_id: str
     ) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
-        """The first request under this id, and its answer."""
+        """Return the original request with this ID and its response, if known."""
         return self._find_logged_reply(request_id) or self._replies.get((leader_epoch.number, request_id))
 
     def _find_logged_reply(self, request_id: str) -> tuple[OperatorRequest, admin_pb2.ChangeReply] | None:
@@ -274,10 +287,10 @@ class AdminChanges:
         )
 
     async def _execute(
-        self, leader_epoch: LeaderEpoch, command_of: CommandOf, asked: OperatorRequest | None
+        self, leader_epoch: LeaderEpoch, make_command: CommandFactory, asked: OperatorRequest | None
     ) -> admin_pb2.ChangeReply:
         try:
-            command = await self._build_command(leader_epoch, command_of)
+            command = await self._build_command(leader_epoch, make_command)
             if isinstance(command, admin_pb2.ChangeReply):
                 return command
             result, index = await leader_epoch.proposer.propose_at(command, asked)
@@ -288,32 +301,37 @@ class AdminChanges:
         except (NotApplied, ReadFailed) as error:
             raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {error}") from None
         except ProposalError as error:
-            raise StatusError(
-                Code.UNAVAILABLE, f"whether it was changed is not known: {error}; it can be asked for again"
-            ) from None
+            raise StatusError(Code.UNAVAILABLE, f"the outcome is unknown: {error}; it is safe to retry") from None
         if not result.succeeded:
             raise StatusError(STATUS_OF.get(result.code, Code.UNKNOWN), result.detail)
         known = self._find_logged_reply(asked.request_id) if asked is not None else None
         return known[1] if known is not None else _build_reply(result, index)
 
-    async def _build_command(self, leader_epoch: LeaderEpoch, command_of: CommandOf) -> Command | admin_pb2.ChangeReply:
-        """Return the command for the log, or the answer if there is nothing to change. A quorum confirms the latter,
-        since this replica may be deposed without knowing it.
+    async def _build_command(
+        self, leader_epoch: LeaderEpoch, make_command: CommandFactory
+    ) -> Command | admin_pb2.ChangeReply:
+        """Build the command for a request.
+
+        No-op and not-found outcomes are rechecked after a read barrier, since this replica may be a stale leader.
+
+        Returns:
+            The command to propose, or the response to a no-op.
 
         Raises:
-            LookupError, ValueError: as `command_of` does.
-            ReadFailed: without a quorum nobody can say that nothing has to be done.
+            LookupError: The request's target does not exist.
+            ValueError: The request is invalid.
+            ReadFailed: No quorum confirmed the outcome.
         """
         with suppress(LookupError):
-            command = command_of(leader_epoch)
+            command = make_command(leader_epoch)
             if not isinstance(command, admin_pb2.ChangeReply):
                 return command
         await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
-        return command_of(leader_epoch)
+        return make_command(leader_epoch)
 
 
 def _identify_request(request: Any) -> OperatorRequest | None:
-    """Return the request's id and digest, by which a repetition is recognized; None without an id."""
+    """Return the request's ID and digest for deduplication, or None if it has no ID."""
     if not request.request_id:
         return None
     content = type(request).__name__.encode() + b"\0" + request.SerializeToString(deterministic=True)
@@ -330,7 +348,7 @@ def _build_reply(result: CommandResult, index: int) -> admin_pb2.ChangeReply:
 
 
 def _reject_other_settings(existing: HostNamespace, request: admin_pb2.CreateNamespaceRequest) -> None:
-    """Raises ValueError if the namespace exists with other settings than the request names. They never change."""
+    """Raise ValueError if the request conflicts with the existing namespace's immutable settings."""
     pairs = {
         field.name: (getattr(existing.settings, field.name), value) for field, value in request.settings.ListFields()
     }
@@ -341,9 +359,9 @@ def _reject_other_settings(existing: HostNamespace, request: admin_pb2.CreateNam
 
 
 def _select_by_labels(namespace: HostNamespace, request: admin_pb2.MarkHostRequest) -> tuple[str, ...]:
-    """Members with all labels that the request names. Raises ValueError, LookupError."""
+    """Return the names of members that have all requested labels, or raise LookupError if none do."""
     if request.host:
-        raise ValueError(f"host {request.host} and labels are both given; one of them is needed")
+        raise ValueError(f"host {request.host} and labels are both given; specify only one")
     wanted = set(request.labels.items())
     names = tuple(name for name, member in namespace.members.items() if wanted <= set(member.host.labels))
     if not names:

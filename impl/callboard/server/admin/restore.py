@@ -1,7 +1,7 @@
-"""Restores a backup into an empty cluster, through the log, and so in the same way on every engine.
+"""Restores a backup into an empty cluster by proposing ordinary commands, which works on every engine.
 
-The steps are ordinary commands, so an interrupted restore of the same file can simply be repeated. From its first step
-to its last nobody may join or change anything, whoever leads.
+An interrupted restore can be retried with the same file. Joins and changes are blocked until it completes, even across
+leader changes.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from callboard.system import Clock
 from callboard.util.futures import TimeLimit
 
 PART_BYTES = 32 * 1024
-"""The size of the parts in which a state goes into the log."""
-TO_AN_EMPTY_CLUSTER = (
+"""Chunk size for transferring state through the log."""
+RESET_ADVICE = (
     "To replace what this cluster holds: stop all replicas, move their data directories away, start all with "
     "--await-restore (on etcd also with a new --etcd-prefix), and restore again"
 )
@@ -57,18 +57,26 @@ class Restorer:
     async def restore(
         self, content: bytes, at_least_generation: int, successor: str = "", *, take_store: bool = False
     ) -> RestoreReply:
-        """Restore `content`, as `Backup` wrote it, into this empty cluster. Leader only.
+        """Restore a backup into this empty cluster. Leader only.
 
-        The new generation lies above the backup's and this cluster's, is at least `at_least_generation`, and at least
-        that of the clock, so restoring the same file twice gives two generations. A backup's generation more than ten
-        years ahead, from a wrong clock, does not count. The group for which a former one ended goes on in the
-        generation of the backup. `successor`: the name of that group, if no other may take the backup.
-        `take_store`: whether each namespace may take its state store from the cluster that owns it.
+        The new generation exceeds both the backup's and this cluster's, and is at least the clock's, so two restores of
+        one file get different generations. A backup generation more than ten years ahead is ignored as a clock error.
+        The successor of a retired group keeps the backup's generation.
+
+        Args:
+            content: The output of the `Backup` RPC.
+            at_least_generation: Lower bound for the new generation.
+            successor: The successor group's name, if only that group may accept the backup.
+            take_store: Whether namespaces may take over their state stores from another cluster.
+
+        Returns:
+            The new generation and a summary of the restored state.
 
         Raises:
-            RestoreRejectedError: damaged file, a cluster that is not empty, or no leadership.
-            ProposalError: interrupted, or the group has not reached the feature level of the backup yet;
-                repeat the restore of the same file.
+            RestoreRejectedError: The backup is corrupt, the generation is too large, or the cluster is not empty or not
+                the successor.
+            ProposalError: The restore was interrupted, or the group is below the backup's feature level. Retry with the
+                same file.
         """
         try:
             backup = decode_state(content)
@@ -77,7 +85,7 @@ class Restorer:
         level = self._group.state.feature_level
         if backup.feature_level > level:  # a follower that does not know the level would stop
             levels = f"the backup has feature level {backup.feature_level}, this group {level}"
-            raise ProposalError(f"{levels}: callboard doctor says for which replicas its leader waits")
+            raise ProposalError(f"{levels}: callboard doctor lists the replicas that block the upgrade")
         source = digest(backup)
         found = RestoreReply(
             generation=self._group.state.generation,
@@ -88,27 +96,27 @@ class Restorer:
         if backup.successor is not None and backup.successor.group == self._group.state.awaiting:
             return await self._take_over_state(source, content, found)
         if successor and self._group.state.restored_from != source:
-            found_here = "awaits a state under another name" if self._group.state.awaiting else "is in use"
-            text = f"this is not the group for which the former one ended: it {found_here}"
-            raise RestoreRejectedError(f"{text}. If that group is lost, use callboard restore")
+            found_here = "is waiting under a different successor name" if self._group.state.awaiting else "is in use"
+            text = f"this group is not the retired group's successor: it {found_here}"
+            raise RestoreRejectedError(f"{text}. If the successor is lost, use callboard restore")
         if found.restored_before:
-            return found  # complete, and hosts have come and gone since
+            return found  # already restored
         wall_ms = self._clock.wall_ms()
         latest = latest_generation(wall_ms)
         after_backup = _compute_generation_after(backup, wall_ms)
         generation = max(self._group.state.generation + 1, after_backup, at_least_generation, generation_at(wall_ms))
         if generation > latest:
             origin = "--at-least-generation" if generation == at_least_generation else "the clock of this replica"
-            text = f"generation {generation}, from {origin}, is above the largest, {latest}"
+            text = f"generation {generation}, from {origin}, exceeds the maximum of {latest}"
             raise RestoreRejectedError(text)
         if self._group.state.restored_from == source:
-            generation = self._group.state.generation  # an interrupted restore goes on in its generation
+            generation = self._group.state.generation  # resume an interrupted restore
         begin = BeginRestore(source, generation, backup.epoch, backup.next_incarnation)
         try:
             result = await self._propose(begin)
         except RestoreRejectedError as error:
-            raise RestoreRejectedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
-        await self._wait_for_leader_epoch()  # the restored epoch has ended the old epoch
+            raise RestoreRejectedError(f"{error}. {RESET_ADVICE}") from None
+        await self._wait_for_leader_epoch()  # BeginRestore ended the previous epoch
         for name, namespace in backup.namespaces.items():
             await self._propose(CreateNamespace(name))
             hosts = [member.host for member in namespace.members.values()]
@@ -121,7 +129,7 @@ class Restorer:
         for name, host_namespace in backup.native.items():
             await self._restore_host_namespace(name, host_namespace, take_store=take_store)
         await self._propose(RecordBackup(backup.last_backup_ms))
-        # Admit nobody while another restore could still take the same generation from the clock.
+        # Keep hosts out until no other restore could derive the same generation from the clock.
         await asyncio.sleep(generation_remaining_ms(wall_ms) / 1000)
         await self._propose(CompleteRestore(source))
         await self._wait_for_leader_epoch()
@@ -129,7 +137,7 @@ class Restorer:
         return found
 
     async def _take_over_state(self, source: str, content: bytes, found: RestoreReply) -> RestoreReply:
-        """Adopt the state of a group that ended for this one: members keep their incarnations, slots and leases."""
+        """Adopt a retired predecessor's state. Members keep their incarnations, slots and leases."""
         parts = [content[start : start + PART_BYTES] for start in range(0, len(content), PART_BYTES)]
         for number, part in enumerate(parts):
             await self._propose(TakeState(source, number, len(parts), part))
@@ -138,8 +146,13 @@ class Restorer:
         return found
 
     async def _restore_host_namespace(self, name: str, host_namespace: HostNamespace, *, take_store: bool) -> None:
-        """Restore policy, times, the store's id and operators' marks. Hosts rejoin as new incarnations.
-        A namespace of a new generation grants nothing before all leases of the earlier one have expired."""
+        """Restore a namespace's policy, timing, store ID and host marks.
+
+        Hosts rejoin as new incarnations. No slots are granted until the previous generation's leases have expired.
+
+        Raises:
+            RestoreRejectedError: The namespace already exists with different settings.
+        """
         create = CreateHostNamespace(
             name,
             host_namespace.policy,
@@ -151,7 +164,7 @@ class Restorer:
         await self._propose(create)
         made = self._group.state.native[name]
         if (made.slot_bits, made.settings) != (host_namespace.slot_bits, host_namespace.settings):
-            raise RestoreRejectedError(f"namespace {name} was created by a host meanwhile. {TO_AN_EMPTY_CLUSTER}")
+            raise RestoreRejectedError(f"namespace {name} was created by a host during the restore. {RESET_ADVICE}")
         marks = list(host_namespace.marks.values())
         while marks:
             leader_epoch = await self._wait_for_leader_epoch()

@@ -1,4 +1,4 @@
-"""The gRPC service for operators: status, members, lookups. Any replica answers; reads can be made linearizable."""
+"""The admin gRPC service. Any replica serves reads, which can be linearizable on request."""
 
 from __future__ import annotations
 
@@ -38,16 +38,16 @@ SERVICE = "callboard.admin.v1.Admin"
 NO_QUORUM = "no linearizable read"
 CHUNK_BYTES = 256 * 1024
 LIST_BYTES = 4 * 1024 * 1024
-"""A list of members that is longer comes in several replies."""
+"""Page size for member lists."""
 NEXT = "\0"
-"""Between the namespace and the host after which the next reply begins."""
+"""Separates the namespace from the host name in a page token."""
 HANDOFF_MAX = 10_000
-"""Entries of waiting slots, and silent hosts, in one reply."""
+"""Maximum entries per list in a handoff response."""
 RESTORE_BYTES_MAX = 256 * 1024 * 1024
 
 
 class AdminService:
-    """Handlers of callboard.admin.v1.Admin."""
+    """Implements callboard.admin.v1.Admin. Handlers raise StatusError on failure."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class AdminService:
         self._digested: tuple[ReplicatedState, str] | None = None
 
     def services(self) -> tuple[Service, Service]:
-        """Return the methods that read, and those that change something, which only operators may call."""
+        """Return the read-only service and the operator-only mutating service."""
 
         def wrap_read(request_class: type[Request], method: Callable[[Request], Awaitable[Message]]) -> UnaryMethod:
             return make_unary_handler(request_class, lambda request, _call: method(request))
@@ -105,6 +105,7 @@ class AdminService:
         )
 
     async def status(self, request: admin_pb2.StatusRequest) -> admin_pb2.StatusReply:
+        """Report this replica's leadership, engine and namespace status."""
         await self._confirm(request.linearizable)
         engine, state = self._engine.status(), self._group.state
         leadership, service = engine.leadership, state.leader_service
@@ -152,13 +153,13 @@ class AdminService:
         )
 
     def _compute_digest(self, state: ReplicatedState) -> str:
-        """Computed once for each state, since it costs the encoding of the whole state."""
+        """Return the state's digest, cached because it requires encoding the whole state."""
         if self._digested is None or self._digested[0] is not state:
             self._digested = (state, digest(state))
         return self._digested[1]
 
     async def list_members(self, request: admin_pb2.ListMembersRequest) -> admin_pb2.ListMembersReply:
-        """Members by namespace and name."""
+        """Return one page of members, ordered by namespace and name."""
         await self._confirm(request.linearizable)
         self._require_restored()
         state, runners, leader_runners = self._group.state, self._epochs.runners(), self._epochs.leader_runners()
@@ -191,7 +192,7 @@ class AdminService:
         return reply
 
     async def lookup(self, request: admin_pb2.LookupRequest) -> admin_pb2.LookupReply:
-        """Find the owner of an actor: in the table of its namespace, or by the ring that sidecars compute."""
+        """Find an actor's owner in the slot table or, for Dapr sidecars, on the hash ring."""
         if not request.actor_type or not request.actor_id:
             raise StatusError(Code.INVALID_ARGUMENT, "actor_type and actor_id must be given")
         await self._confirm(request.linearizable)
@@ -237,15 +238,14 @@ class AdminService:
         )
 
     async def handoff(self, request: admin_pb2.HandoffRequest) -> admin_pb2.HandoffReply:
-        """Report waiting slots with the hosts that they wait for, and silent members. Only a leader with a quorum knows
-        this: without a quorum hosts cannot renew their leases, and stop serving."""
+        """Report pending handoffs and unresponsive members. Requires a leader with a quorum."""
         await self._confirm(True)
         self._require_restored()
         state, runners = self._group.state, self._epochs.leader_runners()
         if request.namespace and request.namespace not in state.native:
             raise StatusError(Code.NOT_FOUND, views.explain_no_host_namespace(state, request.namespace))
         if not self._epochs.leads():
-            raise make_not_leader_error(self._group.leader_id(), "say for whom slots wait")
+            raise make_not_leader_error(self._group.leader_id(), "report pending handoffs")
         reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
         for name, runner in sorted(runners.items()):
             namespace = state.native.get(name)
@@ -272,9 +272,7 @@ class AdminService:
             raise StatusError(Code.NOT_FOUND, views.explain_no_host_namespace(self._group.state, request.namespace))
         found = runner.cancel_turn(request.actor_type, request.actor_id)
         if found is None:
-            text = (
-                "no host finishes a turn of this actor after its move; `callboard handoff` names those that there are"
-            )
+            text = "this actor has no turn running on a previous host; `callboard handoff` lists such turns"
             raise StatusError(Code.NOT_FOUND, text)
         host, turn = found
         return admin_pb2.CancelTurnReply(host=host, turn=turn)
@@ -300,7 +298,7 @@ class AdminService:
         )
 
     async def backup(self, call: ServerCall) -> Status:
-        """Send the replicated state in chunks. If the request names a successor, end this group of replicas first."""
+        """Stream the replicated state, first retiring this group if the request names a successor."""
         request = await read_request(admin_pb2.BackupRequest, call)
         await self._confirm(True)
         if request.successor:
@@ -314,9 +312,9 @@ class AdminService:
         return OK
 
     async def restore(self, call: ServerCall) -> Status:
-        """Fill an empty cluster; see `callboard.server.admin.restore`."""
+        """Restore a streamed backup; see `callboard.server.admin.restore`."""
         content, at_least_generation, successor, take_store = bytearray(), 0, "", False
-        # Read all chunks before refusing any: a gRPC client that still writes would not get the reason.
+        # Read all chunks before rejecting, because a gRPC client that is still writing would miss the reason.
         payload = await read_first_message(call)
         while payload is not None:
             chunk = decode_message(admin_pb2.RestoreChunk, payload)
@@ -337,7 +335,7 @@ class AdminService:
         except RestoreRejectedError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from None
         except ProposalError as error:
-            raise StatusError(Code.UNAVAILABLE, f"{error}; the restore of the same file can be repeated") from None
+            raise StatusError(Code.UNAVAILABLE, f"{error}; retry the restore with the same file") from None
         log_change(
             identify_operator(call.peer),
             admin_pb2.RestoreChunk(successor=successor, take_store=take_store),
@@ -347,7 +345,7 @@ class AdminService:
         return OK
 
     def _require_restored(self) -> None:
-        """Refuse questions until a restore is complete: the state is empty or partial before. Raises StatusError."""
+        """Raise StatusError while a restore is pending, since the state is empty or partial."""
         awaited = self._group.restore_awaited()
         if awaited is not None:
             raise StatusError(Code.UNAVAILABLE, awaited)

@@ -1,1 +1,1 @@
-"""The web console: a page that shows the cluster and lets operators change it, on the port of the health checks."""
+"""The web console for inspecting and operating the cluster, served on the health port."""

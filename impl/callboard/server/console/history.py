@@ -1,4 +1,4 @@
-"""Notes what changed in the replicated state, for people who look at the console."""
+"""Derives the console's event history from changes to the replicated state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CHANGES_KEPT = 200
 
 @frozen
 class Change:
-    """One line of the history. `at_ms`: when this replica applied it, in milliseconds since 1970."""
+    """A history entry. `at_ms` is when this replica applied the change, in Unix milliseconds."""
 
     at_ms: int
     namespace: str
@@ -26,17 +26,16 @@ class Change:
 
 
 class History:
-    """The newest changes, since this replica began to follow the present state of its group."""
+    """Recent cluster events, as observed by this replica."""
 
     def __init__(self, wall_ms: Callable[[], int], leader_id: Callable[[], str | None]) -> None:
-        """`leader_id`: of the present leader. Earlier epochs, which a replica reads in its log at its start, are left
-        out."""
+        """Create an empty history. `leader_id` is used to skip earlier leaders' entries during log replay."""
         self._wall_ms = wall_ms
         self._leader_id = leader_id
         self._changes: deque[Change] = deque(maxlen=CHANGES_KEPT)
 
     def list_newest_first(self) -> list[dict[str, object]]:
-        """The changes as JSON has them."""
+        """Return the entries as JSON-compatible dicts."""
         return [asdict(change) for change in reversed(self._changes)]
 
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
@@ -97,7 +96,7 @@ def _format_names(hosts: set[str]) -> str:
 
 
 def _find_reason(namespace: object, incarnations: dict[str, int]) -> str:
-    """Return why hosts of a native namespace departed, if all had the same cause. `incarnations`: by host name."""
+    """Return the departure reason shared by the given host incarnations, or "" if there is none."""
     if not isinstance(namespace, HostNamespace):
         return ""
     causes = {

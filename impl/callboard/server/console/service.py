@@ -1,4 +1,4 @@
-"""Answers the console's questions. Each replica can be asked: what needs the leader, it asks the leader."""
+"""The console's backend. Followers forward requests to the leader."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from callboard.transport.tls import CertificateReloader
 SERVICE = "callboard.console.v1.Console"
 
 VIEW_MS = 1000
-"""How long the leader answers with the same view, however many people look at it."""
+"""How long a rendered view is cached and shared between viewers."""
 VIEWS_KEPT = 16
 REPLY_BYTES_MAX = 16 * 1024 * 1024
 
 
 class ConsoleService:
-    """Answers browsers that reach this replica, and other replicas whose browsers need the leader."""
+    """Handles console requests from browsers and those forwarded by other replicas."""
 
     def __init__(
         self,
@@ -58,15 +58,15 @@ class ConsoleService:
             "MarkHost": (admin_pb2.MarkHostRequest, admin.changes.mark_host, True),
             "RemoveHost": (admin_pb2.RemoveHostRequest, admin.changes.remove_host, True),
         }
-        """Methods of the admin service that the console uses: request, handler, whether they are for operators."""
+        """Exposed admin methods: (request class, handler, operator only)."""
         self._history = history
         self._certificates = certificates
         self._views: dict[tuple[str, str, bool], tuple[int, bytes]] = {}
-        """Encoded views, with the time from which on they are too old."""
+        """Cached views: (expiry time, JSON)."""
         self._leader: tuple[str, str, Channel] | None = None
 
     def service(self) -> Service:
-        """The method for other replicas, for `Transport.bind`."""
+        """Return the gRPC service for forwarded requests."""
         return Service(
             SERVICE,
             {"Ask": make_unary_handler(console_pb2.Question, self._handle_forwarded)},
@@ -74,13 +74,25 @@ class ConsoleService:
         )
 
     async def close(self) -> None:
+        """Close the channel to the leader."""
         former, self._leader = self._leader, None
         if former is not None:
             await former[2].close()
 
     async def ask(self, method: str, request: bytes, *, operator: str) -> bytes:
-        """Answer a browser. `request` and answer are JSON; `operator`: who may change the cluster by this browser;
-        empty if nobody. Raises StatusError if it is refused, or not known."""
+        """Handle a browser request. If the leader is unreachable, "state" falls back to the local view.
+
+        Args:
+            method: "state" or an admin method name.
+            request: The JSON request body.
+            operator: The operator's name, or "" for read-only access.
+
+        Returns:
+            The JSON response body.
+
+        Raises:
+            StatusError: The request was rejected or could not be completed.
+        """
         if self._epochs.leads():
             return await self._reply(method, request, operator)
         try:
@@ -89,13 +101,13 @@ class ConsoleService:
             if method != "state" or error.code not in {*NO_REPLY, Code.UNIMPLEMENTED}:
                 raise
             return await self._render_state(
-                _parse_fields(request), operator, f"the leader does not answer ({error.text})"
+                _parse_fields(request), operator, f"the leader is not responding ({error.text})"
             )
 
     async def _forward_to_leader(self, method: str, request: bytes, operator: str) -> bytes:
         leader, cluster_id = self._group.leader_id(), self._group.state.cluster_id
         if leader is None or leader == self._group.replica_id or not cluster_id:
-            raise StatusError(Code.UNAVAILABLE, "no replica leads now")
+            raise StatusError(Code.UNAVAILABLE, "there is currently no leader")
         try:
             address = self._group.leader_address(leader)
         except UnknownLeaderAddressError as error:
@@ -120,8 +132,8 @@ class ConsoleService:
         if mismatch := self._group.find_cluster_mismatch(question.cluster_id):
             raise StatusError(Code.UNAVAILABLE, mismatch)
         if not self._epochs.leads():
-            raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
-        # A replica without an id may not speak for an operator: a Sentry that checks no tokens certifies anybody.
+            raise StatusError(Code.UNAVAILABLE, f"{self._group.replica_id} is not the leader")
+        # Only a replica with an ID may vouch for an operator: Sentry without token checks certifies any caller.
         operator = "" if call.peer == ANY_REPLICA else question.operator
         return console_pb2.Reply(content=await self._reply(question.method, question.request, operator))
 
@@ -146,10 +158,10 @@ class ConsoleService:
         return msgspec.json.encode(fields)
 
     def _require_member(self, request: admin_pb2.MarkHostRequest) -> None:
-        """A mark for a host that is no member is valid, but here it can only come from an old page."""
+        """Reject marks for unknown hosts. The admin API allows them, but here they indicate a stale page."""
         namespace = self._group.state.native.get(request.namespace)
         if isinstance(namespace, HostNamespace) and request.host not in namespace.members | namespace.marks:
-            text = f"no host {request.host} is a member of namespace {request.namespace} any more"
+            text = f"host {request.host} is no longer a member of namespace {request.namespace}"
             raise StatusError(Code.NOT_FOUND, text)
 
     async def _render_state(self, fields: Json, operator: str, doubt: str = "") -> bytes:
@@ -162,7 +174,7 @@ class ConsoleService:
             try:
                 await self._engine.read_barrier(timeout_ms=1000)
             except ReadFailed as error:
-                doubt = f"no quorum confirms this ({error})"
+                doubt = f"not confirmed by a quorum ({error})"
         shown = self._view.render(*key[:2])
         view = msgspec.json.encode(
             {**shown, "doubt": doubt, "operator": bool(operator), "history": self._history.list_newest_first()}
@@ -175,8 +187,8 @@ class ConsoleService:
 
 
 def _parse_fields(request: bytes) -> Json:
-    """Raises StatusError."""
+    """Parse a JSON object, raising StatusError for any other input."""
     try:
         return msgspec.json.decode(request or b"{}", type=dict[str, object])
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise Status(Code.INVALID_ARGUMENT, f"the request is no JSON object: {error}").error() from None
+        raise Status(Code.INVALID_ARGUMENT, f"the request is not a JSON object: {error}").error() from None

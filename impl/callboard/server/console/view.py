@@ -37,10 +37,7 @@ class ClusterView:
         self._rejected = rejected
 
     def render(self, namespace: str, actor_type: str) -> Json:
-        """The cluster, with one namespace and the slots of one actor type in full.
-
-        If they do not exist (any more), the first ones stand in their place.
-        """
+        """Render the cluster with details for one namespace and actor type, using defaults for unknown names."""
         state, status = self._group.state, self._engine.status()
         names = sorted(state.native.keys() | state.namespaces.keys())
         chosen = namespace if namespace in names else "default" if "default" in names else next(iter(names), "")
@@ -139,7 +136,7 @@ def _render_load(runner: LeaderRunner | None, incarnation: int) -> Json:
 
 
 def _render_table(namespace: HostNamespace, actor_type: str, without_fence: Iterable[PendingHandoff]) -> Json:
-    """Owners in the order of slots, as [incarnation, slots that follow each other]; 0 stands for nobody."""
+    """Render slot owners as run-length encoded [incarnation, count] pairs, where 0 means unowned."""
     table: SlotTable = namespace.tables[actor_type]
     grants = namespace.grants.get(actor_type)
     waiting = [] if grants is None else [slot for slot in grants.pending if table.owners[slot] != NOBODY]
@@ -154,7 +151,7 @@ def _render_table(namespace: HostNamespace, actor_type: str, without_fence: Iter
 
 
 def _render_waiting(items: Iterable[admin_pb2.WaitingSlots]) -> list[Json]:
-    """One line for all slots that wait for the same hosts; those with most slots first."""
+    """Group pending slots by the hosts blocking them, largest group first."""
     lines: dict[tuple[tuple[str, str], ...], list[admin_pb2.WaitingSlots]] = {}
     for item in items:
         lines.setdefault(tuple((giver.host, giver.cause) for giver in item.givers), []).append(item)

@@ -1,4 +1,4 @@
-"""The console's page and its questions over HTTP, and what keeps other sites from asking in an operator's name."""
+"""HTTP routes for the console, with protection against cross-site requests."""
 
 from __future__ import annotations
 
@@ -35,14 +35,17 @@ HTTP_STATUS = {
     Code.FAILED_PRECONDITION: 409,
     Code.RESOURCE_EXHAUSTED: 429,
 }
-"""Other statuses are 503: the question may be asked again."""
+"""All other gRPC codes map to 503 (retryable)."""
 
 
 class ConsoleWeb:
-    """Routes of the console.
+    """Serves the console's static files and JSON API.
 
-    `own_names`: under which browsers reach this replica; see `check_name`. `only_here`: browsers on other computers are
-    refused, because the port has no TLS although the cluster has.
+    Args:
+        service: The console backend.
+        own_names: Accepted Host header names; see `check_name`.
+        tls: Whether the port uses TLS.
+        only_here: Whether to accept only loopback clients, because the cluster uses TLS but this port does not.
     """
 
     def __init__(self, service: ConsoleService, *, own_names: frozenset[str], tls: bool, only_here: bool) -> None:
@@ -52,6 +55,7 @@ class ConsoleWeb:
         self._only_here = only_here
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
+        """Register the page and API routes."""
         for path in FILES:
             router.add_get(path, self._serve_file)
         router.add_post("/console/{method}", self._serve_api)
@@ -66,7 +70,7 @@ class ConsoleWeb:
         if request.content_type != "application/json" or split_url(request.headers.get("Origin", "")).netloc != (
             request.host
         ):
-            raise web.HTTPForbidden(text="only the console's own page may ask this\n")
+            raise web.HTTPForbidden(text="only same-origin JSON requests are allowed\n")
         try:
             reply = await self._service.ask(
                 request.match_info["method"], await request.read(), operator=self._identify_operator(request)
@@ -77,14 +81,14 @@ class ConsoleWeb:
         return web.Response(body=reply, content_type="application/json", headers=HEADERS)
 
     def _identify_operator(self, request: web.Request) -> str:
-        """Who may change the cluster by this browser; empty if nobody. Without any TLS everybody may."""
+        """Return the operator's name, or "" for read-only access. In a cluster without TLS, everyone is an operator."""
         peer = identify_http_client(request.transport) if self._tls else None
         may_change = isinstance(peer, OperatorIdentity) if self._tls else not self._only_here
         return identify_operator(peer) if may_change else ""
 
     def _check_host(self, request: web.Request) -> None:
-        """Raises HTTPForbidden."""
+        """Raise HTTPForbidden if the client address or Host header is not allowed."""
         if self._only_here and not is_loopback(request.remote or ""):
-            raise web.HTTPForbidden(text="without TLS on this port the console answers on its own computer only\n")
+            raise web.HTTPForbidden(text="this port has no TLS, so the console is only available from localhost\n")
         if not self._tls:
             check_name(request, self._own_names)

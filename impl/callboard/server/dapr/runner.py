@@ -1,4 +1,4 @@
-"""Runs the barrier protocol of one namespace: gives it time and events, and carries out its effects."""
+"""Drives a namespace's barrier protocol by feeding it events and executing its effects."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from callboard.util.tick_timer import TickTimer, now_ms
 
 log = get_logger(__name__)
 
-SIDECAR_TAKES_BYTES = 4 * 1024 * 1024
-"""The largest message that sidecars take: the default limit of gRPC."""
+SIDECAR_MESSAGE_BYTES_MAX = 4 * 1024 * 1024
+"""The sidecars' message size limit, which is gRPC's default."""
 NAMED_MAX = 20
 """One warning names at most this many sidecars."""
 
 
 class SidecarRunner:
-    """One namespace of sidecars in one epoch."""
+    """Serves one sidecar namespace for one leader epoch."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class SidecarRunner:
         self._proposal: asyncio.Task[None] | None = None
         self._proposed = 0
         self._committed = 0
-        """The ids of the newest batches that were proposed, and committed. They count up from 1."""
+        """ID of the latest committed batch. IDs start at 1."""
         self._closed = False
         self._protocol = BarrierNamespace(
             evolve(
@@ -99,7 +99,7 @@ class SidecarRunner:
     # -- from the streams --------------------------------------------------------------------------------
 
     def open(self, stream: SidecarStream, report: SidecarReport) -> None:
-        """Add a stream. `report`: its first message."""
+        """Add a stream whose first message was `report`."""
         self._streams[stream.stream_id] = stream
         self._absent.discard(report.name)
         stream.opened_after_batch = self._proposed
@@ -116,11 +116,11 @@ class SidecarRunner:
             self._dispatch(OrderWritten(stream.stream_id, order.operation, order.version))
 
     def confirmed_since_opening(self, stream: SidecarStream) -> bool:
-        """Whether a batch committed that was proposed after the stream was opened: this replica still led then."""
+        """Return whether leadership was confirmed by a batch proposed and committed since the stream opened."""
         return self._committed > stream.opened_after_batch
 
     def disconnected(self, stream: SidecarStream) -> None:
-        """Called when a stream has ended, from either side."""
+        """Handle a stream being closed by either side."""
         if self._streams.pop(stream.stream_id, None) is not None:
             self._gathered_log.info("sidecars disconnected", namespace=self.name, host=stream.report.name)
             self._dispatch(StreamClosed(stream.stream_id))
@@ -133,7 +133,7 @@ class SidecarRunner:
             self._dispatch(TablesChanged(namespace.version, namespace.members))
 
     def close(self, code: str, text: str) -> None:
-        """End every stream with this status and do nothing more."""
+        """Stop the runner and close every stream with the given status."""
         self._closed = True
         self._timer.cancel()
         if self._proposal is not None:
@@ -146,26 +146,28 @@ class SidecarRunner:
     # -- views -------------------------------------------------------------------------------------------
 
     def reports(self) -> dict[str, placement_pb2.Host]:
-        """The newest full report of each connected host, by name."""
+        """Return each connected sidecar's latest full report, by name."""
         return {stream.report.name: stream.report for stream in self._streams.values()}
 
     def connected_names(self) -> frozenset[str]:
+        """Return the names of connected sidecars."""
         return frozenset(stream.report.name for stream in self._streams.values())
 
     def stream_count(self) -> int:
+        """Return the number of open streams."""
         return len(self._streams)
 
     def phase(self) -> str:
-        """The running round's phase, or "idle"."""
+        """Return the current round's phase, or "idle"."""
         phase = self._protocol.status().phase
         return phase.value if phase is not None else "idle"
 
     def waiting_for(self) -> list[str]:
-        """Hosts whose acknowledgement the running round waits for."""
+        """Return the sidecars that have not acknowledged the current phase."""
         return list(self._protocol.status().waiting_for)
 
     def table_bytes(self) -> int:
-        """Size of the newest serialised tables."""
+        """Return the serialized size of the latest tables."""
         return self._orders.newest_bytes
 
     # -- driving the protocol -----------------------------------------------------------------------------
@@ -184,8 +186,8 @@ class SidecarRunner:
                 stream = self._streams.get(stream_id)
                 if stream is not None:
                     order = self._orders.order(phase, version, self._protocol.members_at)
-                    if len(order.payload) > SIDECAR_TAKES_BYTES:
-                        reason = f"the tables take {len(order.payload)} bytes; sidecars take {SIDECAR_TAKES_BYTES}"
+                    if len(order.payload) > SIDECAR_MESSAGE_BYTES_MAX:
+                        reason = f"the tables take {len(order.payload)} bytes; sidecars accept at most {SIDECAR_MESSAGE_BYTES_MAX}"
                         self._proposer.failing.record_failure(
                             f"sending tables in namespace {self.name}", reason, passing=False
                         )
@@ -195,7 +197,7 @@ class SidecarRunner:
                 if stream is not None:
                     name = stream.report.name
                     self._gathered_log.info(
-                        "sidecars' streams closed", namespace=self.name, host=name, status=status, text=text
+                        "sidecar streams closed", namespace=self.name, host=name, status=status, text=text
                     )
                     stream.end(Status(status, text))
             case ProposeBatch():
@@ -214,10 +216,10 @@ class SidecarRunner:
             self._proposal = None
             self._on_deposed(f"a batch of namespace {self.name} has an unknown outcome: {error}")
             return
-        except ProposalError:  # which the proposer reports
+        except ProposalError:  # already logged by the proposer
             event = BatchFailed(batch.batch_id, retry=True)
         except Exception as error:
-            # A namespace whose proposal never ends would stand still for ever: start again from the replicated state.
+            # An unresolved proposal would stall the namespace forever, so restart from the replicated state.
             log.exception("proposing a batch failed", namespace=self.name)
             self._proposal = None
             self._on_deposed(f"proposing a batch of namespace {self.name} failed: {error!r}")

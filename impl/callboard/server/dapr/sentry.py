@@ -31,20 +31,26 @@ log = structlog.get_logger(__name__)
 REPLY_MS = 5000
 RETRY_S = 10.0
 RENEWED_AFTER = 0.5
-"""The part of a certificate's validity after which it is renewed."""
+"""Fraction of a certificate's lifetime after which it is renewed."""
 KUBERNETES_TOKEN = Path("/var/run/secrets/dapr.io/sentrytoken/token")
 
 
 class SentryError(NotYetError):
-    """Sentry gave no certificate. The message is one line that names its address and the cause."""
+    """Sentry did not issue a certificate. The message gives its address and the cause."""
 
 
 @frozen
 class SentrySettings:
-    """`trust_domain` and `namespace` name Dapr's control plane. `anchors`: PEM file of its authorities.
+    """How to reach and authenticate to Dapr Sentry.
 
-    `token`: file with the token that identifies this replica to Sentry, if Sentry requires one. `kubernetes`: whether
-    it is the token of a Kubernetes service account.
+    Attributes:
+        host: Sentry's host.
+        port: Sentry's port.
+        anchors: PEM file with the trusted CA certificates.
+        trust_domain: The control plane's trust domain.
+        namespace: The control plane's namespace.
+        token: File with this replica's authentication token, if Sentry requires one.
+        kubernetes: Whether the token is a Kubernetes service account token.
     """
 
     host: str
@@ -61,12 +67,12 @@ class SentrySettings:
         return join_host_port(self.host, self.port)
 
     def identity(self, service: str) -> SidecarIdentity:
-        """Return the identity in the certificate of a service of Dapr's control plane."""
+        """Return the certificate identity of a Dapr control plane service."""
         return SidecarIdentity(self.trust_domain, self.namespace, service)
 
 
 def find_token_file(kubernetes: bool) -> Path | None:
-    """Find the file with the token for Sentry, where Dapr's own processes look for it."""
+    """Locate the Sentry token file the same way that Dapr does."""
     if "DAPR_SENTRY_TOKEN_FILE" in os.environ:
         return Path(os.environ["DAPR_SENTRY_TOKEN_FILE"])
     return KUBERNETES_TOKEN if kubernetes else None
@@ -83,18 +89,25 @@ class SentryIdentity:
 
     @property
     def files(self) -> TlsFiles:
-        """Certificate and key are in one file, so that both are replaced at once."""
+        """The TLS files. The certificate and key share one file so that they are replaced atomically."""
         identity = self._directory.path / "identity.pem"
         return TlsFiles(self.settings.anchors, identity, identity)
 
     async def open(self) -> TlsFiles:
-        """Get the first certificate. Raises SentryError."""
+        """Obtain the first certificate and start renewing it in the background.
+
+        Returns:
+            The TLS files.
+
+        Raises:
+            SentryError: Sentry did not issue a certificate.
+        """
         renew_at = await self._renew()
         self._renewing = asyncio.ensure_future(self._keep_valid(renew_at))
         return self.files
 
     async def close(self) -> None:
-        """End renewing, and remove the files."""
+        """Stop renewing and delete the files."""
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.wait([self._renewing])
@@ -102,7 +115,7 @@ class SentryIdentity:
 
     async def _keep_valid(self, renew_at: float) -> None:
         while True:
-            await asyncio.sleep(RETRY_S)  # never for longer: this clock stands still while the computer is suspended
+            await asyncio.sleep(RETRY_S)  # poll, since the monotonic clock pauses while the machine is suspended
             if time.time() < renew_at:
                 continue
             try:
@@ -111,8 +124,7 @@ class SentryIdentity:
                 log.warning("the certificate could not be renewed", reason=str(error), again_in_s=RETRY_S)
 
     async def _renew(self) -> float:
-        """Replace the certificate. Returns when the new one has to be replaced, as `time.time` counts. Raises
-        SentryError."""
+        """Renew the certificate and return the next renewal time in Unix seconds, or raise SentryError."""
         key, request = _build_certificate_request()
         try:
             reply = SignCertificateResponse.FromString(await self._request_certificate(request))
@@ -121,13 +133,13 @@ class SentryIdentity:
                 raise ValueError("its certificate has expired already")
             await asyncio.to_thread(self._replace, reply.workload_certificate + key)
         except (StatusError, OSError, ValueError, DecodeError) as error:
-            reason = str(error) or "it does not answer"
-            raise SentryError(f"Sentry at {self.settings.address} gives no certificate: {reason}") from None
+            reason = str(error) or "no response"
+            raise SentryError(f"Sentry at {self.settings.address} did not issue a certificate: {reason}") from None
         log.info("Sentry has certified this replica", identity=str(self.settings.identity(PLACEMENT)))
         return time.time() + valid_s * RENEWED_AFTER
 
     def _replace(self, content: bytes) -> None:
-        """Raises OSError, and TlsFileError if this is no certificate with its key."""
+        """Install a certificate and key atomically, raising TlsFileError if they are invalid."""
         new = self._directory.path / "new.pem"
         new.touch(0o600)
         new.write_bytes(content)
@@ -135,7 +147,7 @@ class SentryIdentity:
         new.replace(self.files.certificate)
 
     async def _request_certificate(self, request: bytes) -> bytes:
-        """Send Sentry a request for a certificate, and return the answer."""
+        """Send a certificate signing request to Sentry and return the response."""
         settings = self.settings
         validators = SignCertificateRequest.TokenValidator
         validator, token = validators.UNKNOWN, ""
@@ -163,7 +175,7 @@ class SentryIdentity:
             await tunnels.close()
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Raises OSError, and TlsFileError if the anchors cannot be used."""
+        """Open a TLS connection to Sentry and verify its identity."""
         context = CertificateReloader(ClientTlsFiles(self.settings.anchors)).current().client
         context.set_alpn_protocols(["h2"])
         async with TimeLimit(REPLY_MS / 1000):
@@ -177,7 +189,7 @@ class SentryIdentity:
 
 
 def _build_certificate_request() -> tuple[bytes, bytes]:
-    """A new key, and a request to certify it; both PEM."""
+    """Generate a private key and a certificate signing request, both PEM-encoded."""
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
     pem = serialization.Encoding.PEM

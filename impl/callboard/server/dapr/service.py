@@ -1,4 +1,4 @@
-"""The gRPC service that Dapr sidecars talk to: dapr.proto.placement.v1.Placement, with its statuses and texts."""
+"""Implements dapr.proto.placement.v1.Placement for sidecars, matching Dapr's status codes and messages."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ log = get_logger(__name__)
 
 SERVICE = "dapr.proto.placement.v1.Placement"
 SMALL_ORDER_BYTES = 4096
-"""Orders up to this size leave at once and take no part of the send window."""
+"""Orders up to this size bypass the send window."""
 
 
 class SidecarService:
-    """Handler of ReportDaprStatus. Leaders serve; every other replica refuses before it reads anything."""
+    """Handles ReportDaprStatus. Followers reject streams without reading from them."""
 
     def __init__(
         self,
@@ -62,6 +62,7 @@ class SidecarService:
         self._rejections = RejectionThrottle()
 
     def service(self) -> Service:
+        """Return the gRPC service definition."""
         return Service(SERVICE, streams={"ReportDaprStatus": self.report_dapr_status}, callers=(SidecarIdentity,))
 
     async def report_dapr_status(self, call: ServerCall) -> Status:
@@ -73,14 +74,14 @@ class SidecarService:
             certified = (call.peer.namespace, call.peer.app_id) if isinstance(call.peer, SidecarIdentity) else None
             first = await self._read_first_message(certified, call)
             message = _convert_message(first)
-            runner = await self._get_runner(leader_epoch, first)  # nothing may wait from here to open()
+            runner = await self._get_runner(leader_epoch, first)  # do not await between here and open()
             stream = SidecarStream(next(self._stream_ids), first)
             log.info(
                 f"Received status report connection from new namespace={first.namespace} "  # noqa: G004
                 f"id={first.id} host={first.name}"
             )
             report = report_of(message)
-            if not report.name:  # it hosts no actors, so nobody looks for it
+            if not report.name:  # it hosts no actors, so any unique name will do
                 report = evolve(report, name=f"stream {stream.stream_id} of {report.app_id}")
             runner.open(stream, report)
             status = await self._serve(stream, runner, leader_epoch, certified, call)
@@ -129,11 +130,11 @@ class SidecarService:
         return first
 
     def _record_rejection(self, host: placement_pb2.Host, status: str, text: str) -> Status:
-        """Record and log the refusal of a sidecar, which retries for ever. Returns the status that ends its stream."""
+        """Record a rejection and return its status. Logging is throttled because sidecars retry forever."""
         name = f"{host.namespace}/{host.id}"[:NAME_LENGTH_MAX]
         self._rejected.record(f"sidecar {name!r}", text, Claim(SidecarIdentity.role))
         if self._rejections.is_due(name, text, asyncio.get_running_loop().time()):
-            log.warning("refused a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
+            log.warning("rejected a sidecar", sidecar=name, host=host.name[:NAME_LENGTH_MAX], reason=text)
         return Status(status, text)
 
     async def _get_runner(self, leader_epoch: LeaderEpoch, host: placement_pb2.Host) -> SidecarRunner:
@@ -202,14 +203,12 @@ class SidecarService:
                 await self._write_large(order.payload, stream, call)
                 runner.written(stream, order)
             else:
-                runner.written(stream, order)  # first, because the sidecar may answer before gRPC reports the write
+                runner.written(stream, order)  # record first: the sidecar may reply before the write returns
                 await call.write(order.payload)
             order = await stream.next_order()
 
     async def _confirm_quorum(self, leader_epoch: LeaderEpoch) -> None:
-        """Ask a quorum whether this replica still leads: a deposed leader could push an old table.
-
-        Streams that ask together share one question."""
+        """Confirm leadership with a quorum, so that a deposed leader cannot push a stale table."""
         try:
             await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
         except ReadFailed as error:
@@ -227,9 +226,9 @@ class SidecarService:
 
 
 class StallWatch:
-    """Ends a stream that does not read its table for `stall_s` while others wait for the window.
+    """Closes a stream whose write stalls for `stall_s` while other streams need the send window.
 
-    A timer and not a task around the write: there is one for every table of every stream.
+    It uses a timer because a task for every table write would be too expensive.
     """
 
     def __init__(self, stream: SidecarStream, window: Permits, size_bytes: int, stall_s: float) -> None:
@@ -259,7 +258,7 @@ def _parse(payload: bytes) -> placement_pb2.Host | None:
 
 
 def _make_malformed_status(payload: bytes) -> Status:
-    return Status(Code.INVALID_ARGUMENT, f"malformed host report: {len(payload)} bytes are no Host message")
+    return Status(Code.INVALID_ARGUMENT, f"malformed host report: {len(payload)} bytes are not a valid Host message")
 
 
 def _convert_message(host: placement_pb2.Host) -> SidecarMessage:

@@ -1,4 +1,4 @@
-"""Queues the orders for one sidecar, and keeps the status with which its stream ends."""
+"""A sidecar stream's outgoing queue and final status."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from callboard.server.dapr.tables import OutgoingOrder
 from callboard.transport import Code, Status
 
 WAITING_ORDERS_MAX = 16
-"""Orders that wait for a slow stream. A round sends three, and so does a push."""
+"""Maximum queued orders per stream. Each round or push sends three."""
 
 
 class SidecarStream:
-    """Shared by the gRPC handler, which reads and writes, and the namespace's runner, which decides."""
+    """Stream state shared between the gRPC handler and the namespace runner."""
 
     def __init__(self, stream_id: int, report: placement_pb2.Host) -> None:
         self.stream_id = stream_id
@@ -30,20 +30,22 @@ class SidecarStream:
     def send(self, order: OutgoingOrder) -> None:
         """Queue an order; a stream whose queue is full is ended instead of buffered."""
         if len(self._orders) >= WAITING_ORDERS_MAX:
-            self.end(Status(Code.RESOURCE_EXHAUSTED, f"more than {WAITING_ORDERS_MAX} orders wait for this stream"))
+            self.end(
+                Status(Code.RESOURCE_EXHAUSTED, f"more than {WAITING_ORDERS_MAX} orders are queued for this stream")
+            )
             return
         self._orders.append(order)
         if self._awaited is not None and not self._awaited.done():
             self._awaited.set_result(None)
 
     async def next_order(self) -> OutgoingOrder:
-        """The next order to write. For one caller at a time."""
+        """Wait for the next order to write. Supports only one consumer."""
         while not self._orders:
             self._awaited = asyncio.get_running_loop().create_future()
             await self._awaited
         return self._orders.popleft()
 
     def end(self, status: Status) -> None:
-        """End the stream with a status; the first call decides."""
+        """Close the stream with a status. The first call wins."""
         if not self.status.done():
             self.status.set_result(status)

@@ -1,4 +1,4 @@
-"""Serialises orders to sidecars, the tables only once per version for all streams."""
+"""Serializes sidecar orders, encoding each table version once for all streams."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ from callboard.server.dapr.generated import placement_pb2
 
 
 def encode_update_order(version: int, members: Mapping[str, SidecarMember], replication_factor: int) -> bytes:
-    """The "update" order that carries the tables of `members` at `version` (wire form).
+    """Encode an "update" order with the tables for `members`.
 
-    Table entries hold what sidecars read and nothing else (name, application id, port if reported): a full Host
-    would repeat each host's list of types under each of its types.
+    Entries include only the fields that sidecars read: name, app ID and port. A full Host message would repeat the
+    host's type list under each of its types.
+
+    Returns:
+        The serialized PlacementOrder.
     """
     tables = placement_pb2.PlacementTables(version=str(version), replication_factor=replication_factor)
     for member in members.values():
@@ -28,13 +31,13 @@ def encode_update_order(version: int, members: Mapping[str, SidecarMember], repl
 
 
 def encode_bare_order(operation: str, version: int) -> bytes:
-    """A "lock" or "unlock" order."""
+    """Encode a "lock" or "unlock" order."""
     return placement_pb2.PlacementOrder(operation=operation, version=version).SerializeToString()
 
 
 @frozen
 class OutgoingOrder:
-    """One order as bytes, with what `OrderWritten` reports once it is written."""
+    """A serialized order, with the phase and version needed for `OrderWritten`."""
 
     operation: Phase
     version: int
@@ -42,7 +45,7 @@ class OutgoingOrder:
 
 
 class OrderCache:
-    """The orders of one namespace. All streams get the same ones."""
+    """Caches a namespace's serialized orders for all its streams."""
 
     def __init__(self, replication_factor: int) -> None:
         self._replication_factor = replication_factor
@@ -51,7 +54,7 @@ class OrderCache:
     def order(
         self, phase: Phase, version: int, members_at: Callable[[int], Mapping[str, SidecarMember]]
     ) -> OutgoingOrder:
-        """An order, serialised at most once while its version is among the newest."""
+        """Return an order, serializing it on a cache miss."""
         orders = self._orders.get(version)
         if orders is None:
             payloads = {
@@ -61,7 +64,7 @@ class OrderCache:
             }
             orders = {each: OutgoingOrder(each, version, payload) for each, payload in payloads.items()}
             self._orders[version] = orders
-            # The version of the running round, and the one before.
+            # Keep the current and previous versions.
             for old in sorted(self._orders)[:-2]:
                 del self._orders[old]
         return orders[phase]

@@ -1,4 +1,4 @@
-"""Shows namespaces of sidecars to operators: in the admin service, the console, and Dapr's /placement/state."""
+"""Renders sidecar namespaces for the admin API, the console and Dapr's /placement/state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WAITING_SHOWN_MAX = 100
 def build_namespace_status(
     name: str, namespace: SidecarNamespace, runner: SidecarRunner | None
 ) -> admin_pb2.NamespaceStatus:
-    """Describe a namespace. `runner`: None on replicas that do not lead, which know no streams."""
+    """Build a namespace's status. Stream details are omitted on followers, where `runner` is None."""
     status = admin_pb2.NamespaceStatus(
         name=name,
         policy=namespace.policy.value,
@@ -37,7 +37,7 @@ def build_namespace_status(
 def list_members(
     name: str, namespace: SidecarNamespace, runner: SidecarRunner | None, after: str
 ) -> Iterator[admin_pb2.Member]:
-    """The members whose names come after `after`, by name."""
+    """Yield members in name order, starting after the name `after`."""
     connected = None if runner is None else runner.connected_names()
     for host, member in sorted(namespace.members.items()):
         if host > after:
@@ -66,7 +66,7 @@ def _build_ring(hosts: tuple[str, ...], replication_factor: int) -> Ring:
 
 
 def render_console(namespace: SidecarNamespace, runner: SidecarRunner | None) -> dict[str, object]:
-    """Describe a namespace to the console's page."""
+    """Render a namespace for the console."""
     connected = None if runner is None else runner.connected_names()
     return {
         "policy": namespace.policy.value,
