@@ -161,7 +161,7 @@ def explain_missing_leader(settings: ServerSettings, status: EngineStatus) -> st
     reasons = "; ".join(f"{peer}: {reason.text}" for peer, reason in status.problems if peer in missing)
     known = f" ({reasons})" if reasons else ""
     if status.never_met:
-        return f"no link to {', '.join(status.never_met)}{known}; a replica without data waits until it has reached every peer"
+        return f"no link to {', '.join(status.never_met)}{known}; a replica without data must reach every peer first"
     majority, lacking = (len(peers) + 1) // 2 + 1, f"no link to {', '.join(missing)}{known}"
     if len(peers) - len(missing) + 1 >= majority:
         return f"an election, or a link to the leader; {lacking}" if missing else "an election"

@@ -213,15 +213,7 @@ class AdminChanges:
         return await self._change(request, command)
 
     async def end_group(self, successor: str, addresses: tuple[str, ...]) -> None:
-        """Permanently retire this replica group so that another can take over its state.
-
-        Args:
-            successor: The new group's name.
-            addresses: The new group's addresses, to which hosts are redirected.
-
-        Raises:
-            StatusError: This replica is not the leader, an address is invalid, or the proposal failed.
-        """
+        """Permanently retire this group and redirect hosts to `successor` at `addresses`, or raise StatusError."""
         leader_epoch = self._epochs.current
         if leader_epoch is None:
             raise make_not_leader_error(self._group.leader_id(), "end its group")

@@ -36,7 +36,7 @@ from callboard.util.futures import TimeLimit
 
 PART_BYTES = 32 * 1024
 """Chunk size for transferring state through the log."""
-RESET_ADVICE = (
+TO_AN_EMPTY_CLUSTER = (
     "To replace what this cluster holds: stop all replicas, move their data directories away, start all with "
     "--await-restore (on etcd also with a new --etcd-prefix), and restore again"
 )
@@ -115,7 +115,7 @@ class Restorer:
         try:
             result = await self._propose(begin)
         except RestoreRejectedError as error:
-            raise RestoreRejectedError(f"{error}. {RESET_ADVICE}") from None
+            raise RestoreRejectedError(f"{error}. {TO_AN_EMPTY_CLUSTER}") from None
         await self._wait_for_leader_epoch()  # BeginRestore ended the previous epoch
         for name, namespace in backup.namespaces.items():
             await self._propose(CreateNamespace(name))
@@ -164,7 +164,9 @@ class Restorer:
         await self._propose(create)
         made = self._group.state.native[name]
         if (made.slot_bits, made.settings) != (host_namespace.slot_bits, host_namespace.settings):
-            raise RestoreRejectedError(f"namespace {name} was created by a host during the restore. {RESET_ADVICE}")
+            raise RestoreRejectedError(
+                f"namespace {name} was created by a host during the restore. {TO_AN_EMPTY_CLUSTER}"
+            )
         marks = list(host_namespace.marks.values())
         while marks:
             leader_epoch = await self._wait_for_leader_epoch()

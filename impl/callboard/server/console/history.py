@@ -44,7 +44,7 @@ class History:
         if not leader or leader != self._leader_id():
             return
         if before.epoch != after.epoch:
-            self._record("", "leader", f"{leader} leads")
+            self._record("", "leader", f"{leader} became leader")
         if before.native is after.native and before.namespaces is after.namespaces:
             return
         known = (before.native, before.namespaces, after.native, after.namespaces)
@@ -113,4 +113,4 @@ def _format_mark(mark: HostMark) -> str:
         return "is draining"
     if mark.cordoned:
         return "is cordoned"
-    return "may get slots" if mark.weight is None else f"has weight {mark.weight}"
+    return "is uncordoned" if mark.weight is None else f"has weight {mark.weight}"

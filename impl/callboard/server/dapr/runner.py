@@ -45,7 +45,7 @@ from callboard.util.tick_timer import TickTimer, now_ms
 
 log = get_logger(__name__)
 
-SIDECAR_MESSAGE_BYTES_MAX = 4 * 1024 * 1024
+ORDER_BYTES_MAX = 4 * 1024 * 1024
 """The sidecars' message size limit, which is gRPC's default."""
 NAMED_MAX = 20
 """One warning names at most this many sidecars."""
@@ -186,8 +186,8 @@ class SidecarRunner:
                 stream = self._streams.get(stream_id)
                 if stream is not None:
                     order = self._orders.order(phase, version, self._protocol.members_at)
-                    if len(order.payload) > SIDECAR_MESSAGE_BYTES_MAX:
-                        reason = f"the tables take {len(order.payload)} bytes; sidecars accept at most {SIDECAR_MESSAGE_BYTES_MAX}"
+                    if len(order.payload) > ORDER_BYTES_MAX:
+                        reason = f"the tables take {len(order.payload)} bytes; the limit is {ORDER_BYTES_MAX}"
                         self._proposer.failing.record_failure(
                             f"sending tables in namespace {self.name}", reason, passing=False
                         )

@@ -19,7 +19,7 @@ BATCH_INTERVAL_S = 0.01
 QUORUM_TIMEOUT_MS = 1000
 """A replica that needs longer to reach a quorum does not attract hosts."""
 HEAD_START_S = 0.2
-"""Delay of probe replies. After an election, most hosts are welcomed on their old stream meanwhile, and stay there."""
+"""Delays probe replies, so that after an election most hosts can resume on their existing stream."""
 
 
 class AdmissionQueue:
@@ -29,7 +29,7 @@ class AdmissionQueue:
         self._waiting: OrderedDict[asyncio.Future[None], float] = OrderedDict()
         """Arrival time by waiter."""
         self._admitted = 0
-        """In the current interval."""
+        """Admissions in the current interval."""
 
     @property
     def waiting(self) -> int:

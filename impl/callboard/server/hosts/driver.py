@@ -1,5 +1,4 @@
-"""Runs `LeaderProtocol`, the leader's protocol for one namespace: gives it time and events, and carries out its
-effects."""
+"""Drives a namespace's `LeaderProtocol` by feeding it events and executing its effects."""
 
 from __future__ import annotations
 
@@ -54,39 +53,39 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 LATE_MS = 500
-"""A leader that acts so much later than it wanted to has been frozen, or is overloaded."""
+"""Timer lateness at which the leader considers itself paused or overloaded."""
 PROBES_MAX = 8
 """Suspected hosts of one namespace that the leader probes concurrently."""
 TABLES_KEPT = 64
-"""Encoded deltas and snapshots that are kept for further streams."""
+"""Cache size for encoded deltas and snapshots."""
 TABLE_BYTES_MAX = convert.MESSAGE_BYTES_MAX
-"""The largest encoded table, which is the largest message that hosts take."""
+"""Maximum encoded table size, equal to the hosts' message size limit."""
 
 
 RENEWALS_GATHERED_S = 0.02
-"""How long repeated renewals wait for renewals of other hosts. The leader answers a tick later."""
+"""Batching window for repeated renewals. Replies follow a tick later."""
 
 
 class Link(Protocol):
-    """By this the runner writes to one host, which is connected to this replica or to one that relays its stream."""
+    """The leader's outgoing channel to one host, either direct or relayed."""
 
     def send(self, payload: bytes) -> None:
-        """Queue an encoded ServerMessage; a link whose queue is full ends itself."""
+        """Queue an encoded ServerMessage, closing the link if its queue is full."""
 
     def repeat_reply(self, number: int) -> None:
-        """Send the last answer again, for the renewal of this number."""
+        """Resend the last reply with a new renewal number."""
 
     def end(self, status: Status) -> None:
-        """End the link with a status; the first call decides."""
+        """Close the link with a status. The first call wins."""
 
 
-_SAID = attrgetter(*(each.name for each in fields(RenewalReply) if each.name != "number"))
-"""The fields of a renewal's answer without its number: equal in a repeated answer."""
+_REPLY_CONTENT = attrgetter(*(each.name for each in fields(RenewalReply) if each.name != "number"))
+"""Extracts every reply field except the number, to detect repeated replies."""
 
 
 @define(eq=False)
 class _Stream:
-    """One host's stream, with the newest renewal from it and the newest answer to it."""
+    """A host's stream with its latest renewal and reply."""
 
     link: Link
     renewal: Renewal | None = None
@@ -94,28 +93,28 @@ class _Stream:
 
 
 class LeaderRunner:
-    """One native namespace in one epoch."""
+    """Serves one host namespace for one leader epoch."""
 
     def __init__(self, name: str, namespace: HostNamespace, epoch: LeaderEpoch, limits: LeaderLimits) -> None:
         self.name = name
         self._epoch = epoch
         self._streams: dict[int, _Stream] = {}
         self._repeated: list[RenewalReceived] = []
-        """Repeated renewals that wait, for RENEWALS_GATHERED_S at most, to go to the protocol together."""
+        """The pending batch of repeated renewals."""
         self._gathering: asyncio.TimerHandle | None = None
         self._gathered_log = BatchedLog(log)
         self._members = namespace.members
         self._loads: dict[int, host_pb2.Load | None] = _retain_loads(namespace.members, {})
         """The latest load that each member reported, by incarnation."""
         self._cancelled: dict[int, set[tuple[str, str]]] = {}
-        """Actors whose turns operators cancelled, by incarnation of the host, until the host reports them no more."""
+        """Operator-cancelled turns by host incarnation, kept until the host stops reporting them."""
         self._stream_ids = itertools.count(1)
         self._tables: OrderedDict[tuple[int, int], bytes] = OrderedDict()
         self._timer = TickTimer(lambda: self._dispatch(Tick()))
         self._due_ms: int | None = None
-        """When the protocol wanted to act next."""
+        """The protocol's next deadline."""
         self._check_late_ms = NEVER_MS
-        """When the running quorum check makes this leader late. Hosts that get no replies fall silent or reconnect."""
+        """Deadline of the running quorum check. Past it, host silence may be the leader's fault."""
         self._proposals: set[asyncio.Task[None]] = set()
         self._ports = PortProbe(epoch.transport, epoch.certificates, name)
         self._probes: dict[str, asyncio.Task[None]] = {}
@@ -126,13 +125,13 @@ class LeaderRunner:
     # -- from the links ----------------------------------------------------------------------------------
 
     def open(self, link: Link) -> int:
-        """Take in a new stream; returns its number, for `receive` and `disconnected`."""
+        """Register a stream and return its ID."""
         stream_id = next(self._stream_ids)
         self._streams[stream_id] = _Stream(link)
         return stream_id
 
     def receive(self, stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False) -> None:
-        """Take in a message of a host. Raises ValueError for one that no host may send."""
+        """Handle a host message, raising ValueError if it is invalid."""
         stream = self._streams.get(stream_id)
         if stream is None:
             return
@@ -141,11 +140,11 @@ class LeaderRunner:
         event = convert.decode_leader_event(stream_id, message, by_relay=by_relay)
         if isinstance(event, RenewalReceived):
             stream.renewal = event.renewal
-        if event is not None:  # None: of a newer callboard, which needs no answer
+        if event is not None:  # ignore message types from newer releases
             self._dispatch(event)
 
     def repeat_renewal(self, stream_id: int, number: int, load: host_pb2.Load) -> None:
-        """Take in a renewal that differs from the stream's last one only in number and load."""
+        """Handle a renewal that differs from the previous one only in number and load."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.renewal is None:
             return
@@ -164,13 +163,14 @@ class LeaderRunner:
             self._dispatch(RenewalsReceived(tuple(repeated)))
 
     def disconnected(self, stream_id: int) -> None:
-        """Called when a host stream or its relay has ended, from either side."""
+        """Handle the closing of a host stream or its relay."""
         if self._streams.pop(stream_id, None) is not None:
             self._dispatch(StreamEnded(stream_id))
 
     # -- from the epoch ---------------------------------------------------------------------------------
 
     def state_changed(self, namespace: HostNamespace, epoch: int) -> None:
+        """Pass the namespace's new replicated state to the protocol."""
         if namespace.members is not self._members:
             self._members = namespace.members
             self._loads = _retain_loads(self._members, self._loads)
@@ -178,7 +178,7 @@ class LeaderRunner:
         self._dispatch(StateChanged(namespace, epoch))
 
     def close(self, code: str, text: str) -> None:
-        """End all streams with this status, and do nothing more."""
+        """Stop the runner and close every stream with the given status."""
         self._closed = True
         self._protocol.close()
         self._timer.cancel()
@@ -191,11 +191,11 @@ class LeaderRunner:
     # -- views -------------------------------------------------------------------------------------------
 
     def handoffs(self) -> list[PendingHandoff]:
-        """Return slots that are not granted, with the hosts that they wait for."""
+        """Return the ungranted slots and the hosts blocking them."""
         return self._protocol.views.list_handoffs(now_ms())
 
     def without_fence(self) -> list[PendingHandoff]:
-        """Slots whose owners wait for new fences."""
+        """Return the slots whose owners are waiting for new fencing tokens."""
         return self._protocol.views.list_awaiting_fence(now_ms())
 
     def is_failover_imminent(self) -> bool:
@@ -203,19 +203,20 @@ class LeaderRunner:
         return self._protocol.is_failover_imminent(now_ms())
 
     def leases(self) -> list[LeaseState]:
+        """Return each member's lease state."""
         return self._protocol.views.list_leases(now_ms())
 
     def load(self, incarnation: int) -> host_pb2.Load | None:
-        """The load that a host last reported to this leader, if it has."""
+        """Return the load that a host last reported to this leader, if any."""
         return self._loads.get(incarnation)
 
     def moved_turns(self, incarnation: int) -> Sequence[host_pb2.MovedTurn]:
-        """Turns that a host finishes for actors that have moved, as it last named them."""
+        """Return the turns that a host reports as still running for actors that have moved away."""
         load = self._loads.get(incarnation)
         return () if load is None else load.moved
 
     def problems(self) -> list[str]:
-        """Return the troubles that hosts reported last."""
+        """Return the problems in each host's latest report."""
         return [
             f"host {member.name} of namespace {self.name}: {problem}"
             for member in self._members.values()
@@ -224,8 +225,11 @@ class LeaderRunner:
         ]
 
     def cancel_turn(self, actor_type: str, actor_id: str) -> tuple[str, host_pb2.MovedTurn] | None:
-        """Have the host that finishes a turn of an actor cancel it, by the answer to its next renewal. Returns the
-        host's name and the turn, or None if no host has reported such a turn."""
+        """Tell an actor's previous host, in its next renewal reply, to cancel the actor's turn.
+
+        Returns:
+            The host name and the turn, or None if no host has reported such a turn.
+        """
         for member in self._members.values():
             for turn in self.moved_turns(member.incarnation):
                 if (turn.actor_type, turn.actor_id) == (actor_type, actor_id):
@@ -234,7 +238,7 @@ class LeaderRunner:
         return None
 
     def _list_cancellations(self, incarnation: int) -> tuple[tuple[str, str], ...]:
-        """The actors whose last turns a host is to cancel. The host names these turns until they are over."""
+        """Return a host's pending cancellations, dropping those whose turns have finished."""
         cancelled = self._cancelled.pop(incarnation, set())
         moved = [(each.actor_type, each.actor_id) for each in self.moved_turns(incarnation)]
         actors = tuple(each for each in moved if each in cancelled)
@@ -243,6 +247,7 @@ class LeaderRunner:
         return actors
 
     def stream_count(self) -> int:
+        """Return the number of open streams."""
         return len(self._streams)
 
     # -- driving the protocol -----------------------------------------------------------------------------
@@ -250,7 +255,7 @@ class LeaderRunner:
     def _dispatch(self, event: LeaderEvent) -> None:
         if self._closed:
             return
-        self._take_repeated()  # first, because a host's next message builds on its renewal
+        self._take_repeated()  # preserve order: later messages build on these renewals
         now = now_ms()
         if now >= self._check_late_ms or (self._due_ms is not None and now - self._due_ms >= LATE_MS):
             self._protocol.on_stall(now)
@@ -297,7 +302,7 @@ class LeaderRunner:
         if self._cancelled:
             reply = evolve(reply, cancel=self._list_cancellations(reply.incarnation))
         last, stream.reply = stream.reply, reply
-        if last is not None and _SAID(last) == _SAID(reply):
+        if last is not None and _REPLY_CONTENT(last) == _REPLY_CONTENT(reply):
             stream.link.repeat_reply(reply.number)
         else:
             stream.link.send(host_pb2.ServerMessage(reply=convert.encode_reply(reply)).SerializeToString())
@@ -349,8 +354,7 @@ class LeaderRunner:
         self._dispatch(QuorumConfirmed(check_id) if confirmed else QuorumCheckFailed(check_id))
 
     async def _propose(self, proposal_id: int, command: Command) -> None:
-        """Report a proposal as failed unless it was surely applied: the protocol computes it anew from the present
-        state."""
+        """Propose a command. An unknown outcome counts as a failure, and the protocol replans from current state."""
         if isinstance(command, CommitHostBatch):
             command = evolve(command, at_s=self._epoch.clock.wall_ms() // 1000)
         try:

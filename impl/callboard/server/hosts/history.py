@@ -1,4 +1,4 @@
-"""Shows operators which hosts joined and departed: in the leader's log and counters, and in answers of any replica."""
+"""Reports host joins and departures in logs, metrics and admin responses."""
 
 from __future__ import annotations
 
@@ -14,18 +14,20 @@ from callboard.server.metrics import Metrics
 log = get_logger(__name__)
 
 REASONS = {
-    Cause.LEFT: "it left in order",
+    Cause.LEFT: "it left gracefully",
     Cause.REMOVED: "an operator removed it",
     Cause.SILENT: "it stopped renewing its lease",
     Cause.OVERDUE: "it renewed its lease, but did not install tables or release slots in time",
-    Cause.CRASHED: "its process ended before it had left, as by a crash or a kill",
-    Cause.REPLACED: "it sent no farewell, and a host of the same name joined",
+    Cause.CRASHED: "its process crashed or was killed",
+    Cause.REPLACED: "a host with the same name joined before it deregistered",
 }
 
 
 def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metrics: Metrics) -> None:
-    """Log and count each removal and each join between two states of a namespace. Only the leader calls this, so that
-    a replica that reads its log again at a restart counts nothing twice."""
+    """Log and count the membership changes between two namespace states.
+
+    Only the leader calls this, so log replay after a restart does not count anything twice.
+    """
     for host, reason in list_drain_changes(before, after):
         if reason:
             log.warning("a host is drained automatically", namespace=name, host=host, reason=reason)
@@ -40,7 +42,7 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
         cause = next((each.cause for each in departures if each.incarnation == number), Cause.REMOVED)
         metrics.removals.labels(name, cause.value).inc()
         say = log.warning if cause in LOSSES else log.info
-        say("a host is no member any more", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
+        say("a host is no longer a member", namespace=name, host=host, incarnation=number, reason=REASONS[cause])
     for number in sorted(present.keys() - earlier.keys()):
         metrics.joins.labels(name).inc()
         record = present[number].host
@@ -49,7 +51,7 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
 
 
 def list_drain_changes(before: HostNamespace, after: HostNamespace) -> Iterator[tuple[str, str]]:
-    """Yield each member whose automatic drain has begun, with the reason, or has ended, with an empty one."""
+    """Yield (host, reason) for each new automatic drain, and (host, "") for each readmission."""
     if before.drains is not after.drains:
         for host in sorted((before.drains.keys() | after.drains.keys()) & after.members.keys()):
             if (fault := after.get_drain_fault(host)) != before.get_drain_fault(host):
@@ -57,7 +59,7 @@ def list_drain_changes(before: HostNamespace, after: HostNamespace) -> Iterator[
 
 
 def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
-    """The departures of the last day, for each host name that has any."""
+    """Yield the last day's departures, grouped by host name."""
     for host, known in namespace.history.items():
         found = [
             admin_pb2.Departure(
@@ -81,7 +83,7 @@ def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator
 
 
 def list_recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:
-    """The host's unplanned departures within RECENT_S, unless an operator has removed the host since."""
+    """Return the host's unplanned departures within RECENT_S, unless an operator has since removed it."""
     if host.departures[-1].cause == Cause.REMOVED:
         return []
     return [each for each in host.departures if each.is_loss and each.ago_s < RECENT_S]

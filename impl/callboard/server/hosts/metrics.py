@@ -1,6 +1,6 @@
-"""Metrics of native namespaces, read at each scrape: waiting slots, and how soon the leader removes silent hosts.
+"""Host namespace metrics, computed on each scrape.
 
-Members come from the replicated state, on every replica; the rest only from the leading replica.
+Every replica reports member counts. Only the leader reports the rest.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from callboard.server.leader.manager import EpochManager
 from callboard.system import Clock
 
 HOSTS_MAX = 50
-"""Label values for lost hosts in one namespace: those that were lost last."""
+"""Cardinality limit for lost hosts per namespace. The most recent are reported."""
 GIVERS_MAX = 50
-"""Label values for givers in one namespace; the slots of all others are counted under `other`."""
+"""Cardinality limit for the `giver` label per namespace. The rest are summed under `other`."""
 
 
 class HostNamespaceCollector(Collector):
-    """Gauges of all native namespaces of one replica."""
+    """Prometheus collector for host namespaces."""
 
     def __init__(self, group: GroupView, epochs: EpochManager, clock: Clock) -> None:
         self._group = group
@@ -33,7 +33,7 @@ class HostNamespaceCollector(Collector):
         self._clock = clock
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """See prometheus_client: called at each scrape."""
+        """Yield the current namespace metrics."""
         state = self._group.state
         members = _make_gauge("members", "Members in the replicated state")
         for name, namespace in sorted(state.native.items()):
@@ -45,7 +45,7 @@ class HostNamespaceCollector(Collector):
 
     def _collect_faults(self) -> Iterator[GaugeMetricFamily]:
         drained = _make_gauge("auto_drained_members", "Members that are drained automatically", "fault")
-        faulty = _make_gauge("faulty_members", "Members with a lasting fault that are not drained", "fault")
+        faulty = _make_gauge("faulty_members", "Members with a persistent fault that are not drained", "fault")
         for name, runner in sorted(self._epochs.leader_runners().items()):
             namespace = self._group.state.native[name]
             drains = Counter(map(namespace.get_drain_fault, namespace.members))
@@ -56,7 +56,7 @@ class HostNamespaceCollector(Collector):
         yield from (drained, faulty)
 
     def _collect_host_metrics(self) -> Iterator[GaugeMetricFamily]:
-        """The leader alone reports the history of hosts: its clock dated the departures."""
+        """Yield host loss and availability metrics. Leader only, since departure times come from its clock."""
         vanished = _make_gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
         losses = _make_gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
         receiving = _make_gauge("receiving_members", "Members that are neither cordoned nor draining")
@@ -82,13 +82,11 @@ class HostNamespaceCollector(Collector):
         yield from (vanished, losses, receiving, served)
 
     def _collect_leader_metrics(self) -> Iterator[GaugeMetricFamily]:
-        ungranted = _make_gauge("waiting_slots", "Slots that wait for this earlier owner, or the leader", "giver")
-        retained = _make_gauge(
-            "retained_actors", "Actors that have moved, but whose former hosts still run turns of theirs"
-        )
+        ungranted = _make_gauge("waiting_slots", "Slots waiting for this previous owner or the leader", "giver")
+        retained = _make_gauge("retained_actors", "Moved actors with turns still running on their previous host")
         oldest = _make_gauge("oldest_wait_seconds", "Longest time that a slot has waited to be granted to its owner")
         margin = _make_gauge("next_removal_seconds", "Shortest time until a silent member is removed")
-        streams = _make_gauge("host_streams", "Open streams of hosts")
+        streams = _make_gauge("host_streams", "Open host streams")
         for name, runner in sorted(self._epochs.leader_runners().items()):
             handoffs, leases = runner.handoffs(), runner.leases()
             waiting = [item for item in handoffs if not item.is_served]

@@ -1,11 +1,9 @@
-"""Carries the host streams that one replica relays to the leader, all in one call.
+"""Multiplexes a follower's host streams to the leader over a single gRPC call.
 
-gRPC takes more processor time for a message than everything that a leader does with a renewal. So a relay gathers the
-messages of its hosts, and the leader gathers its answers. Most renewals and answers repeat the one before under a new
-number, and then go on as little more than this number.
+A gRPC message costs more CPU time than processing a renewal does, so both directions are batched. Most renewals and
+replies differ from their predecessor only in sequence number, and are compressed to little more than that.
 
-`Relay` is the relay's side, `serve_relay` the leader's. Neither waits until the other replica has read something: it
-may be frozen.
+`Relay` is the follower's side and `serve_relay` the leader's. Sending never blocks, because the peer may be frozen.
 """
 
 from __future__ import annotations
@@ -24,19 +22,19 @@ from callboard.util.permits import Permits
 
 RELAY = "/callboard.relays.v1.Relays/Relay"
 GATHER_S = 0.02
-"""How long a relay waits for messages of other hosts before it writes. Hosts renew leases every 100 ms at most."""
+"""Batching window for relayed messages. Renewals are at least 100 ms apart."""
 PARTS_BYTES = 1 << 20
-"""About how many bytes are written at once."""
+"""Approximate maximum batch size."""
 PART_BYTES = 64
-"""An estimate of the bytes that a part adds to its message."""
+"""Estimated encoding overhead per part."""
 WAITING_BYTES = 1 << 28
-"""Bytes that may wait for a replica that does not read. Beyond them the call ends, with all host streams in it."""
+"""Send buffer limit. Exceeding it ends the call and all its host streams."""
 SILENT_S = 5.0
-"""A connection counts as lost if the leader has sent nothing for so long after a hello."""
+"""How long the leader may stay silent after a hello before the connection is considered lost."""
 
 
 async def wait_first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
-    """Run all steps until the first returns how its stream ends, and cancel the others."""
+    """Run the steps concurrently, return the first result and cancel the rest."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -48,7 +46,7 @@ async def wait_first_status(*steps: Coroutine[Any, Any, Status]) -> Status:
 
 
 class _Writer:
-    """Gathers parts, and writes them together in the order in which they came."""
+    """Batches parts and writes them in order."""
 
     def __init__(self) -> None:
         self._waiting: deque[relays_pb2.Part] = deque()
@@ -59,7 +57,7 @@ class _Writer:
         self._timer: asyncio.TimerHandle | None = None
 
     def post(self, part: relays_pb2.Part, *, within_s: float = 0.0) -> None:
-        """Write a part after this time at the latest."""
+        """Queue a part to be flushed within `within_s`."""
         if self._closed:
             return
         self._waiting.append(part)
@@ -89,7 +87,7 @@ class _Writer:
     async def run(
         self, write: Callable[[bytes], Awaitable[None]], is_over: Callable[[], bool] = lambda: False
     ) -> Status:
-        """Write until all is written and `is_over()`. Raises StatusError when the call has ended."""
+        """Write batches until the queue is empty and `is_over()` holds. Raise StatusError if the call fails."""
         while True:
             await self._due.wait()
             self._due.clear()
@@ -106,25 +104,25 @@ class _Writer:
                 return OK
 
     async def full(self) -> Status:
-        """Return once more than WAITING_BYTES wait."""
+        """Wait for the send buffer to overflow, and return the error status."""
         await self._full.wait()
-        return Status(Code.UNAVAILABLE, f"more than {WAITING_BYTES} bytes wait for the other replica")
+        return Status(Code.UNAVAILABLE, f"more than {WAITING_BYTES} bytes are queued for the other replica")
 
 
 def _parse_parts(payload: bytes) -> relays_pb2.Parts:
     try:
         return relays_pb2.Parts.FromString(payload)
     except DecodeError:
-        raise StatusError(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are no Parts") from None
+        raise StatusError(Code.INVALID_ARGUMENT, f"malformed message: not valid Parts ({len(payload)} bytes)") from None
 
 
 # -- the relay -----------------------------------------------------------------------------------------------------
 
 
 class Relay:
-    """The host streams that this replica relays to one leader. The call begins with the first and ends with the last.
+    """Relays this replica's host streams to one leader. The call stays open while it has any streams.
 
-    Each stream has a `Link`, which gets what the leader sends to the host, and a number from `open`.
+    Each stream has a number, assigned by `open`, and a `Link` that receives the leader's messages.
     """
 
     def __init__(self, channel: Channel) -> None:
@@ -134,14 +132,14 @@ class Relay:
         self._writer = _Writer()
         self._running: asyncio.Task[None] | None = None
         self._asked_at_s: float | None = None
-        """When the first stream began since the leader was last heard of. It outlasts calls that hosts give up."""
+        """When the first stream was opened since the leader's last message. Kept across cancelled calls."""
 
     def is_silent(self) -> bool:
-        """Whether the connection seems lost. gRPC would go on using it for as long as the kernel does."""
+        """Return whether the connection appears dead. gRPC would keep using it until TCP times out."""
         return self._asked_at_s is not None and asyncio.get_running_loop().time() - self._asked_at_s > SILENT_S
 
     def open(self, link: Link) -> int:
-        """Begin a stream. Its first message has to follow at once, because the leader expects numbers to ascend."""
+        """Open a stream and return its number. Send on it immediately: the leader expects ascending numbers."""
         if self._running is None:
             writer = _Writer()
             self._newest, self._writer = 0, writer
@@ -154,18 +152,18 @@ class Relay:
         return self._newest
 
     def send(self, number: int, link: Link, message: relays_pb2.RelayedMessage) -> None:
-        """Pass a message of the host on. It is lost if the stream has ended; the link knows."""
+        """Forward a host message, or drop it if the stream has ended."""
         if self._links.get(number) is link:
             part = relays_pb2.Part(stream=number, message=message.SerializeToString())
             self._writer.post(part, within_s=0 if message.message.HasField("hello") else GATHER_S)
 
     def repeat_renewal(self, number: int, link: Link, renewal: int, load: host_pb2.Load, within_s: float) -> None:
-        """Pass on a renewal that differs from the host's last one only in load and in its number, `renewal`."""
+        """Forward a renewal that differs from the previous one only in its number (`renewal`) and load."""
         if self._links.get(number) is link:
             self._writer.post(relays_pb2.Part(stream=number, repeated=renewal, load=load), within_s=within_s)
 
     def end(self, number: int, link: Link) -> None:
-        """Stop relaying a host's stream, which has ended or goes to another leader. Idempotent."""
+        """Stop relaying a stream. Idempotent."""
         if self._links.get(number) is link:
             del self._links[number]
             self._writer.post(relays_pb2.Part(stream=number, code=Code.CANCELLED), within_s=GATHER_S)
@@ -174,6 +172,7 @@ class Relay:
                 self._running = None
 
     async def close(self) -> None:
+        """End all relayed streams and close the channel."""
         self._end_links(Status(Code.UNAVAILABLE, "the connection to the leader was closed"))
         try:
             if self._running is not None:
@@ -206,7 +205,7 @@ class Relay:
             for part in _parse_parts(payload).parts:
                 link = self._links.get(part.stream)
                 if link is None:
-                    continue  # it was ended here meanwhile
+                    continue  # already closed locally
                 if part.code:
                     del self._links[part.stream]
                     link.end(Status(part.code, part.text))
@@ -221,14 +220,21 @@ class Relay:
 
 
 async def serve_relay(
-    call: ServerCall, runner_of: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int
+    call: ServerCall, find_runner: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int
 ) -> Status:
-    """Serve the host streams that one relay opens in `call`, until the last one has ended. A stream that the relay
-    opens just then fails as if the leader could not be reached.
+    """Serve a follower's relayed host streams until the last one ends.
 
-    `runner_of`: finds the runner for a cluster id and a namespace, or why their hosts cannot be served here.
+    A stream opened while the call is closing fails as if the leader were unreachable.
+
+    Args:
+        call: The follower's Relay call.
+        find_runner: Maps a cluster ID and namespace to a runner or a rejection.
+        streams_max: Maximum concurrent streams in the call.
+
+    Returns:
+        The call's final status.
     """
-    relayed = _RelayedHosts(runner_of, streams_max)
+    relayed = _RelayedHosts(find_runner, streams_max)
     try:
         writing = relayed.writer.run(call.write, is_over=lambda: not relayed.links)
         return await wait_first_status(relayed.read(call), writing, relayed.writer.full())
@@ -237,24 +243,24 @@ async def serve_relay(
 
 
 class _RelayedHosts:
-    """All hosts of one relay, at the leader."""
+    """The leader's state for one relay call."""
 
-    def __init__(self, runner_of: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
+    def __init__(self, find_runner: Callable[[str, str], Awaitable[LeaderRunner | Status]], streams_max: int) -> None:
         self.writer = _Writer()
         self.links: dict[int, _RelayedLink] = {}
-        self._runner_of = runner_of
+        self._find_runner = find_runner
         self._streams_max = streams_max
         self._newest = 0
 
     async def read(self, call: ServerCall) -> Status:
-        """Take in what the relay sends."""
+        """Dispatch incoming parts to their streams."""
         payload = await read_first_message(call)
         while payload is not None:
             for part in _parse_parts(payload).parts:
                 link = self.links.get(part.stream)
                 if link is not None:
                     link.take(part)
-                elif part.stream > self._newest and not part.code:  # others have ended here meanwhile
+                elif part.stream > self._newest and not part.code:  # lower numbers are already closed
                     self._newest = part.stream
                     await self._open(part)
             payload = await call.read()
@@ -263,12 +269,12 @@ class _RelayedHosts:
     async def _open(self, part: relays_pb2.Part) -> None:
         message = _parse_relayed(part.message)
         if message is None or not message.message.HasField("hello"):
-            rejection = Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
+            rejection = Status(Code.INVALID_ARGUMENT, "the first relayed message is not a hello")
         elif len(self.links) >= self._streams_max:
-            text = f"the leader holds {len(self.links)} streams of this relay, the most allowed"
+            text = f"the leader has reached its limit of {len(self.links)} streams per relay"
             rejection = Status(Code.RESOURCE_EXHAUSTED, text)
         else:
-            runner = await self._runner_of(message.cluster_id, message.message.hello.namespace)
+            runner = await self._find_runner(message.cluster_id, message.message.hello.namespace)
             if isinstance(runner, LeaderRunner):
                 link = self.links[part.stream] = _RelayedLink(self, part.stream, runner)
                 link.take(part)
@@ -277,7 +283,7 @@ class _RelayedHosts:
         self.writer.post(relays_pb2.Part(stream=part.stream, code=rejection.code, text=rejection.text))
 
     def close(self) -> None:
-        """End the streams of all hosts of this relay, because the relay is gone."""
+        """Disconnect all of this relay's hosts."""
         self.writer.close()
         for link in list(self.links.values()):
             link.runner.disconnected(link.stream_id)
@@ -293,7 +299,7 @@ class _RelayedLink:
         self.stream_id = runner.open(self)
 
     def take(self, part: relays_pb2.Part) -> None:
-        """Pass a message of the host to the runner, or that its stream has ended."""
+        """Deliver a host message or end-of-stream marker to the runner."""
         if part.code:
             del self._hosts.links[self._number]
             self.runner.disconnected(self.stream_id)
@@ -304,7 +310,7 @@ class _RelayedLink:
         else:
             message = _parse_relayed(part.message)
             if message is None:
-                text = f"malformed message: {len(part.message)} bytes are no RelayedMessage"
+                text = f"malformed message: {len(part.message)} bytes are not a valid RelayedMessage"
                 self.end(Status(Code.INVALID_ARGUMENT, text))
                 return
             try:

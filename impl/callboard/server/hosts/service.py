@@ -1,4 +1,4 @@
-"""The gRPC services for native hosts (callboard.host.v1.Placement) and of relays (callboard.relays.v1.Relays)."""
+"""The gRPC services for hosts (callboard.host.v1.Placement) and relays (callboard.relays.v1.Relays)."""
 
 from __future__ import annotations
 
@@ -49,24 +49,28 @@ SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
 RETRY_PAUSE_S = 0.05
 CLOSES_PER_SECOND = 10
-"""Host streams that a replica without a quorum closes. The bound matters when no replica has one, so that every host
-comes back; otherwise the remaining hosts find another replica by probing."""
+"""Rate at which a replica without a quorum closes host streams.
+
+The limit prevents a reconnect storm when no replica has a quorum. If one does, the remaining hosts find it by probing.
+"""
 NO_QUORUM = Status(Code.UNAVAILABLE, "no leader is known: this replica cannot reach a quorum")
 DIRECT_HOSTS_MAX = 10
-"""A leader sends further hosts on to other replicas, since gRPC takes more processor time for a host's messages than
-the leader takes for relayed ones."""
+"""Hosts beyond this number are redirected to followers, since relayed hosts cost the leader less CPU time."""
 REDIRECTS_PER_SECOND = 20
-"""The highest rate. A new stream costs a relay as much as many renewals, so the rate drops to zero while all followers
-are saturated or unfit, and then rises by one each second."""
+"""Maximum redirect rate.
+
+New streams are expensive for a relay, so the rate drops to zero while all followers are saturated or unfit, and then
+rises by one each second.
+"""
 GATHERED_PART_OF_TICK = 0.4
-"""For this part of a tick a relay gathers renewals without news. The leader answers only once a tick anyway."""
+"""Fraction of a tick for which a relay batches unchanged renewals. The leader replies only once per tick."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
 STEPPED_DOWN = Status(Code.UNAVAILABLE, "this replica is unfit to lead and has stepped down")
 
 
 class HostService:
-    """Handlers of both services."""
+    """Handles host streams, table watches, quorum probes and relay calls."""
 
     def __init__(
         self,
@@ -89,7 +93,7 @@ class HostService:
         self._tls = tls
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
-        """The way to each leader, by its id and address."""
+        """Relays by leader ID and address."""
         self._contact = contact
         self._admissions = admissions
         self._probes = probes
@@ -98,18 +102,20 @@ class HostService:
         self._no_route = ""
         """Why a stream last found no route to the leader."""
         self._unrouted = 0
-        """How many streams wait for one."""
+        """Number of streams waiting for a route."""
         self._rejected = rejected
         self._rejections = RejectionThrottle()
-        self._sent_on: dict[tuple[str, str], None] = {}
-        """Hosts, by namespace and name, that this leader sent on. Those that come back reach no other replica. Former
-        members stay here too: if no replica can relay, a host may lose its lease each time it is sent on."""
-        self._sending_on: asyncio.TimerHandle | None = None
+        self._redirected: dict[tuple[str, str], None] = {}
+        """(namespace, name) of redirected hosts. One that comes back cannot use a follower and may stay.
+
+        Removed members are remembered too, because each futile redirect could cost a host its lease.
+        """
+        self._redirect_timer: asyncio.TimerHandle | None = None
         self.watches = Watches()
         self._watch_permits = Permits("watches", self._settings.streams_max)
 
     def services(self) -> Sequence[Service]:
-        """The methods of both services, by who may call them, for `Transport.bind`."""
+        """Return the gRPC service definitions, grouped by permitted caller."""
         await_quorum = make_unary_handler(host_pb2.AwaitQuorumRequest, self.await_quorum)
         return (
             Service(SERVICE, streams={"Session": self.host_stream}, callers=(HostIdentity,)),
@@ -123,8 +129,7 @@ class HostService:
             host_stream.end(STEPPED_DOWN)
 
     def end_streams(self) -> None:
-        """End all host streams and watches, so that hosts and routers go to another replica. The replica is
-        stopping."""
+        """Close all host streams and watches on shutdown, so that their clients switch replicas."""
         for host_stream in self._host_streams:
             host_stream.end(SHUTTING_DOWN)
         self.watches.wake()
@@ -139,25 +144,27 @@ class HostService:
                 host_stream.end(NO_QUORUM)
 
     def leader_changed(self, leader: str) -> None:
-        """Find new routes for hosts whose streams this replica relayed to another leader than `leader`."""
-        self._sent_on.clear()
+        """Reroute the streams that were relayed to a previous leader."""
+        self._redirected.clear()
         self._contact.address = ""
         for host_stream in self._host_streams:
             host_stream.leader_changed(leader)
 
     async def close(self) -> None:
-        if self._sending_on is not None:
-            self._sending_on.cancel()
+        """Stop redirecting hosts and close all relays."""
+        if self._redirect_timer is not None:
+            self._redirect_timer.cancel()
         for leader in list(self._leaders.values()):
             await leader.close()
 
     # -- host streams ------------------------------------------------------------------------------------
 
     async def host_stream(self, call: ServerCall) -> Status:
+        """Serve a host's Session stream and return its final status."""
         if self._epochs.stopped:
             raise SHUTTING_DOWN.error()
         if len(self._host_streams) >= self._settings.streams_max:
-            text = f"this replica holds {len(self._host_streams)} host streams, the most allowed"
+            text = f"this replica has reached its limit of {len(self._host_streams)} host streams"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
         host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact, self._epochs.changes)
         self._host_streams[host_stream] = None
@@ -172,13 +179,13 @@ class HostService:
             caller = str(call.peer or f"host {hello.name[:NAME_LENGTH_MAX]!r}")
             self._rejected.record(caller, end.text, Claim(HostIdentity.role))
             if self._rejections.is_due(caller, end.text, asyncio.get_running_loop().time()):
-                log.warning("refused a host", caller=caller, reason=end.text)
+                log.warning("rejected a host", caller=caller, reason=end.text)
         return end
 
     async def await_quorum(self, _request: host_pb2.AwaitQuorumRequest, _call: ServerCall) -> host_pb2.AwaitQuorumReply:
         """Answer a probe once this replica has reached a quorum."""
         if self._probes.waiting >= self._settings.streams_max:
-            text = f"this replica holds {self._probes.waiting} probes, the most allowed"
+            text = f"this replica has reached its limit of {self._probes.waiting} probes"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
         if not await self._probes.wait():
             raise (SHUTTING_DOWN if self._epochs.stopped else NO_QUORUM).error()
@@ -199,11 +206,11 @@ class HostService:
             raise make_malformed_status(payload).error() from None
         if not message.HasField("hello"):
             kind = message.WhichOneof("message") or "unknown"
-            raise StatusError(Code.INVALID_ARGUMENT, f"the first message is no hello but {kind}")
+            raise StatusError(Code.INVALID_ARGUMENT, f"the first message must be a hello, not {kind}")
         return message.hello
 
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
-        """Return the refusal of a hello that every leader would refuse, or None."""
+        """Return an error status if the hello is malformed or does not match the caller's certificate."""
         try:
             convert.decode_hello(hello)
         except ValueError as error:
@@ -219,12 +226,16 @@ class HostService:
     async def _check_cluster(
         self, expected: str, call: ServerCall, reply: type[host_pb2.ServerMessage | host_pb2.WatchUpdate]
     ) -> Status | None:
-        """Return the rejection of a caller from another cluster, or the redirect of one that knows no cluster yet.
+        """Check the caller's expected cluster ID.
 
-        Both callers first get this cluster's id: to notice a restore, and to check where the redirect leads.
+        Before a rejection or redirect, this cluster's ID is sent so that the caller can detect a restore and verify the
+        redirect target.
+
+        Returns:
+            A rejection if the IDs conflict, a redirect if the caller has no ID and the cluster has moved, or None.
         """
         state, awaited = self._group.state, self._group.restore_awaited()
-        # A group that awaits a state is about to get another id.
+        # A pending restore will change the cluster ID.
         if state.cluster_id in {"", expected} or (awaited is not None and state.successor is None):
             return None
         if mismatch := self._group.find_cluster_mismatch(expected):
@@ -237,7 +248,7 @@ class HostService:
         return end
 
     async def _attach(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status:
-        """Return a route to the leader; wait for a leader if there is none. A Status ends the host's stream."""
+        """Wait for a route to the leader. Return it, or a Status with which to close the stream."""
         try:
             async with TimeLimit(self._settings.leader_timeout_ms / 1000):
                 while True:
@@ -262,8 +273,12 @@ class HostService:
             self._unrouted -= 1
 
     async def _route_to_leader(self, hello: host_pb2.Hello, to_host: HostSender) -> LeaderRoute | Status | str | None:
-        """Return the route to the leader; a Status, which ends the host's stream, if there will be none; a text that
-        says why there is none until the leadership changes; or None if this attempt failed."""
+        """Make one attempt to route a stream to the leader.
+
+        Returns:
+            A route on success; a Status to close the stream; a reason string to wait for a leadership change; or None
+            to retry.
+        """
         self._contact.address = ""
         awaited = self._group.restore_awaited()
         if awaited is not None:
@@ -275,8 +290,8 @@ class HostService:
         if leader_epoch is not None and not leader_epoch.closed:
             runner = await _get_runner(leader_epoch, hello.namespace)
             if isinstance(runner, LeaderRunner):
-                if self._sending_on is None and len(self._group.replica_ids()) > 1:
-                    self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
+                if self._redirect_timer is None and len(self._group.replica_ids()) > 1:
+                    self._redirect_timer = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
             if runner is None:
                 self._contact.record_failure(f"namespace {hello.namespace} could not be created yet")
@@ -296,10 +311,10 @@ class HostService:
             self._contact.record_failure(str(error), passing=False)
             return Status(Code.UNAVAILABLE, str(error))
         if address is None:
-            return f"the leader {leader} has not announced where it serves (--advertise-address sets it there)"
+            return f"the leader {leader} has not announced its address (set --advertise-address on that replica)"
         self._contact.address = address
         if (leader, address) not in self._leaders:
-            message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table, and what is written with it
+            message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table plus the rest of its batch
             expects = ReplicaIdentity(frozenset({leader}))
             channel = self._transport.dial(
                 address, message_bytes=message_bytes, certificates=self._tls, expects=expects
@@ -307,7 +322,7 @@ class HostService:
             self._leaders[leader, address] = Relay(channel)
         elif self._leaders[leader, address].is_silent():
             await self._leaders.pop((leader, address)).close()
-            self._contact.record_failure(f"the leader {leader} does not answer at {address}")
+            self._contact.record_failure(f"the leader {leader} is not responding at {address}")
             return None
         namespace = self._group.state.native.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
@@ -315,18 +330,18 @@ class HostService:
         return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
 
     def _shed_hosts(self) -> None:
-        """End the streams of some hosts, so that they dial other replicas, until few are connected to the leader."""
-        self._sending_on = None
-        own = [each for each in self._host_streams if each.is_of_leader]
-        others = [each for each in own if each.host not in self._sent_on][: max(0, len(own) - DIRECT_HOSTS_MAX)]
+        """Redirect excess direct hosts to followers by closing their streams, at a limited rate."""
+        self._redirect_timer = None
+        own = [each for each in self._host_streams if each.is_direct]
+        others = [each for each in own if each.host not in self._redirected][: max(0, len(own) - DIRECT_HOSTS_MAX)]
         self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 0
         for host_stream in others[: self._redirect_rate]:
-            self._sent_on[host_stream.host] = None
-            if len(self._sent_on) > self._settings.streams_max:
-                del self._sent_on[next(iter(self._sent_on))]
-            host_stream.end(Status(Code.UNAVAILABLE, "this replica leads, and other replicas relay its hosts"))
+            self._redirected[host_stream.host] = None
+            if len(self._redirected) > self._settings.streams_max:
+                del self._redirected[next(iter(self._redirected))]
+            host_stream.end(Status(Code.UNAVAILABLE, "the leader has too many direct hosts: connect to a follower"))
         if len(others) > self._redirect_rate:
-            self._sending_on = asyncio.get_running_loop().call_later(1, self._shed_hosts)
+            self._redirect_timer = asyncio.get_running_loop().call_later(1, self._shed_hosts)
 
     # -- relayed streams ---------------------------------------------------------------------------------
 
@@ -342,13 +357,13 @@ class HostService:
             await self._epochs.changes.wait()
         leader_epoch = self._epochs.current
         if leader_epoch is None or leader_epoch.closed:
-            return Status(Code.UNAVAILABLE, f"{self._group.replica_id} does not lead")
+            return Status(Code.UNAVAILABLE, f"{self._group.replica_id} is not the leader")
         return await _get_runner(leader_epoch, namespace) or Status(Code.UNAVAILABLE, "the epoch ended")
 
     # -- tables for others -------------------------------------------------------------------------------
 
     async def watch(self, call: ServerCall) -> Status:
-        """Send a router the tables that this replica has applied, and then each change."""
+        """Stream the locally applied tables and their updates to a router."""
         request = await read_request(host_pb2.WatchRequest, call)
         try:
             convert.check_protocol_version(request.protocol_version)
@@ -358,7 +373,7 @@ class HostService:
             return end
         namespace = self._get_namespace(request.namespace)
         if self._watch_permits.exhausted:
-            text = f"this replica holds {self._watch_permits.held} watches, the most allowed"
+            text = f"this replica has reached its limit of {self._watch_permits.held} watches"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
         watch = self.watches.open(request.namespace, namespace)
         watch.version, watch.digest = request.have_version, request.have_digest
@@ -371,14 +386,14 @@ class HostService:
         return self._check_available() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
 
     def _check_available(self) -> Status | None:
-        """Return why this replica has no tables to show, or None."""
+        """Return an error status if this replica cannot serve tables."""
         if self._epochs.stopped:
             return SHUTTING_DOWN
         awaited = self._group.restore_awaited()
         return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
 
     def _encode_staleness(self, namespace: HostNamespace) -> bytes:
-        """The fields of a WatchUpdate beside its tables."""
+        """Encode every WatchUpdate field except the table."""
         update = host_pb2.WatchUpdate(
             cluster_id=namespace.cluster_id,
             policy=namespace.policy.value,
@@ -398,12 +413,12 @@ class HostService:
         if name not in state.native:
             if self._group.leader_id() is None:  # this replica's log may lack the namespace
                 raise StatusError(Code.UNAVAILABLE, "no leader is known")
-            raise StatusError(Code.NOT_FOUND, f"no namespace {name}: the first host that joins it creates it")
+            raise StatusError(Code.NOT_FOUND, f"no namespace {name}: it is created when its first host joins")
         return state.native[name]
 
 
 async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> LeaderRunner | Status | None:
-    """Return the namespace's runner, or the refusal of its hosts; None if the caller has to try again."""
+    """Return the namespace's runner, a rejection, or None if the caller should retry."""
     try:
         runner = await leader_epoch.leader_runner(namespace)
     except NamespaceRejectedError as error:

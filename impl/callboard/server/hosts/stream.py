@@ -1,9 +1,8 @@
-"""Holds the streams of the native hosts that are connected to this replica, and passes their messages to the leader.
+"""Routes the host streams connected to this replica to the current leader.
 
-A host's stream stays open while leaders change. Its messages go to the leader's runner, in this process (`LocalRoute`)
-or in another one (`RelayedRoute`). When a route ends because its replica stopped leading, this replica finds the next
-leader and repeats the host's newest hello there. It does so only for open streams, and marks the hello as relayed: such
-a hello lets no host join.
+The leader is either in this process (`LocalRoute`) or remote (`RelayedRoute`). Streams survive leader changes: this
+replica finds the new leader and replays the host's latest hello. A replayed hello is marked as such and cannot register
+a host.
 """
 
 from __future__ import annotations
@@ -29,20 +28,20 @@ from callboard.util.log_throttle import LogThrottle
 log = get_logger(__name__)
 
 RELAY_READS = (b"\x0a", b"\x12")
-"""First bytes of welcomes and tables (fields 1 and 2): what a relay must know to repeat a hello well."""
+"""Protobuf tags of welcomes and tables (fields 1 and 2), which are parsed to keep the replayed hello current."""
 REPLY = b"\x1a"
-"""The first byte of answers to renewals (field 3)."""
-GONE_ELSEWHERE = Code.UNAVAILABLE
-"""Status with which a replica that stopped leading ends the routes to it: look for the next leader."""
+"""Protobuf tag of renewal replies (field 3)."""
+REROUTE = Code.UNAVAILABLE
+"""Status code that ends a route but keeps the host's stream open for the next leader."""
 
 
 def make_malformed_status(payload: bytes) -> Status:
-    """How a stream ends whose bytes are no message."""
-    return Status(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are no HostMessage")
+    """Build the error status for an unparsable host message."""
+    return Status(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are not a valid HostMessage")
 
 
 class HostSender:
-    """Passes the leader's messages to a host until the route ends. The runner's `Link` to the host."""
+    """The `Link` that delivers the leader's messages to a host for the lifetime of one route."""
 
     def __init__(self, host_stream: HostStream) -> None:
         self._host_stream = host_stream
@@ -52,6 +51,7 @@ class HostSender:
         """Whether the leader sent anything."""
 
     def send(self, payload: bytes) -> None:
+        """Deliver an encoded ServerMessage unless the route has ended."""
         if not self._status.done():
             self.used = True
             if payload[:1] == REPLY:
@@ -59,17 +59,19 @@ class HostSender:
             self._host_stream.deliver(payload)
 
     def repeat_reply(self, number: int) -> None:
+        """Redeliver the last reply with a new renewal number."""
         if not self._status.done():
             message = host_pb2.ServerMessage.FromString(self._reply)
             message.reply.number = number
             self._host_stream.deliver(message.SerializeToString())
 
     def end(self, status: Status) -> None:
+        """End the route with a status. The first call wins."""
         if not self._status.done():
             self._status.set_result(status)
 
     async def ended(self) -> Status:
-        """The status with which the route ended. Cancel-safe."""
+        """Wait for the route to end and return its status. Cancel-safe."""
         return await await_shielded(self._status)
 
 
@@ -81,23 +83,23 @@ class LocalRoute:
         self._stream_id = runner.open(to_host)
 
     def send(self, message: host_pb2.HostMessage, *, by_relay: bool) -> None:
-        """Pass a message of the host on. Raises ValueError for one that is malformed."""
+        """Forward a host message, raising ValueError if it is malformed."""
         self._runner.receive(self._stream_id, message, by_relay=by_relay)
 
     def repeat_renewal(self, number: int, load: host_pb2.Load) -> None:
-        """Pass on a renewal that differs from the host's last one only in number and load."""
+        """Forward a renewal that differs from the previous one only in number and load."""
         self._runner.repeat_renewal(self._stream_id, number, load)
 
     def leader_changed(self, leader: str) -> None:
-        """The runner ends its streams itself when this replica stops leading."""
+        """Do nothing: the runner closes its own streams when leadership is lost."""
 
     def close(self) -> None:
+        """Detach the stream from the runner."""
         self._runner.disconnected(self._stream_id)
 
 
 class RelayedRoute:
-    """Relays messages to the leader in another process. `gather_s`: how long a repeated renewal may wait for further
-    ones."""
+    """Relays messages to a remote leader, batching repeated renewals for up to `gather_s`."""
 
     def __init__(self, relay: Relay, cluster_id: str, leader: str, to_host: HostSender, gather_s: float) -> None:
         self._cluster_id = cluster_id
@@ -108,6 +110,7 @@ class RelayedRoute:
         self._number = 0
 
     def send(self, message: host_pb2.HostMessage, *, by_relay: bool) -> None:
+        """Forward a host message, opening the relayed stream on first use."""
         self._number = self._number or self._relay.open(self._to_host)
         relayed = relays_pb2.RelayedMessage(message=message, repeated_by_relay=by_relay)
         if message.HasField("hello"):
@@ -115,40 +118,42 @@ class RelayedRoute:
         self._relay.send(self._number, self._to_host, relayed)
 
     def repeat_renewal(self, number: int, load: host_pb2.Load) -> None:
+        """Forward a renewal that differs from the previous one only in number and load."""
         self._relay.repeat_renewal(self._number, self._to_host, number, load, self._gather_s)
 
     def leader_changed(self, leader: str) -> None:
-        """End this route if it leads to another replica, which may be frozen and never end it itself."""
+        """End the route if it points to a previous leader, which may be frozen and unable to close it."""
         if leader != self._leader:
-            self._to_host.end(Status(GONE_ELSEWHERE, f"{leader} leads, and {self._leader} no longer does"))
+            self._to_host.end(Status(REROUTE, f"the leader changed from {self._leader} to {leader}"))
 
     def close(self) -> None:
+        """Close the relayed stream."""
         self._relay.end(self._number, self._to_host)
 
 
 LeaderRoute: TypeAlias = LocalRoute | RelayedRoute
-"""How a host's messages reach the leader. The leader's answers go to the route's `HostSender`."""
+"""The path from a host to the leader. Replies return through a `HostSender`."""
 
 
 class LeaderContact:
-    """Logs why hosts that connect to this replica do not reach the leader, if that lasts."""
+    """Tracks and logs persistent failures to route hosts to the leader."""
 
     def __init__(self) -> None:
-        # An election is over sooner.
+        # Long enough to ignore a normal election.
         self._throttle = LogThrottle(2)
         self._relaying = LogThrottle(OUTAGE_S)
         self._reason = ""
         self.address = ""
-        """Where this replica dialled the leader last; empty if it knew no other leader than itself."""
+        """The last leader address dialed, or "" if no remote leader is known."""
 
     def record_failure(self, reason: str, *, passing: bool = True) -> None:
-        """Note that a host's stream got no route to the leader. `passing`: the next attempt may succeed."""
+        """Record a routing failure. Set `passing` if it may be transient."""
         now_s = asyncio.get_running_loop().time()
         if self.address:
             self._reason = reason = f"{reason} (the leader advertises {self.address})"
             self._relaying.record_failure(now_s)
         if self._throttle.record_failure(now_s, passing=passing):
-            log.warning("hosts that connect to this replica do not reach the leader", reason=reason)
+            log.warning("hosts connected to this replica cannot reach the leader", reason=reason)
 
     def list_persistent(self) -> list[str]:
         """Return a line for operators if this replica cannot reach a leader that it knows."""
@@ -156,14 +161,14 @@ class LeaderContact:
         return [f"relaying hosts to the leader: {self._reason}"] if is_lasting else []
 
     def record_success(self) -> None:
-        """Note that the leader answered a host."""
+        """Record that a leader message reached a host."""
         self._relaying.record_success()
         if self._throttle.record_success():
-            log.info("hosts that connect to this replica reach the leader now")
+            log.info("hosts connected to this replica can reach the leader again")
 
 
 class HostStream:
-    """One host's stream, from its hello to its end."""
+    """A host's Session stream, which stays open across leader changes."""
 
     def __init__(self, call: ServerCall, waiting_max: int, contact: LeaderContact, changes: ChangeNotifier) -> None:
         self._leader_changes = changes
@@ -178,7 +183,7 @@ class HostStream:
         self._renewal: host_pb2.Renewal | None = None
         """The last renewal that the host sent over this route."""
         self._digests: dict[int, bytes] = {}
-        """The digests of the newest tables that this stream passed on, by version."""
+        """Digests of recently forwarded tables, by version."""
 
     @property
     def host(self) -> tuple[str, str]:
@@ -186,17 +191,17 @@ class HostStream:
         return ("", "") if self._hello is None else (self._hello.namespace, self._hello.name)
 
     @property
-    def is_of_leader(self) -> bool:
+    def is_direct(self) -> bool:
         """Whether the host is connected to the leader itself."""
         return isinstance(self._route, LocalRoute)
 
     def end(self, status: Status) -> None:
-        """End the host's stream; the first call decides."""
+        """Close the stream with a status. The first call wins."""
         if not self._ended.done():
             self._ended.set_result(status)
 
     def leader_changed(self, leader: str) -> None:
-        """End the route if it leads to another replica than `leader`, which leads now."""
+        """End the current route if it points to a previous leader."""
         if self._route is not None:
             self._route.leader_changed(leader)
 
@@ -206,7 +211,16 @@ class HostStream:
         check: Callable[[host_pb2.Hello], Status | None],
         attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]],
     ) -> Status:
-        """Relay until one side ends. `check` refuses later hellos; `attach` finds the route to the leader or waits."""
+        """Forward messages in both directions until the stream ends.
+
+        Args:
+            hello: The host's validated first message.
+            check: Validates later hellos, returning a status to reject them.
+            attach: Waits for a route to the leader.
+
+        Returns:
+            The stream's final status.
+        """
         self._hello = hello
 
         async def ended() -> Status:
@@ -236,8 +250,8 @@ class HostStream:
             finally:
                 self._route = None
                 route.close()
-            if status.code != GONE_ELSEWHERE:
-                with suppress(TimeoutError):  # what the leader sent before it ended the route
+            if status.code != REROUTE:
+                with suppress(TimeoutError):  # deliver the leader's final messages
                     async with TimeLimit(1):
                         await self._outbox.flush()
                 return status
@@ -247,7 +261,7 @@ class HostStream:
             await self._leader_changes.wait(pause_s)
 
     def deliver(self, payload: bytes) -> None:
-        """Pass a message of the leader on to the host. A host that reads too slowly loses its stream."""
+        """Queue a leader message for the host, closing the stream if the host reads too slowly."""
         self._contact.record_success()
         if payload[:1] in RELAY_READS:
             message = host_pb2.ServerMessage.FromString(payload)
@@ -260,7 +274,7 @@ class HostStream:
         try:
             self._outbox.put(payload)
         except asyncio.QueueFull:
-            text = f"more than {self._outbox.waiting_max} messages wait for this stream"
+            text = f"more than {self._outbox.waiting_max} messages are queued for this stream"
             self.end(Status(Code.RESOURCE_EXHAUSTED, text))
 
     async def _read(self, check: Callable[[host_pb2.Hello], Status | None]) -> Status:
@@ -277,16 +291,16 @@ class HostStream:
                 if rejection is not None:
                     return rejection
                 self._hello = message.hello
-            elif message.HasField("renewal") and self._repeated(message.renewal):
+            elif message.HasField("renewal") and self._forward_if_repeated(message.renewal):
                 continue
-            if self._route is not None:  # between two leaders messages are lost; the host repeats them
+            if self._route is not None:  # messages are dropped between leaders; the host retransmits
                 try:
                     self._route.send(message, by_relay=False)
                 except ValueError as error:
                     return Status(Code.INVALID_ARGUMENT, str(error))
 
-    def _repeated(self, renewal: host_pb2.Renewal) -> bool:
-        """If a renewal differs from the last one only in number and load, pass on only these. Returns whether so."""
+    def _forward_if_repeated(self, renewal: host_pb2.Renewal) -> bool:
+        """Forward a renewal in compressed form if only its number and load changed; return whether it was sent."""
         last, self._renewal = self._renewal, renewal
         if last is not None and self._route is not None and not renewal.load.moved:
             expected = host_pb2.Renewal()
@@ -297,14 +311,13 @@ class HostStream:
                 self._route.repeat_renewal(renewal.number, renewal.load)
                 return True
         if self._hello is not None and self._hello.have_version != renewal.version:
-            # The next leader gets this hello, and sends what has changed since the table that it names.
+            # Keep the hello current, so that the next leader can send a delta instead of a snapshot.
             self._hello.have_version = renewal.version
             self._hello.have_digest = self._digests.get(renewal.version, b"")
         return False
 
     def _check_same_host(self, hello: host_pb2.Hello) -> Status | None:
-        """Refuse a hello of another host or namespace than the stream's first one. Leaders check this too, but each
-        sees only a part of the stream."""
+        """Reject a hello that changes the host name or namespace, which a new leader could not detect."""
         for what in ("namespace", "name"):
             before, now = getattr(self._hello, what), getattr(hello, what)
             if now != before:

@@ -1,4 +1,4 @@
-"""The admin service's answers about native namespaces, made from the replicated state alone: any replica can answer."""
+"""Builds admin responses for host namespaces from the replicated state and, on the leader, lease state."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ if TYPE_CHECKING:
 
 NAMES_SHOWN_MAX = 20
 UNSERVED_TYPES_MAX = 100
-"""A status names at most so many actor types without hosts in one namespace."""
+"""Maximum unserved actor types listed in a namespace status."""
 
 
 def explain_no_namespace(state: ReplicatedState, name: str) -> str:
-    """Return one line for an operator who named a namespace that does not exist."""
+    """Format the error for an unknown namespace, listing the existing ones."""
     known = sorted(state.namespaces.keys() | state.native.keys())
     shown = ", ".join(known[:NAMES_SHOWN_MAX]) + (" and others" if len(known) > NAMES_SHOWN_MAX else "")
-    return f"no namespace {name}" + (f"; there are {shown}" if known else "")
+    return f"no namespace {name}" + (f"; existing namespaces: {shown}" if known else "")
 
 
 def explain_no_host_namespace(state: ReplicatedState, name: str) -> str:
-    """Return one line for an operator who did not name a namespace of native hosts."""
+    """Format the error for a namespace that is unknown or belongs to sidecars."""
     return f"namespace {name} is for sidecars" if name in state.namespaces else explain_no_namespace(state, name)
 
 
 def count_waiting_slots(namespace: HostNamespace, without_fence: Iterable[PendingHandoff]) -> int:
-    """Count the slots that wait for earlier owners or for new fences."""
+    """Count the slots waiting for a previous owner or a new fencing token."""
     return sum(len(grants.pending) for grants in namespace.grants.values()) + sum(each.count for each in without_fence)
 
 
 def list_hosted_types(namespace: HostNamespace) -> set[str]:
-    """Return the actor types of the members. The namespace also keeps the tables of types that nobody hosts now."""
+    """Return the actor types that current members host."""
     return {each for member in namespace.members.values() for each in member.host.actor_types}
 
 
@@ -52,7 +52,7 @@ def list_unserved_types(namespace: HostNamespace) -> list[str]:
 def build_namespace_status(
     name: str, namespace: HostNamespace, leader: LeaderRunner | None
 ) -> admin_pb2.NamespaceStatus:
-    """One line of `callboard namespace list`. `leader` is None on a replica that is not leading."""
+    """Build a namespace's status. `leader` is None on followers."""
     return admin_pb2.NamespaceStatus(
         name=name,
         policy=namespace.policy.value,
@@ -71,8 +71,18 @@ def build_namespace_status(
 def list_members(
     name: str, namespace: HostNamespace, leases: Sequence[LeaseState] | None, after: str = "", now_s: int = 0
 ) -> Iterator[admin_pb2.Member]:
-    """Members by name, from the first one after `after`. `leases`: what the leader knows of them, or None on a replica
-    that is not leading. `now_s`: the time since 1970, if the caller wants to know how long ago each one joined."""
+    """List a namespace's members.
+
+    Args:
+        name: The namespace name.
+        namespace: Its replicated state.
+        leases: The leader's lease states, or None on a follower.
+        after: Skip names up to and including this one.
+        now_s: Current Unix time, or 0 to omit `joined_ago_s`.
+
+    Yields:
+        Each member, in name order.
+    """
     owned, awaited = _count_slots(namespace)
     known = {lease.incarnation: lease for lease in leases or ()}
     for member in namespace.members.values():
@@ -100,14 +110,14 @@ def list_members(
 
 
 def explain_fault(member: admin_pb2.Member) -> str:
-    """Return what follows "the host is" for a faulty or automatically drained member; empty for any other."""
+    """Describe a member's fault as a phrase to follow "the host is", or return "" if it has none."""
     if member.drained_for:
         return f"drained automatically: {describe_fault(member.drained_for)}"
     return f"faulty, but not drained: {describe_fault(member.fault)}" if member.fault else ""
 
 
 def list_marked(name: str, namespace: HostNamespace) -> Iterator[admin_pb2.Member]:
-    """Marks of hosts that are no members: made before their start, after their end, or by a slip."""
+    """Yield the marks on names that are not current members."""
     for mark in namespace.marks.values():
         if mark.name not in namespace.members:
             yield admin_pb2.Member(
@@ -116,7 +126,7 @@ def list_marked(name: str, namespace: HostNamespace) -> Iterator[admin_pb2.Membe
 
 
 def list_silent(name: str, namespace: HostNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
-    """Members that own slots and have no stream, or were not heard of for as long as a lease lasts."""
+    """Yield the slot owners that are disconnected or have been silent for a full lease."""
     heard = {lease.incarnation for lease in leases if lease.connected and lease.heard_ms < namespace.settings.lease_ms}
     for member in list_members(name, namespace, leases):
         if member.slots and member.incarnation not in heard:
@@ -124,7 +134,7 @@ def list_silent(name: str, namespace: HostNamespace, leases: Sequence[LeaseState
 
 
 def _count_slots(namespace: HostNamespace) -> tuple[Counter[int], Counter[int]]:
-    """Slots by owner, and waiting slots by giver, over all actor types. A shared table is counted once."""
+    """Count each incarnation's owned slots and the handoffs it is blocking, across all actor types."""
     owned: Counter[int] = Counter()
     awaited: Counter[int] = Counter()
     counted: dict[int, Counter[int]] = {}
@@ -139,7 +149,7 @@ def _count_slots(namespace: HostNamespace) -> tuple[Counter[int], Counter[int]]:
 
 
 def lookup(namespace: HostNamespace, actor_type: str, actor_id: str) -> tuple[int, HostMember | None, bool]:
-    """Slot, owner and whether the owner may serve it; no owner if no host ever had the actor type."""
+    """Return an actor's slot, its owner (or None), and whether the slot has been granted."""
     table = namespace.tables.get(actor_type)
     if table is None:
         return 0, None, False
@@ -156,9 +166,16 @@ def explain_waits(
     slots: Iterable[PendingHandoff],
     turns: Callable[[int], Iterable[host_pb2.MovedTurn]],
 ) -> Iterator[admin_pb2.WaitingSlots]:
-    """Slots that are not granted yet, with what the leader knows: how long they have waited, why, and for how long.
+    """Describe pending handoffs.
 
-    `turns`: those that a host, by incarnation, finishes for actors that have moved.
+    Args:
+        name: The namespace name.
+        namespace: Its replicated state.
+        slots: The pending handoffs.
+        turns: Returns an incarnation's running turns for actors that have moved away.
+
+    Yields:
+        Each slot range, with its wait time and the hosts blocking it.
     """
     names = {member.incarnation: member.name for member in namespace.members.values()}
     for item in slots:

@@ -1,4 +1,4 @@
-"""Sends routers, which are no members, the tables that this replica has applied. Any replica can do so."""
+"""Streams placement tables to routers. Any replica can serve a watch from its applied state."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class _WatchedNamespace:
     encoded: OrderedDict[tuple[int, int], bytes] = field(factory=OrderedDict)
 
     def wake(self) -> None:
-        """End the present waits."""
+        """Wake all current waiters."""
         self.changed.set()
         self.changed = asyncio.Event()
 
@@ -38,7 +38,7 @@ class Watches:
         self._watched: dict[str, _WatchedNamespace] = {}
 
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
-        """Follow the replicated state."""
+        """Update the feeds of changed namespaces and wake their watchers."""
         for name, watched in self._watched.items():
             namespace = after.native.get(name)
             if namespace is not before.native.get(name):
@@ -47,12 +47,12 @@ class Watches:
                 watched.wake()
 
     def wake(self) -> None:
-        """End every `Watch.wait`."""
+        """Wake all watchers."""
         for watched in self._watched.values():
             watched.wake()
 
     def open(self, name: str, namespace: HostNamespace) -> Watch:
-        """Begin a watch, which the caller has to close."""
+        """Open a watch, which the caller must close."""
         if name not in self._watched:
             self._watched[name] = _WatchedNamespace(TableFeed(steps_kept=64, view=build_view(namespace)))
         watched = self._watched[name]
@@ -60,7 +60,7 @@ class Watches:
         return Watch(self, name, watched)
 
     def close(self, name: str) -> None:
-        """End a watch, and forget the tables of a namespace that nobody watches any more."""
+        """Release a watch, dropping the namespace's feed if it was the last one."""
         watched = self._watched[name]
         watched.watchers -= 1
         if watched.watchers == 0:
@@ -69,7 +69,7 @@ class Watches:
 
 @define(eq=False)
 class Watch:
-    """One watcher's place in the changes of a namespace."""
+    """A watcher's cursor into a namespace's table feed."""
 
     _watches: Watches
     _name: str
@@ -80,8 +80,12 @@ class Watch:
     """Set by the first change after `changes` was called."""
 
     def changes(self) -> list[bytes]:
-        """Return the deltas from the watcher's tables to the newest, as WatchUpdates with nothing but a table, encoded
-        once for all watchers. The caller may append further encoded fields: protobuf merges them into the message."""
+        """Advance the cursor to the latest tables.
+
+        Returns:
+            One encoded WatchUpdate per delta, with only `table` set. The encodings are shared between watchers. Callers
+            may append more encoded fields, which protobuf merges when parsing.
+        """
         self._next = self._watched.changed
         feed, encoded = self._watched.feed, self._watched.encoded
         messages = []
@@ -96,7 +100,7 @@ class Watch:
         return messages
 
     async def wait(self, timeout_s: float) -> None:
-        """Wait until something may have changed since the last call of `changes`, or the time is over."""
+        """Wait up to `timeout_s` for a possible change since the last `changes` call."""
         try:
             async with TimeLimit(timeout_s):
                 await self._next.wait()
@@ -104,4 +108,5 @@ class Watch:
             pass
 
     def close(self) -> None:
+        """Release the watch."""
         self._watches.close(self._name)

@@ -1,7 +1,7 @@
-"""Does a leader's work: each time that this replica leads, one `LeaderEpoch`, with a runner for each namespace.
+"""The leader's in-memory state for one epoch, with a runner per namespace.
 
-A `LeaderEpoch` has all that a leader knows beside the replicated state (streams, acknowledgements). The replica
-drops it at the end of the epoch, and begins with a new one if it is elected again.
+A `LeaderEpoch` holds everything that is not replicated, such as streams and acknowledgements. It is discarded when the
+epoch ends.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from callboard.util.addresses import format_redirect
 log = get_logger(__name__)
 
 
-RESTORE_COMMAND = "`callboard resize` if a cluster moves here, else `callboard restore`"
+RESTORE_COMMAND = "`callboard resize` when moving a cluster, otherwise `callboard restore`"
 _ADMISSION_TEXTS = {
     admin_pb2.ADMISSION_RESTORING: f"a restore is not complete; if it was interrupted, repeat {RESTORE_COMMAND}",
     admin_pb2.ADMISSION_AWAITING_LEADER: (
-        "this replica has no data, and waits for a leader; if this lasts, `callboard doctor` says why"
+        "this replica has no data and is waiting for a leader; if this persists, run `callboard doctor`"
     ),
-    admin_pb2.ADMISSION_AWAITING_RESTORE: f"waits for a restore: run or repeat {RESTORE_COMMAND}",
+    admin_pb2.ADMISSION_AWAITING_RESTORE: f"waiting for a restore: run or repeat {RESTORE_COMMAND}",
 }
 
 
@@ -64,16 +64,13 @@ def decide_admission(state: ReplicatedState, settings: ServerSettings) -> admin_
     if state.restoring:
         return admin_pb2.ADMISSION_RESTORING
     if state.is_new and (settings.await_restore or state.awaiting):
-        # Without an epoch, perhaps only this replica has lost its disk, and the group serves.
+        # Without an epoch, this may be a replica that lost its disk in an otherwise healthy group.
         return admin_pb2.ADMISSION_AWAITING_RESTORE if state.epoch else admin_pb2.ADMISSION_AWAITING_LEADER
     return admin_pb2.ADMISSION_OPEN
 
 
 def restore_awaited(state: ReplicatedState, settings: ServerSettings) -> str | None:
-    """Why nobody may join this group of replicas or change anything in it, as one line; None if that is allowed.
-
-    The group has ended, or waits for a restore, also if only an earlier leader was started with --await-restore.
-    """
+    """Return why joins and changes are blocked (the group is retired or awaits a restore), or None."""
     if state.successor is not None:
         return format_redirect(state.successor.addresses)
     return _ADMISSION_TEXTS.get(decide_admission(state, settings))
@@ -88,7 +85,7 @@ Runner = TypeVar("Runner", SidecarRunner, LeaderRunner)
 
 @define(eq=False)
 class LeaderEpoch:
-    """The time in which one replica leads under one epoch `number`. Made by `start`; `close` ends it for good."""
+    """One replica's leadership under a single epoch number, from `start` until `close`."""
 
     engine: Engine
     proposer: Proposer
@@ -105,7 +102,7 @@ class LeaderEpoch:
     leader_runners: dict[str, LeaderRunner] = field(init=False, factory=dict)
     quorum_checks: QuorumChecks = field(init=False)
     began_new: bool = field(init=False)
-    """Whether nobody had used the group when this epoch began."""
+    """Whether the group was unused when this epoch started."""
 
     def __attrs_post_init__(self) -> None:
         self.quorum_checks = QuorumChecks(self.proposer, self.number, self.on_deposed)
@@ -113,7 +110,7 @@ class LeaderEpoch:
 
     @property
     def trace(self) -> TraceSink | None:
-        """Where the protocols of this epoch trace their steps."""
+        """The sink for protocol traces, if tracing is enabled."""
         return self._state_machine.trace
 
     @classmethod
@@ -131,9 +128,26 @@ class LeaderEpoch:
         failing: FailingWork,
         commits: CommitTimer,
     ) -> LeaderEpoch:
-        """Commit a new epoch number and serve the namespaces of the replicated state. Raises ProposalError.
+        """Commit a new epoch and start a runner for each namespace.
 
-        `address`: where other replicas reach this one's gRPC services; empty if it does not know.
+        Args:
+            engine: The consensus engine that elected this replica.
+            state_machine: The replicated state.
+            metrics: The replica's metrics.
+            settings: The server configuration.
+            on_deposed: Called with a reason when the epoch must end.
+            system: Clock, transport and token source.
+            certificates: TLS credentials for probing hosts.
+            address: The gRPC address to announce, or "" if unknown.
+            failing: Tracks failed proposals.
+            commits: Tracks commit latency.
+
+        Returns:
+            The running epoch.
+
+        Raises:
+            NotApplied: The epoch was rejected.
+            ProposalError: A startup command could not be committed.
         """
         proposer = Proposer(
             engine,
@@ -146,15 +160,15 @@ class LeaderEpoch:
         result = await proposer.propose_unprotected(start)
         if not result.succeeded:
             proposer.rejected(start, result)
-            raise NotApplied(f"starting an epoch was refused: {result.detail}")
+            raise NotApplied(f"starting an epoch was rejected: {result.detail}")
         await proposer.open()
         if not engine.status().durable and state_machine.state.generation == 0:
-            # The engine has forgotten its earlier runs, whose versions must be lower than ours: so the generation is
-            # taken from the clock. Wait until the clock has passed it, so that no later run can take the same one.
+            # A non-durable engine forgets earlier runs, so derive a higher generation from the clock. Wait until the
+            # clock has passed it, so that no later run can pick the same one.
             now_ms = system.clock.wall_ms()
             await asyncio.sleep(generation_remaining_ms(now_ms) / 1000)
             await proposer.propose(RaiseGeneration(generation_at(now_ms)))
-            log.info("this engine forgets each run; new namespaces wait once for leases of an earlier one")
+            log.info("the engine is not durable; new namespaces first wait for leases from earlier runs to expire")
         state = state_machine.state
         if settings.await_restore and state.is_new and not state.awaiting:
             await proposer.propose(AwaitState(system.generate_token()))
@@ -175,7 +189,7 @@ class LeaderEpoch:
         )
         awaited = restore_awaited(state_machine.state, settings)
         if awaited is not None:
-            log.warning("started an epoch, and admits nobody", epoch=leader_epoch.number, because=awaited)
+            log.warning("started an epoch, but not accepting hosts", epoch=leader_epoch.number, because=awaited)
             return leader_epoch
         for name, namespace in state_machine.state.namespaces.items():
             leader_epoch._add_runner(name, namespace)
@@ -194,16 +208,23 @@ class LeaderEpoch:
         return self._settings.host_service.for_development
 
     async def runner(self, name: str) -> SidecarRunner:
-        """The runner of a namespace for sidecars, created if needed. Raises the errors of `_ensure_runner`."""
+        """Return a sidecar namespace's runner, creating the namespace if needed.
+
+        Raises:
+            NamespaceRejectedError: The name is invalid or used by Python hosts, or a limit was reached.
+            ProposalError: Creation was not acknowledged, or a restore is pending.
+        """
         if name in self.leader_runners:
-            raise NamespaceRejectedError(
-                f"namespace {name} is for hosts in Python: give this sidecar another namespace"
-            )
+            raise NamespaceRejectedError(f"namespace {name} is for Python hosts: give this sidecar another namespace")
         return await self._ensure_runner(self.runners, CreateNamespace(name))
 
     async def leader_runner(self, name: str) -> LeaderRunner:
-        """The runner of a namespace for native hosts. Creates the namespace if needed, with the policy and the times of
-        the settings, and raises errors, as `_ensure_runner`."""
+        """Return a host namespace's runner, creating the namespace with default settings if needed.
+
+        Raises:
+            NamespaceRejectedError: The name is invalid or used by sidecars, or a limit was reached.
+            ProposalError: Creation was not acknowledged, or a restore is pending.
+        """
         if name in self.runners:
             raise NamespaceRejectedError(f"namespace {name} is for Dapr sidecars: give this host another `namespace=`")
         service_settings = self._settings.host_service
@@ -213,12 +234,7 @@ class LeaderEpoch:
         return await self._ensure_runner(self.leader_runners, create)
 
     async def _ensure_runner(self, runners: dict[str, Runner], create: CreateNamespace | CreateHostNamespace) -> Runner:
-        """The runner of a namespace, which is created if it does not exist yet.
-
-        Raises:
-            NamespaceRejectedError: another kind of namespace has this name, a limit, or an invalid name.
-            ProposalError: creating it was not acknowledged in this epoch, or nobody is admitted before a restore.
-        """
+        """Return a namespace's runner, proposing `create` first if there is none."""
         awaited = restore_awaited(self._state_machine.state, self._settings)
         if awaited is not None:
             raise NotApplied(awaited)
@@ -227,21 +243,21 @@ class LeaderEpoch:
             if not reply.succeeded:
                 raise NamespaceRejectedError(reply.detail)
         created = runners.get(create.namespace)  # `on_state` has added it
-        if created is None and self.closed:  # `on_state` follows the state no more, and a refusal would be final
+        if created is None and self.closed:  # `on_state` has stopped adding runners, so let the caller retry
             raise ProposalError(f"epoch {self.number} ended while namespace {create.namespace} was created")
         if created is None:
             raise NamespaceRejectedError(f"namespace {create.namespace} was deleted")
         return created
 
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
-        """Follow a change of the replicated state; if another epoch has begun, report that this one is over."""
+        """Update the runners after a state change, or call `on_deposed` if another epoch has started."""
         if self.closed:
             return
         if after.epoch != self.number:
             self.on_deposed(f"epoch {after.epoch} of {after.epoch_holder or 'a restore'} has begun")
             return
         if restore_awaited(after, self._settings) is not None:
-            return  # the epoch after the restore begins with all that was restored
+            return  # the epoch after the restore will start the runners
         for name in [each for each in self.runners if each not in after.namespaces]:
             self.runners.pop(name).close("ABORTED", f"namespace {name} was deleted")
         for name in [each for each in self.leader_runners if each not in after.native]:
@@ -280,7 +296,7 @@ class LeaderEpoch:
             # A host at a breakpoint is not faulty.
             auto_drain=self._settings.host_service.auto_drain and not self.for_development,
         )
-        self._metrics.joins.labels(name)  # from 0, or Prometheus would miss the first increase
+        self._metrics.joins.labels(name)  # export 0, or Prometheus would miss the first increase
         for cause in Cause:
             self._metrics.removals.labels(name, cause.value)
         self.leader_runners[name] = LeaderRunner(name, namespace, self, limits)

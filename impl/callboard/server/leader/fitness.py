@@ -28,11 +28,11 @@ from callboard.transport.tls import CertificateReloader
 log = get_logger(__name__)
 
 TICK_S = 0.25
-"""A tick that is late counts double at most, so that only repeated pauses of this process cause a step-down."""
+"""Check interval. A late tick counts as at most two, so a single pause cannot cause a step-down."""
 COMMIT_LIMIT_MIN_S = 0.75
-PATIENCE_MIN_S = 1.4
+COMMIT_GRACE_MIN_S = 1.4
 """How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
-REJECTION_PATIENCE_S = 0.4
+REJECTION_GRACE_S = 0.4
 """Shorter, because a leader that cannot write to etcd has to wait for its etcd lease to expire as well."""
 STALLS_MAX = 3
 STALL_WINDOW_S = 5.0
@@ -114,7 +114,7 @@ class FitnessMonitor:
         return f"unfit to lead: {'; '.join(texts)}" if texts else None
 
     def on_leadership(self, leadership: Leadership) -> None:
-        """Record a step-down, and judge each term by its own commits."""
+        """Record a step-down and reset commit tracking when this replica's role changes."""
         elected = leadership.leader == self._group.replica_id
         if elected == self._elected or self._epochs.stopped:
             return
@@ -153,7 +153,7 @@ class FitnessMonitor:
                 )
 
     async def _wait(self, duration_s: float) -> float:
-        """Sleep, at most until this replica's role changes. Returns the time that counts."""
+        """Sleep until the timeout or a role change, and return the elapsed time with lateness capped."""
         loop = asyncio.get_running_loop()
         before_s, timer = loop.time(), loop.call_later(duration_s, self._wake.set)
         try:
@@ -180,7 +180,7 @@ class FitnessMonitor:
             self._engine.set_eligible(eligible)
 
     def _is_saturated(self) -> bool:
-        """Whether the event loop lags too much for timely commits.
+        """Return whether the event loop lags too much for timely commits.
 
         Such a follower would be no better than a slow leader, and the handover would add to the overload.
         """
@@ -200,7 +200,7 @@ class FitnessMonitor:
         return self._hold(Condition.PORT_UNREACHABLE, text, failing=self.prober.unreachable)
 
     def _check_stalls(self) -> Problems:
-        """Commits between stalls can be fast, although renewals wait in the sockets for too long."""
+        """Detect repeated event loop stalls, which delay renewals even if commits between them are fast."""
         failing = len(self._stalls_s) == STALLS_MAX and self._now_s - self._stalls_s[0] < STALL_WINDOW_S
         if failing and (epoch := self._epochs.current) is not None and Condition.STALLING not in self.problems:
             # Finish replacing a dead host first: a successor would wait for its whole lease again.
@@ -242,9 +242,9 @@ class FitnessMonitor:
             epoch.quorum_checks.request(self._end_retest)
         if commits.waited_s is None:
             self._commit_problems, self._retesting = {}, False
-        elif commits.rejection and commits.waited_s > REJECTION_PATIENCE_S:
+        elif commits.rejection and commits.waited_s > REJECTION_GRACE_S:
             self._commit_problems = {Condition.WRITES_FAILING: f"writes to the log fail: {commits.rejection}"}
-        elif commits.waited_s > max(PATIENCE_MIN_S, commits.limit_s + TICK_S):
+        elif commits.waited_s > max(COMMIT_GRACE_MIN_S, commits.limit_s + TICK_S):
             text = f"commits take more than {commits.limit_s:.1f} s, too long to renew leases"
             self._commit_problems = {Condition.SLOW_QUORUM: text}
 

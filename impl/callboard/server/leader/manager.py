@@ -27,7 +27,7 @@ SHUTTING_DOWN = "placement server is shutting down"
 
 
 def format_not_leader(replica_id: str) -> str:
-    """Return the text at which sidecars try the next address."""
+    """Return Dapr's not-a-leader message, which makes sidecars try the next address."""
     return f"node id={replica_id} is not a leader. Only the leader can serve requests"
 
 
@@ -106,7 +106,7 @@ class EpochManager:
                 continue
             except Exception as error:
                 log.exception("starting an epoch failed")
-                # A replica that stays elected and never leads would stop the whole group.
+                # An elected replica that never serves would block the whole group.
                 self._on_halt(f"starting an epoch failed: {error!r}")
                 return
             if self._state_machine.state.epoch != leader_epoch.number:
@@ -118,10 +118,10 @@ class EpochManager:
             return
 
     def _on_deposed(self, reason: str) -> None:
-        """End this replica's epoch, because another one has begun in the log."""
+        """End the current epoch, and start a new one if this replica is still elected."""
         log.info("deposed", reason=reason)
         self._end_epoch("FAILED_PRECONDITION", format_not_leader(self._settings.replica_id))
-        if self._engine.leadership().is_local and not self.stopped:  # a former leader's late command began the other
+        if self._engine.leadership().is_local and not self.stopped:  # e.g. a former leader's StartEpoch landed late
             self._starting_epoch = asyncio.ensure_future(self._start_epoch())
 
     async def wait(self) -> LeaderEpoch:
@@ -131,7 +131,7 @@ class EpochManager:
         return self.current
 
     def _end_epoch(self, code: str, text: str) -> None:
-        """End this replica's epoch, or the start of one, and the streams that the epoch serves."""
+        """End the running or starting epoch and close its streams."""
         if self._starting_epoch is not None:
             self._starting_epoch.cancel()
         leader_epoch, self.current = self.current, None
@@ -143,9 +143,9 @@ class EpochManager:
             leader_epoch.close(code, text)
 
     def runners(self) -> dict[str, SidecarRunner]:
-        """Runners of all namespaces while leading."""
+        """Return the sidecar runners by namespace; empty on a follower."""
         return dict(self.current.runners) if self.current is not None else {}
 
     def leader_runners(self) -> dict[str, LeaderRunner]:
-        """Runners of all native namespaces while leading."""
+        """Return the host runners by namespace; empty on a follower."""
         return dict(self.current.leader_runners) if self.current is not None else {}

@@ -33,7 +33,7 @@ TIMEOUT_MS = 900
 GRACE_S = 4.0
 """Time for a peer's first probe to arrive."""
 ALIVE_S = 1.0
-"""How long a reply shows that a peer runs. A peer that crashes vouches for longer than that."""
+"""How long a reply counts as proof that a peer is alive. Shorter than the validity of the peer's last probe."""
 FAILURES_BEFORE_REDIAL = 5
 """gRPC keeps a silently dropped connection for as long as the kernel does."""
 
@@ -80,7 +80,9 @@ class PortProber:
     def service(self) -> Service:
         """Return the service that peers probe."""
         return Service(
-            SERVICE, {"Probe": make_unary_handler(relays_pb2.ProbeRequest, self._answer)}, callers=(ReplicaIdentity,)
+            SERVICE,
+            {"Probe": make_unary_handler(relays_pb2.ProbeRequest, self._handle_probe)},
+            callers=(ReplicaIdentity,),
         )
 
     def is_leader_fit(self) -> bool:
@@ -93,7 +95,7 @@ class PortProber:
         return any(peer.is_fit for peer in self._peers.values())
 
     def advance(self, elapsed_s: float, status: EngineStatus, tasks: asyncio.TaskGroup) -> None:
-        """Let time pass, update `unreachable`, and keep one probing task in `tasks` for each connected peer."""
+        """Age the probe results, update `unreachable`, and keep one probe task per connected peer."""
         connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
         for name in [each for each in self._peers if each not in connected]:
             self._peers.pop(name).task.cancel()
@@ -108,8 +110,8 @@ class PortProber:
                 peer.vouches_s -= elapsed_s
             peer.silent_s += elapsed_s
         peers = self._peers.values()
-        patience_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
-        if all(peer.vouches_s is not None and peer.vouches_s <= -patience_s for peer in peers):
+        grace_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
+        if all(peer.vouches_s is not None and peer.vouches_s <= -grace_s for peer in peers):
             self.unreachable = bool(peers)
 
     def _find_address(self, name: str) -> str:
@@ -169,7 +171,7 @@ class PortProber:
         peer.is_fit = False
         return False
 
-    async def _answer(self, request: relays_pb2.ProbeRequest, _call: ServerCall) -> relays_pb2.ProbeReply:
+    async def _handle_probe(self, request: relays_pb2.ProbeRequest, _call: ServerCall) -> relays_pb2.ProbeReply:
         if mismatch := self._group.find_cluster_mismatch(request.cluster_id):
             raise StatusError(Code.UNAVAILABLE, mismatch)
         if request.target != self._group.replica_id:

@@ -1,4 +1,4 @@
-"""Puts commands into the log so that each has effect at most once: it repeats a command under the same id."""
+"""Proposes commands with at-most-once semantics, by retrying under the same request ID."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from callboard.server.leader.commit_timer import CommitTimer
 
 @frozen
 class ProposalLimits:
-    """How long one attempt may take, how many attempts are made, and the pause between them."""
+    """Timeout and retry policy for proposals."""
 
     attempt_timeout_ms: int = 3000
     attempts_max: int = 5
@@ -56,26 +56,32 @@ class Proposer:
         self._unanswered: set[int] = set()
 
     async def open(self) -> None:
-        """Open the session that protects later proposals. Raises ProposalError."""
+        """Open the session that deduplicates later proposals, or raise ProposalError."""
         result = await self.propose_unprotected(OpenSession())
         self._session = result.number
 
     async def propose_unprotected(self, command: Command) -> CommandResult:
-        """Propose a command that may take effect twice without harm. Raises ProposalError."""
+        """Propose a command that is safe to apply twice, without deduplication. Raise ProposalError on failure."""
         return (await self._propose_with_retries(Request(command, UNPROTECTED)))[0]
 
     async def propose(self, command: Command) -> CommandResult:
-        """Put a command into the log, as `propose_at` does, and return its answer alone."""
+        """Propose a command like `propose_at`, returning only its result."""
         return (await self.propose_at(command))[0]
 
     async def propose_at(self, command: Command, operator: OperatorRequest | None = None) -> tuple[CommandResult, int]:
-        """Propose under the next sequence number: whatever is retried, the command has effect at most once. Returns the
-        log position at which it was applied too; 0 if that is not known, because an earlier attempt may have been.
+        """Propose a command, which takes effect at most once despite retries.
+
+        Args:
+            command: The command to commit.
+            operator: The admin request under which to record the result, if any.
+
+        Returns:
+            The result and its log index. The index is 0 if an earlier attempt may have been applied.
 
         Raises:
-            NotApplied: surely without effect.
-            OutcomeUnknown: no attempt was answered; the command may still take effect. A later command prevents that
-                once it is applied, if it was proposed after this command and all earlier ones had ended.
+            NotApplied: The command definitely had no effect.
+            OutcomeUnknown: The command may have taken effect, or still may. It can no longer do so once a command is
+                applied that was proposed after this call and all earlier ones had finished.
         """
         sequence = self._next_sequence
         self._next_sequence += 1
@@ -87,8 +93,8 @@ class Proposer:
         try:
             result, index = await self._propose_with_retries(Request(command, identity, operator))
         finally:
-            # Nobody asks again for the answer to a request that was given up, so the log need not keep it. A later
-            # command overtakes such a request, unless an earlier one is still open (SessionOrder in tla/).
+            # An abandoned request is never retried, so its result need not be kept. A later command supersedes it
+            # unless an earlier request is still open (SessionOrder in tla/).
             self._unanswered.discard(sequence)
         if result.code is ResultCode.EXPIRED_SESSION:
             raise NotApplied(f"session {self._session} expired before its request {sequence}")
@@ -97,11 +103,11 @@ class Proposer:
         return result, index
 
     def rejected(self, command: Command, result: CommandResult) -> None:
-        """Note that `apply` refused a command of the leader's own, which the leader may propose again."""
+        """Record that `apply` rejected one of the leader's own commands."""
         self.failing.record_failure(_describe_work(command), result.detail, passing=False)
 
     async def _propose_with_retries(self, request: Request) -> tuple[CommandResult, int]:
-        """Return the answer and its log position; 0 if an earlier attempt may have been applied at another position."""
+        """Return the result and its log index, which is 0 if an earlier attempt may have been applied."""
         entry, work = encode_request(request), _describe_work(request.command)
         limits, entry_bytes = self._limits, self._engine.limits.command_bytes
         if len(entry) > entry_bytes:
@@ -145,6 +151,6 @@ class Proposer:
 
 
 def _describe_work(command: Command) -> str:
-    """Name what the leader does by this command, for operators."""
+    """Name a command for failure reports."""
     namespace: str = getattr(command, "namespace", "")
     return type(command).__name__ + (f" in namespace {namespace}" if namespace else "")

@@ -1,4 +1,4 @@
-"""Leadership checks: a leader asks a quorum whether it still leads, by an entry in the log."""
+"""Confirms that this replica is still the leader by committing a log entry."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from callboard.server.leader.proposer import Proposer
 
 
 class QuorumChecks:
-    """The checks of one epoch. One entry answers all requests that came before it was proposed. Later requests wait for
-    the next entry, because this one may have committed before they came, and proves nothing about the time since."""
+    """Batches an epoch's quorum checks.
+
+    One entry serves all requests made before it was proposed. Later requests wait for the next entry, because the one
+    in flight may have committed before they arrived.
+    """
 
     def __init__(self, proposer: Proposer, epoch: int, on_deposed: Callable[[str], None]) -> None:
         self._proposer = proposer
@@ -23,13 +26,13 @@ class QuorumChecks:
         self._running: asyncio.Task[None] | None = None
 
     def request(self, reply: Callable[[bool], None]) -> None:
-        """Call `reply` with whether an entry proposed from now on committed in this epoch."""
+        """Schedule a check, and call `reply` with whether it confirmed this epoch."""
         self._waiting.append(reply)
         if self._running is None:
             self._running = asyncio.ensure_future(self._run())
 
     def close(self) -> None:
-        """Answer nobody any more."""
+        """Cancel pending checks without calling their callbacks."""
         self._waiting.clear()
         if self._running is not None:
             self._running.cancel()

@@ -1,7 +1,7 @@
-"""Lets the leader raise the feature level of its group once all replicas know the new level.
+"""Raises the group's feature level once every replica supports the new level.
 
-A follower that knows a higher level than the group's reports that to the leader, again and again. A replica that is
-older, stopped or cut off reports nothing, so the leader waits for it. Replicas that know no higher level send nothing.
+A follower that supports a higher level than the group's reports it to the leader periodically. Replicas that are
+outdated, down or partitioned send no reports, and so block the upgrade.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ log = get_logger(__name__)
 
 SERVICE = "callboard.relays.v1.Upgrade"
 REPORT_S = 1.0
-"""The time between two reports of a follower."""
+"""Interval between follower reports."""
 REPORT_TTL_MS = 2500
-"""How long a report counts: its replica may have gone back to an older version since."""
+"""Reports expire because the replica may have been rolled back since."""
 
 
 class Upgrade:
-    """One replica's part, as leader and as follower. `known`: the newest feature level that this replica implements."""
+    """Runs both sides of a feature level upgrade. `known` is the highest level that this replica supports."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Upgrade:
         self._system = system
         self._certificates = certificates
         self._reports: dict[str, tuple[int, int]] = {}
-        """By replica id: the level that it knows, and the time in milliseconds until which that counts."""
+        """(supported level, expiry time in ms) by replica ID."""
         self._waiting = LogThrottle(after_s=REPORT_TTL_MS / 1000)
 
     def service(self) -> Service:
@@ -65,8 +65,7 @@ class Upgrade:
         )
 
     def find_pending(self) -> tuple[int, list[str]]:
-        """Return the level to which this leader is to raise its group, and the replicas for which it waits; 0 and none
-        if this replica does not lead, or has nothing to raise."""
+        """Return the target level and the replicas blocking it, or (0, []) on a follower or if none is pending."""
         leader_epoch = self._epochs.current
         if leader_epoch is None:
             return 0, []
@@ -78,8 +77,7 @@ class Upgrade:
         return level, sorted(self._group.replica_ids() - knowing - {self._group.replica_id})
 
     async def run(self) -> None:
-        """Report to the leader, or raise the level as leader, until the group has the newest level that this replica
-        knows. A group's level never falls."""
+        """Report as a follower or upgrade as leader, until the group reaches this replica's highest level."""
         while self._group.state.feature_level < self.known:
             if self._epochs.current is not None:
                 await self._raise_level(self._epochs.current)
@@ -91,7 +89,7 @@ class Upgrade:
         level, missing = self.find_pending()
         if missing:
             if self._waiting.record_failure(asyncio.get_running_loop().time()):
-                text = "the leader raises the feature level when all replicas run a version that knows it"
+                text = "cannot raise the feature level until all replicas support it"
                 log.warning(text, feature_level=level, waits_for=", ".join(missing))
         elif level:
             with suppress(ProposalError):  # the proposer logs it, and `run` tries again
@@ -105,7 +103,7 @@ class Upgrade:
         )
         if leader is None or leader == report.replica_id or not report.cluster_id:
             return
-        # An older leader has no such service. A leader that misses a report says so itself.
+        # An older leader lacks this service, and a newer one logs missing reports itself.
         with suppress(StatusError, UnknownLeaderAddressError):
             address = self._group.leader_address(leader)
             if address is None:

@@ -1,23 +1,23 @@
-// Asks the replica for the cluster's state every two seconds while the page is visible, and shows it.
+// Polls and renders the cluster state every two seconds while the page is visible.
 
 const POLL_MS = 2000;
 const PAUSE_MAX_MS = 10000;
-const DONE_MS = 15000; // how long the page says that a change was made
+const DONE_MS = 15000; // how long a success notice stays visible
 const ROWS_MAX = 100;
 const NAMED_MAX = 4; // hosts in one line
 const RATE_WINDOW_MS = 10000;
-const COLOURS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442", "#8a7fd6"]; // also for colour-blind people
+const COLOURS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442", "#8a7fd6"]; // colour-blind safe
 const HIGHLIGHT_OTHERS = 0.22; // opacity of other hosts' slots
 
 const $ = (id) => document.getElementById(id);
 const whole = new Intl.NumberFormat("en");
 const names = new Intl.Collator("en", { numeric: true });
 
-let view = null; // the newest answer
+let view = null; // the latest state response
 let wanted = { namespace: decodeURIComponent(location.hash.slice(1)), actor_type: "" };
 let chosen = ""; // host whose slots are highlighted
-let open = ""; // host whose facts are shown
-let slot = -1; // that is pointed at
+let open = ""; // host whose details are expanded
+let slot = -1; // the selected slot
 let found = null; // the actor that was looked up
 let showAll = false;
 let answeredAt = 0;
@@ -43,7 +43,7 @@ function seconds(ms) {
   return ms < 9950 ? `${(Math.max(ms, 0) / 1000).toFixed(1)} s` : count(Math.round(ms / 1000), "s", "s");
 }
 
-// Puts `children` into `parent` in place of what is there, but leaves equal ones alone: they may have the focus.
+// Replaces the children of `parent`, keeping unchanged nodes so that they retain focus.
 function replace(parent, children) {
   children.forEach((child, at) => {
     const present = parent.childNodes[at];
@@ -53,7 +53,7 @@ function replace(parent, children) {
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
 
-// -- questions ---------------------------------------------------------------------------------------------------
+// -- requests ----------------------------------------------------------------------------------------------------
 
 async function ask(method, request) {
   const response = await fetch(`console/${method}`, {
@@ -85,8 +85,8 @@ async function poll() {
     } else pause = 0;
     live("");
   } catch (error) {
-    const since = answeredAt ? `What you see is ${count(Math.round((Date.now() - answeredAt) / 1000), "second")} old. ` : "";
-    live(`${since}${error.rejected ? error.message : "This replica does not answer."}`);
+    const since = answeredAt ? `This view is ${count(Math.round((Date.now() - answeredAt) / 1000), "second")} old. ` : "";
+    live(`${since}${error.rejected ? error.message : "This replica is not responding."}`);
     pause = Math.min(PAUSE_MAX_MS, 2 * POLL_MS);
   }
   clearTimeout(timer);
@@ -113,8 +113,8 @@ function render() {
   const hosts = space ? space.hosts : [];
   $("about").textContent = `callboard ${view.callboard}, engine ${view.engine}${view.durable ? "" : " (nothing survives a restart)"}, leader epoch ${view.epoch}, seen by ${view.seen_by}`;
   replace($("replicas"), view.replicas.map(replica));
-  note("doubt", view.doubt && `This may be old: ${view.doubt}`);
-  note("restore", view.restore_awaited && `${view.seen_by} admits no host: ${view.restore_awaited}`);
+  note("doubt", view.doubt && `This view may be stale: ${view.doubt}`);
+  note("restore", view.restore_awaited && `${view.seen_by} is not accepting hosts: ${view.restore_awaited}`);
 
   options($("namespaces"), view.namespaces.map((each) => [each.name, `${each.name} (${count(each.hosts, "host")})`]), space?.name);
   $("namespaces").parentElement.hidden = view.namespaces.length < 2;
@@ -148,7 +148,7 @@ function render() {
 
 function replica(each) {
   const leads = each.id === view.leader;
-  const role = leads ? "leads" : !each.connected ? "not connected" : view.leader ? "follows" : "runs";
+  const role = leads ? "leader" : !each.connected ? "not connected" : view.leader ? "follower" : "running";
   return element("li", { class: leads ? "leads" : each.connected ? false : "lost" }, `${each.id} ${role}`);
 }
 
@@ -162,14 +162,14 @@ function hostedTypes(hosts) {
 }
 
 function headline(space, hosts) {
-  let head = space?.actor_types.length ? "There is no host now" : "No host has joined yet";
+  let head = space?.actor_types.length ? "No hosts are registered" : "No host has joined yet";
   let below = "The replicas are ready for hosts.";
   if (hosts.length) {
     const silent = hosts.filter((host) => host.state === "silent" && host.slots !== 0);
     const waiting = space.slots_waiting ?? 0;
     const unserved = space.unserved_types ?? [];
-    if (!view.leader) head = "No replica leads";
-    else if (!view.leading) head = "Whether all actors are served is not known";
+    if (!view.leader) head = "No leader";
+    else if (!view.leading) head = "Actor availability is unknown";
     else if (waiting) head = `${count(waiting, "slot")} ${waiting === 1 ? "is" : "are"} not served yet`;
     else if (silent.length) head = silent.length === 1 ? `${silent[0].name} is silent` : `${silent.length} hosts are silent`;
     else if (space.policy === "barrier") head = space.round === "idle" ? "All sidecars have the same table" : "Sidecars are getting a new table";
@@ -179,10 +179,10 @@ function headline(space, hosts) {
     below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, table version ${space.version}`;
     const vanished = (space.lost ?? []).filter((host) => host.has_vanished);
     if (vanished.length) below += `. ${vanished.length === 1 ? `${vanished[0].name} has` : `${vanished.length} hosts have`} vanished`;
-    if (!view.leader) below = "A majority of the replicas has to run. Hosts serve until their leases run out.";
+    if (!view.leader) below = "A majority of the replicas must be running. Hosts serve until their leases expire.";
   } else if (!view.leader) {
-    head = "No replica leads";
-    below = "A majority of the replicas has to run.";
+    head = "No leader";
+    below = "A majority of the replicas must be running.";
   }
   $("headline").textContent = head;
   $("subline").textContent = below;
@@ -190,13 +190,13 @@ function headline(space, hosts) {
 }
 
 const REASONS = {
-  draining: "which ends its turns",
+  draining: "which is draining",
   "not heard": "which is silent",
-  removed: "whose lease runs out",
-  overdue: "which has not let go in time",
-  "finishing turns": "which finishes turns of these actors",
-  released: "which has let go",
-  "issuing fencing tokens": "which gives new rights after leases have ended",
+  removed: "whose lease has yet to expire",
+  overdue: "which has not released them in time",
+  "finishing turns": "which is still running turns",
+  released: "which has released them",
+  "issuing fencing tokens": "which is issuing new fencing tokens",
 };
 
 function waits(space, hosts) {
@@ -212,7 +212,7 @@ function waits(space, hosts) {
     if (host.state === "silent" && host.removed_in_ms !== undefined && host.slots) {
       const remove = `callboard remove ${host.name}${space.name === "default" ? "" : ` --namespace ${space.name}`}`;
       lines.push(element("li", {}, `${count(host.slots, "slot")} of ${host.name}, which is silent`, element("br"),
-        element("small", {}, `other hosts get them in ${seconds(host.removed_in_ms)} unless it comes back; if it is dead, sooner after `,
+        element("small", {}, `reassigned in ${seconds(host.removed_in_ms)} unless it comes back; if it is dead, speed this up with `,
           element("code", {}, remove))));
     }
   }
@@ -231,13 +231,13 @@ function lostHost(host) {
   const losses = host.departures.filter((each) => each.is_loss);
   const last = losses.at(-1);
   const flaps = losses.filter((each) => each.ago_s < 600).length >= 3; // as RECENT_S and FLAPS in core/state/host_history.py
-  const now = host.has_vanished ? "has vanished" : !host.is_member ? "is gone" : flaps ? "comes and goes" : "is back";
+  const now = host.has_vanished ? "has vanished" : !host.is_member ? "is gone" : flaps ? "is flapping" : "is back";
   return element("li", {}, element("strong", {}, `${host.name} ${now}`), element("br"),
     element("small", {}, `lost ${count(losses.length, "time")}, last ${ago(last.ago_s)}: ${last.reason}`));
 }
 
 function rejectedCaller(each) {
-  return element("li", {}, element("strong", {}, `${view.seen_by} refused ${each.caller}`), element("br"),
+  return element("li", {}, element("strong", {}, `${view.seen_by} rejected ${each.caller}`), element("br"),
     element("small", {}, `${count(each.times, "time")}, last ${ago(each.ago_s)}: ${each.reason}`));
 }
 
@@ -260,15 +260,15 @@ function assignColours(hosts) {
   for (const name of [...present].sort(names.compare)) if (!colours.has(name)) colours.set(name, free.shift());
 }
 
-function concern(host) {
+function rankSeverity(host) {
   return (host.state === "silent" ? 4 : 0) + (host.awaited ? 2 : 0) + (host.marks.length ? 1 : 0);
 }
 
 function rows(space, hosts) {
   const filter = $("filter").value.trim().toLowerCase();
   const matches = (host) =>
-    !filter || [host.name, host.description.address, written(host.description.labels ?? {})].some((text) => text.toLowerCase().includes(filter));
-  const fitting = hosts.filter(matches).sort((a, b) => concern(b) - concern(a) || names.compare(a.name, b.name));
+    !filter || [host.name, host.description.address, formatValue(host.description.labels ?? {})].some((text) => text.toLowerCase().includes(filter));
+  const fitting = hosts.filter(matches).sort((a, b) => rankSeverity(b) - rankSeverity(a) || names.compare(a.name, b.name));
   const shown = showAll ? fitting : fitting.slice(0, ROWS_MAX);
   if (open && !shown.some((host) => host.name === open) && hosts.some((host) => host.name === open)) {
     shown.push(hosts.find((host) => host.name === open));
@@ -278,10 +278,10 @@ function rows(space, hosts) {
   const present = new Map([...$("rows").children].map((row) => [row.dataset.key, row]));
   const wantedRows = [];
   for (const host of shown) {
-    wantedRows.push(keyed(present, host.name, hostRow(host, sum, most)));
-    if (host.name === open) wantedRows.push(keyed(present, `${host.name}/facts`, factsRow(space, host)));
+    wantedRows.push(reuseRow(present, host.name, hostRow(host, sum, most)));
+    if (host.name === open) wantedRows.push(reuseRow(present, `${host.name}/facts`, factsRow(space, host)));
   }
-  if (!shown.length) wantedRows.push(element("tr", {}, element("td", { colspan: 5 }, `No host fits “${filter}”.`)));
+  if (!shown.length) wantedRows.push(element("tr", {}, element("td", { colspan: 5 }, `No host matches “${filter}”.`)));
   wantedRows.forEach((row, at) => {
     if ($("rows").children[at] !== row) $("rows").insertBefore(row, $("rows").children[at] ?? null);
   });
@@ -290,8 +290,8 @@ function rows(space, hosts) {
   replace($("more"), !hidden ? [] : [element("button", { id: "all" }, showAll ? `Show ${ROWS_MAX} only` : `Show all ${whole.format(fitting.length)}`)]);
 }
 
-// The row that is there already, with new content where it changed: so the focus stays where it is.
-function keyed(present, key, fresh) {
+// Updates an existing row in place to preserve focus.
+function reuseRow(present, key, fresh) {
   const row = present.get(key);
   fresh.dataset.key = key;
   if (!row) return fresh;
@@ -308,7 +308,7 @@ function hostRow(host, sum, most) {
     const bar = element("span", { class: "bar", "aria-hidden": "true" }, element("i"));
     bar.firstChild.style.width = `${(100 * host.slots) / most}%`;
     share.append(bar, `${whole.format(host.slots)} (${sum ? ((100 * host.slots) / sum).toFixed(1) : 0} %)`);
-  } else share.append(written(host.description.actor_types));
+  } else share.append(formatValue(host.description.actor_types));
   const [text, warns] = state(host);
   return element("tr", { class: host.name === chosen ? "chosen" : false },
     element("td", {}, button),
@@ -319,10 +319,10 @@ function hostRow(host, sum, most) {
 }
 
 function state(host) {
-  const marks = host.marks.includes("draining") ? (host.slots ? "draining" : host.awaited ? "ending its last turns" : "drained") : host.marks.join(", ");
+  const marks = host.marks.includes("draining") ? (host.slots ? "draining" : host.awaited ? "finishing its last turns" : "drained") : host.marks.join(", ");
   if (host.state === "silent") return [`silent${host.heard_ms ? `, last renewal ${seconds(host.heard_ms)} ago` : ""}`, true];
   if (host.fault) return [[...host.marks, host.fault].join(", "), true];
-  return [marks || host.state || "not known", Boolean(marks)];
+  return [marks || host.state || "unknown", Boolean(marks)];
 }
 
 function rate(host) {
@@ -334,7 +334,7 @@ function rate(host) {
   return time === answeredAt ? "" : whole.format(Math.round((1000 * (host.turns - turns)) / (answeredAt - time)));
 }
 
-function written(value) {
+function formatValue(value) {
   if (Array.isArray(value)) return value.join(", ");
   return typeof value === "object" ? Object.entries(value).map((pair) => pair.join("=")).join(", ") : String(value);
 }
@@ -348,7 +348,7 @@ function describeKeys(hosts, type) {
 
 function factsRow(space, host) {
   const facts = [
-    ...Object.entries(host.description).map(([name, value]) => [name[0].toUpperCase() + name.slice(1).replaceAll("_", " "), written(value)]),
+    ...Object.entries(host.description).map(([name, value]) => [name[0].toUpperCase() + name.slice(1).replaceAll("_", " "), formatValue(value)]),
     ...(host.keys ?? []).map(({ type }) => [type, describeKeys([host], type)]),
     ["Incarnation", String(host.incarnation)],
     ["Lease", space.lease_ms ? `${seconds(space.lease_ms)} from each renewal` : ""],
@@ -370,22 +370,22 @@ function factsRow(space, host) {
 const CHANGES = {
   drain: {
     label: "Drain", method: "MarkHost", fields: { draining: true },
-    text: (host) => `Its ${count(host.slots, "slot")} move to other hosts. The host stays a member and gets no slots until you let it.`,
+    text: (host) => `Its ${count(host.slots, "slot")} move to other hosts. The host stays a member and gets no slots until you uncordon it.`,
     done: "is draining",
   },
   cordon: {
     label: "Cordon", method: "MarkHost", fields: { cordoned: true },
-    text: () => "It keeps its slots and gets no further ones until you let it. After an orderly restart it has none.",
+    text: () => "It keeps its slots and gets no new ones until you uncordon it. After a graceful restart it has none.",
     done: "is cordoned",
   },
   uncordon: {
-    label: "Let it get slots", method: "MarkHost", fields: { cordoned: false, draining: false },
+    label: "Uncordon", method: "MarkHost", fields: { cordoned: false, draining: false },
     text: () => "Slots move to it from other hosts until it has its share.",
-    done: "may get slots again",
+    done: "is uncordoned",
   },
   remove: {
     label: "Remove", method: "RemoveHost", fields: {},
-    text: (host) => `Its ${count(host.slots, "slot")} wait until its lease is over. If it still runs, it joins again as a new host.`,
+    text: (host) => `Its ${count(host.slots, "slot")} are reassigned once its lease expires. If it is still running, it rejoins as a new host.`,
     done: "is removed",
   },
 };
@@ -395,7 +395,7 @@ async function changeHost(name, action) {
   const change = CHANGES[action];
   if (!host) return;
   const others = view.namespace.hosts.filter((each) => each.name !== name && !each.marks.length).length;
-  $("question").textContent = `${change.label === "Let it get slots" ? "Let" : change.label} ${name}${action === "uncordon" ? " get slots" : ""}?`;
+  $("question").textContent = `${change.label} ${name}?`;
   $("consequence").textContent = change.text(host) + (action === "drain" && !others ? " No other host can take them now." : "");
   $("yes").textContent = change.label;
   const dialog = $("confirm");
@@ -479,9 +479,9 @@ function point() {
     const keys = describeKeys(hosts, table.actor_type);
     if (host) parts.push(element("strong", {}, chosen), ` owns ${whole.format(owned)} of ${count(slots, "slot")} of ${table.actor_type}`);
     else if (keys) parts.push(`${table.actor_type}: ${keys}. Choose a slot to see its host.`);
-    else parts.push(`${count(slots, "slot")} of ${table.actor_type}, each with the actors whose ids hash to it. Choose one to see its host.`);
+    else parts.push(`${count(slots, "slot")} of ${table.actor_type}. Each actor ID hashes to one slot. Choose a slot to see its host.`);
   } else {
-    const served = table.waiting.includes(slot) ? ", which may not serve it yet" : "";
+    const served = table.waiting.includes(slot) ? ", which cannot serve it yet" : "";
     if (found) parts.push(element("strong", {}, `${found.type} ${found.id}`), " is in ");
     parts.push(`${found ? "slot" : "Slot"} ${slot} of `, element("strong", {}, name || "nobody"), served);
   }
@@ -502,7 +502,7 @@ function slotUnder(event) {
   return at >= 0 && at < cells.owners.length ? at : -1;
 }
 
-// -- people ------------------------------------------------------------------------------------------------------
+// -- input -------------------------------------------------------------------------------------------------------
 
 function choose(name) {
   chosen = name;
