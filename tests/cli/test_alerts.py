@@ -71,8 +71,8 @@ async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_re
                 await cluster.add_host("host-1")
             await cluster.kill("host-2")
             await cluster.advance(10_000)
-        reasons = [(each["host"], each["reason"]) for each in lines if each["event"] == "a host is no member any more"]
-        replaced = ("host-1", "it sent no farewell, and a host of the same name joined")
+        reasons = [(each["host"], each["reason"]) for each in lines if each["event"] == "a host is no longer a member"]
+        replaced = ("host-1", "a host with the same name joined before it deregistered")
         assert reasons == [*[replaced] * 3, ("host-2", "it stopped renewing its lease")]
         counted = b"".join(each.metrics.exposition() for each in cluster.replicas.values()).decode()
         assert f'callboard_namespace_removals_total{{cause="replaced",namespace="{NAMESPACE}"}} 3.0' in counted

@@ -648,7 +648,7 @@ def test_the_rewording_check_catches_a_rule_that_matches_text(monkeypatch: pytes
     def match_text(found: DiagnosticReport) -> bool:
         return "restore" in found.replies["r1"].restore_awaited
 
-    reply = admin_pb2.StatusReply(replica_id="r1", restore_awaited="waits for a restore")
+    reply = admin_pb2.StatusReply(replica_id="r1", restore_awaited="waiting for a restore")
     monkeypatch.setattr("callboard.cli.doctor.replica_rules._is_closed", match_text)
     with pytest.raises(AssertionError, match="rewording"):
         diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))

@@ -192,7 +192,7 @@ def test_no_host_waits_for_the_lease_of_another(tmp_path: Path) -> None:
     one, two = new_application(tmp_path / "one"), new_application(tmp_path / "two")
     for shop in (one, two):
         (shop / "adds.py").write_text(ADDS)
-    lease, killed = PortLease(1), r"(.* a host is no member any more .*\n){2}"
+    lease, killed = PortLease(1), r"(.* a host is no longer a member .*\n){2}"
     with running(
         tmp_path, "-m", "callboard.cli.main", "dev", "--port=0", "--console-port=0", complains=killed
     ) as server:

@@ -222,10 +222,10 @@ def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("error", "not_done"),
     [
-        (StatusError(Code.FAILED_PRECONDITION, "only the leader can change this; it is replica-2"), True),
+        (StatusError(Code.FAILED_PRECONDITION, "only the leader can change this; the leader is replica-2"), True),
         (StatusError(Code.UNAVAILABLE, "nothing was changed: the proposal was dropped"), True),
         (StatusError(Code.UNAVAILABLE, "Connection refused", sent=False), True),
-        (StatusError(Code.UNAVAILABLE, "whether it was changed is not known: timed out"), False),
+        (StatusError(Code.UNAVAILABLE, "the outcome is unknown: timed out"), False),
         (StatusError(Code.DEADLINE_EXCEEDED, "Deadline Exceeded"), False),
     ],
 )

@@ -138,7 +138,7 @@ READ: dict[type, Callable[[Any], object]] = {
 @pytest.mark.parametrize(
     ("message", "complaint"),
     [
-        (hello(protocol_version=9), "protocol_version 9 is not known"),
+        (hello(protocol_version=9), "protocol_version 9 is not supported"),
         (hello(connection=0), "connection 0"),
         (hello(policy="barrier"), "policy 'barrier' is neither eventual nor exclusive"),
         (hello(name="h" * 256), "name has 256 characters; the limit is 255"),

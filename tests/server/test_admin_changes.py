@@ -131,7 +131,7 @@ async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
     assert 'callboard_namespace_next_removal_seconds{namespace="carts"}' in shown
     await done(replica, "remove", "h1", "--namespace=carts")
     again = await callboard(replica, "remove", "h1", "--namespace=carts")
-    assert (again.exit_code, again.stderr) == (1, "Error: nothing was removed: host h1 is no member\n")
+    assert (again.exit_code, again.stderr) == (1, "Error: nothing was removed: host h1 is not a member\n")
     waiting = json.loads(await done(replica, "handoff", "-o", "json"))["waiting"]
     assert {item["owner"] for item in waiting} == {"h2"}
     assert {giver["cause"] for item in waiting for giver in item["givers"]} == {"removed"}
@@ -168,14 +168,14 @@ async def test_a_namespace_of_sidecars_is_not_one_of_python_hosts(replica: Repli
 async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica.epochs, "current", None)
     rejected = await callboard(replica, "namespace", "create", "n")
-    assert "only the leader can change this; it is r1" in rejected.output
+    assert "only the leader can change this; the leader is r1" in rejected.output
 
 
 @pytest.mark.parametrize(
     ("error", "is_logged"),
     [
         (asyncio.CancelledError(), True),
-        (StatusError(Code.UNAVAILABLE, "whether it was changed is not known"), True),
+        (StatusError(Code.UNAVAILABLE, "the outcome is unknown"), True),
         (StatusError(Code.UNAVAILABLE, NOTHING_CHANGED), False),
         (StatusError(Code.NOT_FOUND, "no namespace shop"), False),
     ],

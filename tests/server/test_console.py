@@ -73,7 +73,7 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s))
         replica.rejected.record("10.0.0.9", "its certificate is rejected: certificate has expired")
         await page.locator("#lost").get_by_text(f"{owner} is back").wait_for()
-        await page.locator("#lost").get_by_text("r1 refused 10.0.0.9").wait_for()
+        await page.locator("#lost").get_by_text("r1 rejected 10.0.0.9").wait_for()
 
 
 @pytest.mark.slow
@@ -191,4 +191,4 @@ async def test_the_console_rejects_json_that_is_nested_too_deeply() -> None:
         address, body = console_of(replica), b'{"a":' + b"[" * 5000
         headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}
         async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as reply:
-            assert "the request is no JSON object" in await reply.text()
+            assert "the request is not a JSON object" in await reply.text()

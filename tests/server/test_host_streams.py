@@ -134,9 +134,7 @@ async def test_python_hosts_and_sidecars_cannot_share_a_namespace(replica: Repli
             await host_of(replica, "h1", Cart, store=MemoryStore()).start()
     assert replica.leader_epoch is not None
     await replica.leader_epoch.leader_runner("shop")
-    with pytest.raises(
-        NamespaceRejectedError, match="namespace shop is for hosts in Python: give this sidecar another"
-    ):
+    with pytest.raises(NamespaceRejectedError, match="namespace shop is for Python hosts: give this sidecar another"):
         await replica.leader_epoch.runner("shop")
 
 
@@ -175,7 +173,7 @@ async def test_table_watches(replica: Replica) -> None:
     async with host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
-        with pytest.raises(StatusError, match="protocol_version 9 is not known; this replica knows 2"):
+        with pytest.raises(StatusError, match="protocol_version 9 is not supported; this replica supports 2"):
             await watch.read()
         request = host_pb2.WatchRequest(namespace="carts", protocol_version=convert.PROTOCOL_VERSION)
         watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
@@ -212,8 +210,11 @@ async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
 @pytest.mark.parametrize(
     ("messages", "text"),
     [
-        ([b"\xff\xff"], "malformed message: 2 bytes are no HostMessage"),
-        ([host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))], "no hello but deregistration"),
+        ([b"\xff\xff"], "malformed message: 2 bytes are not a valid HostMessage"),
+        (
+            [host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))],
+            "must be a hello, not deregistration",
+        ),
         ([hello(protocol_version=7)], "protocol_version 7"),
         ([hello(address="")], "'' is not host:port"),
         ([hello(address="unix:/run/socket")], "'unix:/run/socket' is not host:port"),

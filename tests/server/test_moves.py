@@ -164,7 +164,7 @@ async def test_an_interrupted_move_continues_without_the_former_group_and_in_no_
                 interrupted.setattr(resize, "restore_from", lambda *_, **__: sys.exit(130))
                 assert (await resized(former, new, file))[0] == 130
             assert asked == [new.state.awaiting] * 2
-        with pytest.raises(RejectedError, match="not the group for which the former one ended"):
+        with pytest.raises(RejectedError, match="not the retired group's successor"):
             await asyncio.to_thread(restored, file, third, new.state.awaiting)
         assert third.state.is_new
         assert (await resized(former, new, file))[0] == 0

@@ -119,7 +119,7 @@ async def test_an_oversized_command_is_an_error_the_second_time() -> None:
         assert "RemoveTombstones in namespace shop: the command has 2" in failing.list_persistent()[0]
         await proposer.propose(RemoveTombstones("shop", (1,)))
     assert failing.list_persistent() == []
-    assert logs[2]["event"] == "work succeeded after all"
+    assert logs[2]["event"] == "operation recovered"
 
 
 @pytest.mark.virtual_time

@@ -71,7 +71,7 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
         number = relay.open(first := Heard())
         relay.send(number, first, relays_pb2.RelayedMessage())
         await until(lambda: first.ended is not None, "a stream without a hello is refused")
-        assert first.ended == Status(Code.INVALID_ARGUMENT, "the first relayed message is no hello")
+        assert first.ended == Status(Code.INVALID_ARGUMENT, "the first relayed message is not a hello")
         await relay.close()
 
 
@@ -121,15 +121,15 @@ async def test_a_leader_redirects_hosts_to_relays(monkeypatch: pytest.MonkeyPatc
         service = cluster.replicas[cluster.log.leader or ""]._host_service
         assert service is not None
         await asyncio.sleep(5)
-        assert service._sent_on
+        assert service._redirected
         assert len(service._host_streams) == 1
         cart = cluster.client.actor(Cart, "ada")
         assert await cart.add(1) == 1
         assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
         monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
-        service._settings = evolve(service._settings, streams_max=len(service._sent_on))
+        service._settings = evolve(service._settings, streams_max=len(service._redirected))
         cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
-        assert len(service._sent_on) == service._settings.streams_max, "the oldest host is forgotten"
+        assert len(service._redirected) == service._settings.streams_max, "the oldest host is forgotten"
 
 
 async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatch: pytest.MonkeyPatch) -> None:

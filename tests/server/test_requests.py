@@ -24,7 +24,7 @@ LONG = "x" * 1_000_000
 @pytest.mark.parametrize(
     ("method", "request_bytes", "text"),
     [
-        (f"{ADMIN}Lookup", b"\xff\xff", "malformed message: its bytes are no LookupRequest"),
+        (f"{ADMIN}Lookup", b"\xff\xff", "malformed message: not a valid LookupRequest"),
         (f"{ADMIN}Backup", b"\xff\xff", "malformed message"),
         (f"{ADMIN}Restore", b"\xff\xff", "malformed message"),
         ("/callboard.host.v1.Placement/Watch", b"\xff\xff", "malformed message"),
@@ -36,7 +36,7 @@ LONG = "x" * 1_000_000
         (
             f"{ADMIN}CreateNamespace",
             admin_pb2.CreateNamespaceRequest(name="n", policy="later").SerializeToString(),
-            "policy 'later' is none of barrier, eventual, exclusive",
+            "policy 'later' is not one of barrier, eventual, exclusive",
         ),
         (
             f"{ADMIN}MarkHost",

@@ -241,7 +241,7 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
         stack.push_async_callback(host.kill)
         joining = asyncio.ensure_future(host.start())
         await until(lambda: host.membership.has_started, "the host dials")
-        awaited = f"waits for a restore: run or repeat {RESTORE_COMMAND}"
+        awaited = f"waiting for a restore: run or repeat {RESTORE_COMMAND}"
         await nobody_is_let_in(target, host, awaited)
         assert target.state.is_new
 

@@ -64,14 +64,14 @@ async def test_the_console_lists_each_change_once_and_caches_views_briefly() -> 
         return [each["text"] for each in json.loads(await leader._console.ask("state", b"{}", operator=""))["history"]]
 
     first = await history()
-    assert first.count("r1 leads") == 1
+    assert first.count("r1 became leader") == 1
     assert "a, b, c" in first[0]
     assert "3 hosts" not in first[0]
     await change(leader, "d", "e", "f", "g")
     assert await history() == first
     await advance(VIEW_MS)
     assert "4 hosts (d, e, f, ...)" in (await history())[0]
-    for name, cause, line in (("a", Cause.LEFT, "it left in order"), ("b", Cause.CRASHED, "its process ended")):
+    for name, cause, line in (("a", Cause.LEFT, "it left gracefully"), ("b", Cause.CRASHED, "its process crashed")):
         incarnation = leader.state.native["first"].members[name].incarnation
         await change(leader, removals=(Removal(name, incarnation, cause),), at_s=1)
         await advance(VIEW_MS)
@@ -115,7 +115,7 @@ async def test_a_rejected_request_reports_its_own_error() -> None:
 @pytest.mark.parametrize(
     ("connected", "text"),
     [
-        ((), "2 of 3 replicas have to run; no link to b, c"),
+        ((), "2 of 3 replicas must be running; no link to b, c"),
         (("b",), "an election, or a link to the leader; no link to c"),
         (("b", "c"), "an election"),
     ],

@@ -83,7 +83,7 @@ def test_other_loops_get_an_error_that_reports_what_to_use(monkeypatch: pytest.M
         """As uvloop's: it has no queues that somebody could take over."""
 
     monkeypatch.setattr(asyncio, "get_running_loop", OtherLoop)
-    with pytest.raises(TypeError, match=r"OtherLoop .* cannot keep virtual time: .* callboard\.testing\.run"):
+    with pytest.raises(TypeError, match=r"OtherLoop .* does not support virtual time: .* callboard\.testing\.run"):
         virtual_time().__aenter__().send(None)
 
 

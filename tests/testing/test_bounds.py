@@ -302,9 +302,9 @@ async def test_leader_redirects_are_rate_limited(monkeypatch: pytest.MonkeyPatch
         assert len(service._host_streams) > 1
         monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
-        assert len(service._sent_on) == 1
+        assert len(service._redirected) == 1
         await cluster.advance(1001)
-        assert len(service._sent_on) == 2
+        assert len(service._redirected) == 2
 
 
 async def test_redirects_pause_while_followers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -319,10 +319,10 @@ async def test_redirects_pause_while_followers_are_saturated(monkeypatch: pytest
         assert len(service._host_streams) > 1
         monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         cluster.processes[leader].call(service._shed_hosts)
-        assert not service._sent_on
+        assert not service._redirected
         monkeypatch.setattr("callboard.server.leader.fitness.FitnessMonitor._is_saturated", lambda _: False)
         await cluster.advance(4000)
-        assert service._sent_on
+        assert service._redirected
 
 
 async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -268,16 +268,16 @@ async def test_usage_errors_are_reported() -> None:
     with pytest.raises(ValueError, match="max isolation 10 ms is not above"):
         ActorTestCluster(actors=[Cart], policy=Policy.EVENTUAL, handoff=HandoffSettings(max_isolation_ms=10))
     async with ActorTestCluster(actors=[Cart], calls=CallSettings(timeout_ms=100)) as cluster:
-        with pytest.raises(LookupError, match="there is no host 'host-9'; there are host-1"):
+        with pytest.raises(LookupError, match="there is no host 'host-9'; running hosts: host-1"):
             await cluster.kill("host-9")
         with pytest.raises(ValueError, match="Cart/alice cannot move: host-1 is the only host"):
             await cluster.move(Cart, "alice")
-        with pytest.raises(ValueError, match="host-1 runs already"):
+        with pytest.raises(ValueError, match="host-1 is already running"):
             await cluster.add_host("host-1")
         await cluster.kill("host-1")
         with pytest.raises(NotServedError, match=r"host host-1 at host-1:.*Connection refused"):
             await cluster.client.actor(Cart, "alice").add()
-        with pytest.raises(TimeoutError, match="never happens: not within 600000 ms of the cluster's time"):
+        with pytest.raises(TimeoutError, match=r"600000 ms of virtual time waiting until .*never happens"):
             await cluster.until(lambda: False, "never happens")
         with pytest.raises(TypeError, match="until cannot await its condition"):
             await cluster.until(cluster.client.actor(Cart, "alice").add)  # type: ignore[arg-type]

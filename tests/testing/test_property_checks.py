@@ -115,7 +115,7 @@ def test_a_validator_that_changes_only_some_values_is_found() -> None:
 
 
 def test_a_check_without_examples_does_not_pass() -> None:
-    with pytest.raises(ValueError, match="accept none of the drawn values: give `strategies`"):
+    with pytest.raises(ValueError, match="failed validation: pass `strategies`"):
         check_values(Door)
     check_values(Door, strategies={Code: st.just(Code("open sesame"))})
 
@@ -211,6 +211,6 @@ def test_a_pattern_that_python_cannot_read_needs_a_strategy() -> None:
     class Badge(Actor):
         state = persistent(pydantic.create_model("State", name=(str, pydantic.Field("a", pattern=r"^\p{L}+$"))))
 
-    with pytest.raises(ValueError, match=r"\\p\{L\}.*give `strategies`"):
+    with pytest.raises(ValueError, match=r"\\p\{L\}.*pass `strategies`"):
         check_values(Badge)
     check_values(Badge, strategies={str: st.just("é")})

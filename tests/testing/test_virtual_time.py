@@ -199,7 +199,7 @@ def test_a_deadlock_reports_task_names() -> None:
     with pytest.raises(StuckError) as caught:
         run(main())
     text = str(caught.value)
-    assert "all tasks wait for ever" in text
+    assert "all tasks are blocked" in text
     assert "reader: " in text
     assert "wait_for_message:" in text
     assert "> Queue.get:" in text

@@ -186,12 +186,12 @@ async def test_common_mistakes_report_the_value_and_the_fix() -> None:
             (cluster.client.actor, (Credit, 17), "^actor id 17 is of type int: it has to be a str"),
             (cluster.client.owner, (Credit, "a"), "^actor_type: <class .* is not a str"),
             (cluster.owner, (Credit, 17), "^actor_id: 17 is not a str"),
-            (cluster.owner, ("Credit", "a"), "^'Credit' is no class that extends Actor"),
+            (cluster.owner, ("Credit", "a"), "^'Credit' is not an Actor subclass"),
         ):
             with pytest.raises((BadCallError, TypeError), match=text):
                 function(*wrong)
         wrong = timedelta(minutes=1)
-        with pytest.raises(TypeError, match=r"^duration_ms: .* is no number of milliseconds"):
+        with pytest.raises(TypeError, match=r"^duration_ms: .* is not a number of milliseconds"):
             await cluster.advance(wrong)
         with pytest.raises(ValueError, match=r"^duration_ms: -1 is negative"):
             await cluster.advance(-1)

@@ -194,7 +194,7 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
         with pytest.raises(OutcomeUnknownError, match="an operator cancelled the turn"):
             await turns[0]
         assert not turns[1].done()
-        with pytest.raises(StatusError, match="no host finishes a turn of this actor"):
+        with pytest.raises(StatusError, match="no turn running on a previous host"):
             await cluster.operate("CancelTurn", request)
         turns[1].cancel()
     assert sum("at an operator's request" in each.message for each in caplog.records) == 1

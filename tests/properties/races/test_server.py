@@ -499,7 +499,7 @@ async def test_a_replica_rejects_watches_beyond_its_bound() -> None:
         await settle()
     with pytest.raises(AssertionError, match="a watch ends") as rejected:
         await asyncio.wait_for(machine._watch(0), 1)
-    assert "3 watches, the most allowed" in str(rejected.value.__context__)
+    assert "limit of 3 watches" in str(rejected.value.__context__)
 
 
 @pytest.mark.virtual_time
@@ -507,5 +507,5 @@ async def test_a_replica_rejects_host_streams_beyond_its_bound() -> None:
     machine = Watches()
     await machine.begin()
     streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.host_service.streams_max + 1)]
-    with pytest.raises(StatusError, match="3 host streams, the most allowed"):
+    with pytest.raises(StatusError, match="limit of 3 host streams"):
         await streams[-1].read()

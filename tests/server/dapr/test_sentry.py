@@ -133,10 +133,12 @@ async def test_a_failed_certificate_request_reports_the_cause(tmp_path: Path) ->
         assert "not a matching PEM pair" in await rejection(settings)
         service.spoil = lambda reply: reply.Clear()
         assert await rejection(settings) == (
-            f"Sentry at {settings.address} gives no certificate: its certificate has expired already"
+            f"Sentry at {settings.address} did not issue a certificate: its certificate has expired already"
         )
         (tmp_path / "token").write_text("another")
-        assert f"Sentry at {settings.address} gives no certificate: PERMISSION_DENIED: the" in await rejection(settings)
+        assert f"Sentry at {settings.address} did not issue a certificate: PERMISSION_DENIED: the" in await rejection(
+            settings
+        )
         (tmp_path / "token").write_bytes(b"\xff")
         assert "can't decode" in await rejection(settings)
         (tmp_path / "token").unlink()
@@ -155,7 +157,7 @@ async def test_a_silent_sentry_times_out(tmp_path: Path, monkeypatch: pytest.Mon
     with socket.create_server(("127.0.0.1", 0)) as silent:
         anchors = CertificateAuthority().write(tmp_path, "x").ca
         settings = SentrySettings("127.0.0.1", silent.getsockname()[1], anchors)
-        assert (await rejection(settings)).endswith("gives no certificate: it does not answer")
+        assert (await rejection(settings)).endswith("did not issue a certificate: no response")
 
 
 async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_path: Path) -> None:
@@ -171,7 +173,7 @@ async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_pa
     async with await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=context) as server:
         port = server.sockets[0].getsockname()[1]
         settings = SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system")
-        assert "gives no certificate: UNAVAILABLE" in await rejection(settings)
+        assert "did not issue a certificate: UNAVAILABLE" in await rejection(settings)
 
 
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ BAD_FIRST_MESSAGES = [
         "PERMISSION_DENIED",
         "entity dapr.internal.default.other.workflow is not allowed for app ID shop in namespace default",
     ),
-    (b"\xff\xff\xff", "INVALID_ARGUMENT", "malformed host report: 3 bytes are no Host message"),
+    (b"\xff\xff\xff", "INVALID_ARGUMENT", "malformed host report: 3 bytes are not a valid Host message"),
 ]
 
 
@@ -82,7 +82,7 @@ async def test_a_bad_first_message_is_rejected_and_harms_nobody(
             async with sidecar(replica.grpc_port) as hand:
                 await hand.send(message)
                 assert await hand.ending() == (code, text)
-        named = [line["reason"] for line in logs if line["event"] == "refused a sidecar"]
+        named = [line["reason"] for line in logs if line["event"] == "rejected a sidecar"]
         assert named == ([] if isinstance(message, bytes) else [text])
         assert [each.reason for each in replica.rejected.list_recent()] == named
         assert members(replica) == ["10.0.0.7:50002"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from callboard.core.dapr.events import Phase
 from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from callboard.server.dapr.generated import placement_pb2
-from callboard.server.dapr.runner import SIDECAR_TAKES_BYTES
+from callboard.server.dapr.runner import ORDER_BYTES_MAX
 from callboard.server.dapr.tables import OrderCache, encode_update_order
 
 TYPES = tuple(f"OrderActor{number:02}" for number in range(20))
@@ -18,7 +18,7 @@ def fleet(hosts: int) -> dict[str, SidecarMember]:
 
 def test_a_thousand_hosts_with_twenty_types_fit_one_message() -> None:
     payload = encode_update_order(7, fleet(1000), 100)
-    assert len(payload) < SIDECAR_TAKES_BYTES
+    assert len(payload) < ORDER_BYTES_MAX
     order = placement_pb2.PlacementOrder.FromString(payload)
     assert all(len(table.load_map) == 1000 for table in order.tables.entries.values())
     assert len(order.tables.entries) == 20

@@ -114,15 +114,15 @@ class HostHealth(_message.Message):
     namespace: _builtins.str
     name: _builtins.str
     wall_ms: _builtins.int
-    """its clock: milliseconds since 1970"""
+    """the host's clock, in Unix milliseconds"""
     has_lease: _builtins.bool
-    """or needs none"""
+    """also true if no lease is needed"""
     no_contact: _builtins.str
-    """why its last stream to a replica ended, as long as no replica has welcomed it since"""
+    """why the last replica stream ended; empty once reconnected"""
     turns: _builtins.int
-    """of the last minute, like the next"""
+    """`turns` and `failed` cover the last minute"""
     store_error: _builtins.str
-    """why an access to the state store failed within the last minute"""
+    """state store error within the last minute"""
     store_taken: _builtins.bool
     """the reason for `store_error` is that another cluster owns the store"""
     cluster_id: _builtins.str
@@ -133,13 +133,13 @@ class HostHealth(_message.Message):
 
     @_builtins.property
     def stalls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Stall]:
-        """of the last ten minutes, the oldest first"""
+        """last ten minutes, oldest first"""
 
     @_builtins.property
     def failed(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedCalls]: ...
     @_builtins.property
     def unreached(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """by name: hosts that its calls do not reach, and why"""
+        """errors by name of unreachable host"""
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ Global___HostHealth: _TypeAlias = HostHealth  # noqa: Y015
 
 @_typing.final
 class Stall(_message.Message):
-    """The host's event loop stood still."""
+    """An event loop stall."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -182,9 +182,9 @@ class Stall(_message.Message):
     cause: _builtins.str
     """turn, computing or paused"""
     method: _builtins.str
-    """cause turn: TYPE.METHOD"""
+    """TYPE.METHOD, if the cause is a turn"""
     cpu_ms: _builtins.int
-    """other causes: used meanwhile"""
+    """CPU time used during the stall, for other causes"""
     def __init__(
         self,
         *,
@@ -250,18 +250,18 @@ class CallerMessage(_message.Message):
     host: _builtins.str
     """the name of the intended host"""
     payload_bytes_max: _builtins.int
-    """of a result that the caller accepts"""
+    """largest result that the caller accepts"""
     @_builtins.property
     def calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """each an InvokeRequest with a number that is higher than the one before"""
+        """InvokeRequests with ascending numbers"""
 
     @_builtins.property
     def given_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """numbers of calls that are to be cancelled"""
+        """numbers of calls to cancel"""
 
     @_builtins.property
     def taken(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """numbers of calls, each once for every streamed result that the caller has taken"""
+        """flow control: one call number per streamed result consumed"""
 
     def __init__(
         self,
@@ -292,9 +292,9 @@ class HostMessage(_message.Message):
     MESSAGES_READ_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
     payload_bytes_max: _builtins.int
-    """in the first message: of the arguments of a call"""
+    """first message only: size limit for call arguments"""
     last_call: _builtins.int
-    """The host takes no more calls on this stream: those with higher numbers surely did not run."""
+    """The host accepts no more calls on this stream. Calls with higher numbers were not executed."""
     messages_read: _builtins.int
     """not counting the first. The caller stays at most four messages ahead"""
     clock_s: _builtins.float
@@ -364,22 +364,22 @@ class InvokeRequest(_message.Message):
     arguments: _builtins.bytes
     """msgpack: a map from parameter to value; "-unset" lists unset fields of pydantic models"""
     chain_id: _builtins.str
-    """empty: the call begins a chain"""
+    """empty to start a new call chain"""
     depth: _builtins.int
     number: _builtins.int
-    """of the call on its stream"""
+    """call number within the stream"""
     timeout_ms: _builtins.int
     issued_s: _builtins.float
     """when the timeout began: the host's last `clock_s`, plus the time since the caller read it"""
     results_wait_ms: _builtins.int
-    """for a method that streams its results: the longest wait for each. 0 for others"""
+    """per-result timeout for streaming methods; otherwise 0"""
     @_builtins.property
     def path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """type/id of the actors whose turns wait for this call, outermost first"""
 
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """W3C Trace Context and what else OpenTelemetry propagates"""
+        """W3C Trace Context and other OpenTelemetry headers"""
 
     def __init__(
         self,
@@ -418,7 +418,7 @@ class InvokeReply(_message.Message):
     streamed: _builtins.bytes
     """one of several results; an empty `result` follows the last one"""
     number: _builtins.int
-    """of the call"""
+    """call number"""
     @_builtins.property
     def failure(self) -> Global___Failure: ...
     def __init__(
@@ -452,29 +452,29 @@ class Failure(_message.Message):
         UNKNOWN_OUTCOME: Failure._Kind.ValueType  # 0
         """it may have run"""
         NOT_OWNER: Failure._Kind.ValueType  # 1
-        """surely not run, like all below but ACTOR_FAILED"""
+        """not executed, like all kinds below except ACTOR_FAILED"""
         NOT_SERVED: Failure._Kind.ValueType  # 2
         BUSY: Failure._Kind.ValueType  # 3
         BAD_CALL: Failure._Kind.ValueType  # 4
         REENTRANCY: Failure._Kind.ValueType  # 5
         ACTOR_FAILED: Failure._Kind.ValueType  # 6
-        """it ran and raised, or its result does not fit"""
+        """the method raised or returned an invalid result"""
         ACTIVATION_FAILED: Failure._Kind.ValueType  # 7
-        """on_activate raised, so that it did not run"""
+        """on_activate raised, so the method did not run"""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     UNKNOWN_OUTCOME: Failure.Kind.ValueType  # 0
     """it may have run"""
     NOT_OWNER: Failure.Kind.ValueType  # 1
-    """surely not run, like all below but ACTOR_FAILED"""
+    """not executed, like all kinds below except ACTOR_FAILED"""
     NOT_SERVED: Failure.Kind.ValueType  # 2
     BUSY: Failure.Kind.ValueType  # 3
     BAD_CALL: Failure.Kind.ValueType  # 4
     REENTRANCY: Failure.Kind.ValueType  # 5
     ACTOR_FAILED: Failure.Kind.ValueType  # 6
-    """it ran and raised, or its result does not fit"""
+    """the method raised or returned an invalid result"""
     ACTIVATION_FAILED: Failure.Kind.ValueType  # 7
-    """on_activate raised, so that it did not run"""
+    """on_activate raised, so the method did not run"""
 
     KIND_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
@@ -492,16 +492,16 @@ class Failure(_message.Message):
     error_type: _builtins.str
     """ACTOR_FAILED, ACTIVATION_FAILED: the class of the exception"""
     version: _builtins.int
-    """NOT_OWNER: of the host's table"""
+    """NOT_OWNER: the host's table version"""
     owner: _builtins.int
-    """NOT_OWNER: who has the actor by that table, if anybody: the caller need not wait for its own to say so.
+    """NOT_OWNER: the owner in that table, if any, so that the caller can retry without waiting for an update.
     incarnation
     """
     owner_name: _builtins.str
     owner_address: _builtins.str
     at_turn: _builtins.bool
-    """NOT_OWNER: the named host only finishes a turn of the actor, within or beside which this call may run. Other calls
-    do not go there, and `version` is 0.
+    """NOT_OWNER: the named host is a previous owner finishing a turn that this call may reenter or run concurrently with.
+    The redirect applies to this call only, and `version` is 0.
     """
     error_class: _builtins.str
     """ACTOR_FAILED, ACTIVATION_FAILED: the exception, for a caller that has its class.

@@ -25,7 +25,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ResponseHeader(_message.Message):
-    """In every answer: who answered, and how far the store was."""
+    """Identifies the responding member and its store revision."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -66,9 +66,9 @@ class RangeRequest(_message.Message):
     key: _builtins.bytes
     range_end: _builtins.bytes
     limit: _builtins.int
-    """keys per answer; 0 = all"""
+    """keys per response; 0 = all"""
     serializable: _builtins.bool
-    """answer from the member's own, possibly old, state"""
+    """allow a stale local read"""
     def __init__(
         self,
         *,
@@ -405,7 +405,7 @@ Global___TxnResponse: _TypeAlias = TxnResponse  # noqa: Y015
 
 @_typing.final
 class CompactionRequest(_message.Message):
-    """Forgets the history before `revision`, for all users of the store. Present keys stay."""
+    """Discards history before `revision` for all clients. Current values are kept."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -493,7 +493,7 @@ class WatchCreateRequest(_message.Message):
     start_revision: _builtins.int
     """first revision to report; 0 = from now on"""
     fragment: _builtins.bool
-    """an answer too large for one message comes in several"""
+    """split large responses across messages"""
     @_builtins.property
     def filters(self) -> _containers.RepeatedScalarFieldContainer[Global___WatchCreateRequest.FilterType.ValueType]: ...
     def __init__(
@@ -529,10 +529,10 @@ class WatchResponse(_message.Message):
     created: _builtins.bool
     canceled: _builtins.bool
     compact_revision: _builtins.int
-    """not 0: the asked revision is forgotten, and so is all before this one"""
+    """if set, the requested history was compacted up to this revision"""
     cancel_reason: _builtins.str
     fragment: _builtins.bool
-    """more of the same answer follows"""
+    """more fragments follow"""
     @_builtins.property
     def header(self) -> Global___ResponseHeader: ...
     @_builtins.property
