@@ -62,7 +62,7 @@ async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
 
 
 def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority, tmp_path: Path) -> None:
-    with pytest.raises(TlsFileError, match="identifies client elsewhere/x, not for client default/NAME"):
+    with pytest.raises(TlsFileError, match="identifies client elsewhere/x, not client default/NAME"):
         Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
 
 
