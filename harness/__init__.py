@@ -1,1 +1,1 @@
-"""What exercises callboard from outside: clusters, simulated sidecars, faults, checkers, the model checker's runner."""
+"""Test harness: local clusters, simulation, fault injection, checkers, benchmarks and developer tools."""

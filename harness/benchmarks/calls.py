@@ -1,8 +1,7 @@
-"""`python -m harness.benchmarks.calls`: lookups, and calls within a process and between processes.
+"""Measure owner lookups, local calls and remote calls.
 
-One replica (memory engine), a host process with an actor that only answers, and this process, which hosts too and
-calls. Actors with ids whose owner is this process give the local figures, the others the remote ones, in one run.
-Everything shares the processors of this computer. State is not touched: its price is that of the store.
+Runs one in-memory replica and two hosts of an echo actor on this machine. One host is this process, which also makes
+the calls. No state is stored.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from harness.tools.documents import make_terminal_table
 
 FLAGS = ("--lease=4s", "--drain=500ms", "--margin=200ms", "--tick=200ms", "--failure-timeout=10m", "--slot-bits=10")
 CALLERS = 64
-"""Each calls an actor of its own."""
+"""Concurrent callers, one per actor."""
 LOOKUPS = 10_000
 
 
 def measure_lookups(client: Client, seconds: float) -> str:
-    """Look up actors that are all different. Returns the lookups in a second of one processor, by the median round."""
+    """Return the median lookups per CPU second, using distinct actor ids."""
     numbers, rounds_s = itertools.count(), list[float]()
     while sum(rounds_s) < seconds:
         ids = [f"customer-{next(numbers)}" for _ in range(LOOKUPS)]
@@ -44,8 +43,12 @@ def measure_lookups(client: Client, seconds: float) -> str:
 
 
 async def measure_calls(actors: Sequence[Echo], seconds: float) -> tuple[str, ...]:
-    """Call one actor at a time, then all at once. Returns the rate, p50 and p99, and this process's processor time for
-    one call, which other programs disturb least: compare two versions by it, in turns."""
+    """Call the actors sequentially, then concurrently.
+
+    Returns:
+        Concurrent calls per second, then sequential p50 (ms), p99 (ms) and this process's CPU time per call (µs). CPU
+        time is the least noisy value for comparing two versions.
+    """
     for actor in actors:
         await actor.echo("warm")
     taken: list[float] = []
@@ -63,7 +66,7 @@ async def measure_calls(actors: Sequence[Echo], seconds: float) -> tuple[str, ..
     async def call(actor: Echo) -> None:
         nonlocal made
         while time.perf_counter() < begun + seconds:
-            await actor.echo("many at once")
+            await actor.echo("concurrently")
             made += 1
 
     await asyncio.gather(*map(call, actors))
@@ -90,24 +93,24 @@ async def measure(directory: Path, seconds: float) -> tuple[Table, Table]:
                     actors = [host.client.actor(Echo, each) for each in served_by(host.client, name)[:CALLERS]]
                     calls.append((where, *await measure_calls(actors, seconds)))
                 if host.incarnation != incarnation:
-                    raise ProcessError("the computer is too busy: this host was removed, and the actors moved")
+                    raise ProcessError("the machine is too busy: this host was removed, and the actors moved")
                 async with Router(cluster=addresses, namespace=NAMESPACE) as router:
                     await router.ready()
                     lookups.append(("router", measure_lookups(router.client, seconds / 4)))
         finally:
             other.kill()
             lease.release()
-    headings = ("calls", f"calls/s, {CALLERS} at once", "p50 ms, one at a time", "p99 ms", "processor µs")
+    headings = ("calls", f"calls/s, {CALLERS} concurrent", "p50 ms, one at a time", "p99 ms", "CPU µs")
     return (
-        make_terminal_table("lookups, each of another actor", ("in a", "in a second of one processor"), lookups),
-        make_terminal_table(f"calls ({os.cpu_count()} processors)", headings, calls),
+        make_terminal_table("lookups of distinct actors", ("client", "per CPU second"), lookups),
+        make_terminal_table(f"calls ({os.cpu_count()} cores)", headings, calls),
     )
 
 
 @click.command(help=__doc__)
-@click.option("--seconds", default=4.0, show_default=True, help="For each figure.")
+@click.option("--seconds", default=4.0, show_default=True, help="Duration of each measurement.")
 def main(seconds: float) -> None:
-    """Measure, and print the figures."""
+    """Run the benchmark and print the results."""
     console = Console()
     console.print(f"lookups and calls, for about {5 * seconds:g} s ...")
     console.print(*run_benchmark(lambda directory: measure(directory, seconds)))

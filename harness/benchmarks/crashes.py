@@ -1,8 +1,7 @@
-"""`python -m harness.benchmarks.crashes`: for how long actors do not answer after `kill -9` of their host.
+"""Measure actor downtime after `kill -9` of their host.
 
-Three replicas and two hosts as processes, with the default lease. One host is killed again and again, in turns with
-`callboard run` as its parent and without it; callers in this process call actors that it has. The time of a trial is
-from the signal until each of them has answered again.
+Runs three replicas and two hosts with the default lease. One host is killed repeatedly, alternately with and without
+`callboard run` as its parent. Downtime lasts from the signal until all sampled actors of that host respond again.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ ACTORS = 8
 PARENTS = {True: "callboard run", False: "none"}
 
 
-async def is_served_by(router: Router, name: str) -> list[str]:
-    """Ids of actors that the host `name` has, once it is a member."""
+async def wait_for_actors(router: Router, name: str) -> list[str]:
+    """Wait until host `name` has joined, and return some actor ids that it owns."""
 
     async def joined() -> bool:
         view = router.view
@@ -52,7 +51,7 @@ async def _echo(router: Router, actor_id: str) -> None:
 
 
 async def measure(directory: Path, trials: int, say: Console) -> Mapping[bool, Sequence[float]]:
-    """Seconds of each trial, with and without a parent. Raises TimeoutError or ProcessError if one does not end."""
+    """Return each trial's downtime in seconds, keyed by whether the host ran under `callboard run`."""
     found: dict[bool, list[float]] = {True: [], False: []}
     async with AsyncExitStack() as stack:
         lease = PortLease(2)
@@ -67,7 +66,7 @@ async def measure(directory: Path, trials: int, say: Console) -> Mapping[bool, S
             dies = demo_host("dies", lease.ports[1], addresses, directory, has_parent=number % 2 == 0)
             stack.callback(dies.kill)
             dies.start()
-            actors = await is_served_by(router, "dies")
+            actors = await wait_for_actors(router, "dies")
             await asyncio.gather(*(wait_for_reply(router, each) for each in actors))
             began = time.perf_counter()
             dies.crash()
@@ -86,11 +85,11 @@ def show(found: Mapping[bool, Sequence[float]], console: Console) -> None:
         for has_parent, taken in found.items()
     ]
     headings = ("parent of the host", "median s", "max s", "trials")
-    console.print(make_terminal_table("kill -9 of a host: until its actors answer", headings, rows))
+    console.print(make_terminal_table("actor downtime after kill -9 of a host", headings, rows))
 
 
 @click.command(help=__doc__)
-@click.option("--trials", type=click.IntRange(1), default=20, show_default=True, help="With and without a parent.")
+@click.option("--trials", type=click.IntRange(1), default=20, show_default=True, help="Trials per configuration.")
 def main(trials: int) -> None:
     """Measure, and print the table."""
     show(run_benchmark(lambda directory: measure(directory, trials, Console(stderr=True))), Console())

@@ -1,7 +1,7 @@
-"""`python -m harness.benchmarks.deploys`: what callers notice of a rolling deploy while some turns take a minute.
+"""Measure the impact of a rolling deploy on callers while long turns are running.
 
-Three replicas and three hosts as processes, and callers that call one actor each, again and again. Three new hosts
-replace the old ones, one by one; then each replica is restarted.
+Runs three replicas and three hosts under continuous calls. New hosts replace the old ones one by one, and then each
+replica is restarted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from harness.tools.documents import make_terminal_table
 
 @define(eq=False)
 class Deploy(Tour):
-    """Nothing but the deploy."""
+    """A demo tour that consists only of the rolling deploy."""
 
     first = FIRST
     turn_s: float = 60.0
@@ -30,7 +30,7 @@ class Deploy(Tour):
 
 
 async def measure(directory: Path, turn_s: float, console: Console) -> Tour:
-    """The run. Raises TimeoutError or ProcessError if it cannot be finished."""
+    """Run the deploy and return the finished tour."""
     async with open_tour(directory, console, Deploy) as tour:
         assert isinstance(tour, Deploy)
         tour.turn_s = turn_s
@@ -39,7 +39,7 @@ async def measure(directory: Path, turn_s: float, console: Console) -> Tour:
 
 
 def show(tour: Tour, turn_s: float) -> None:
-    """Print the table, and what failed."""
+    """Print the results and any failures."""
     (deploy,) = tour.events
     pause_ms = max(pauses_ms(tour.calls, deploy, tour.events, moved=moved) for moved in (True, False))
     rows = (
@@ -56,7 +56,14 @@ def show(tour: Tour, turn_s: float) -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--turn", "turn_s", type=click.FloatRange(1, 600), default=60, show_default=True, help="Seconds.")
+@click.option(
+    "--turn",
+    "turn_s",
+    type=click.FloatRange(1, 600),
+    default=60,
+    show_default=True,
+    help="Long turn duration in seconds.",
+)
 def main(turn_s: float) -> None:
     """Measure, and print the table."""
     show(run_benchmark(lambda directory: measure(directory, turn_s, Console(stderr=True))), turn_s)

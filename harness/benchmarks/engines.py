@@ -1,7 +1,6 @@
-"""`python -m harness.benchmarks.engines`: commits per second, latency and failover of the engines, on real processes.
+"""Measure commit throughput, latency and failover time of the consensus engines.
 
-A replica here is a process with an engine and nothing above it. The one that leads has commands committed, and writes
-into its log what that took. All processes of a computer have one monotonic clock.
+Each replica is a process that runs only the engine. The leader proposes commands and logs the timings.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from harness.tools.documents import make_terminal_table
 TIMEOUT_MS = 5000
 PAUSE_S = 0.003
 LOADS = {"one in flight": (1, 2000), "pipelined": (1000, 30_000)}
-"""How many commands are in flight, and how many there are at most."""
+"""(concurrency, maximum command count) by load name."""
 
 
 # -- a replica -----------------------------------------------------------------------------------------------------
@@ -59,7 +58,7 @@ class CountingStateMachine:
 
 
 async def run_replica(settings: Any, replica_id: str, seconds: float) -> None:
-    """Run a replica. The leader measures loads of `seconds`, or notes the time of each commit if this is 0."""
+    """Run a replica. As leader, measure each load for `seconds`, or log every commit time if that is 0."""
     engine = settings.build(replica_id, CountingStateMachine(), certificates=None, random=SystemRandom(), trace=None)
     await engine.start()
     _write(started_s=time.monotonic())
@@ -76,7 +75,7 @@ async def run_replica(settings: Any, replica_id: str, seconds: float) -> None:
 
 
 async def load(engine: Engine, in_flight: int, count: int, seconds: float) -> tuple[float, float, float]:
-    """Commits per second, and the median and 99th percentile of their latency in ms."""
+    """Return commits per second, and the median and p99 latency in ms."""
     latencies_ms: list[float] = []
     began_s, numbers = time.perf_counter(), iter(range(count))
 
@@ -105,7 +104,11 @@ class ReplicaProcess(Process):
     """The process of a replica."""
 
     def read_notes(self, name: str) -> list[Any]:
-        """What it has written under this name. Raises ProcessError if it has ended."""
+        """Return the values logged under `name`.
+
+        Raises:
+            ProcessError: The process has exited.
+        """
         _ = self.pid
         lines = self.log_path.read_text(errors="replace").splitlines(keepends=True)
         notes = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("\n")]
@@ -114,7 +117,7 @@ class ReplicaProcess(Process):
 
 @contextmanager
 def run_replicas(engine: str, directory: Path, seconds: float) -> Iterator[list[ReplicaProcess]]:
-    """All replicas of a group, while the body runs."""
+    """Run a replica group for the duration of the block."""
     size = 1 if engine == "memory" else 3
     lease, found = PortLease(size), list[ReplicaProcess]()
     with EtcdCluster(directory / "etcd", 3) if engine == "etcd" else nullcontext() as etcd:
@@ -142,15 +145,15 @@ def run_replicas(engine: str, directory: Path, seconds: float) -> Iterator[list[
 
 @frozen
 class Result:
-    """Of one engine."""
+    """The measurements of one engine."""
 
     loads: Mapping[str, Sequence[float]]
     failovers_s: Sequence[float]
-    """From kill -9 of the leader's process to the first commit by another."""
+    """Times from killing the leader to the next leader's first commit."""
 
 
 async def measure(directory: Path, engine: str, failovers: int, seconds: float) -> Result:
-    """Measure loads, then kill the leader again and again. Raises TimeoutError or ProcessError."""
+    """Measure each load, then `failovers` leader failovers."""
     with run_replicas(engine, directory / f"{engine}-loads", seconds) as group:
         loads = await _wait_for_note(group, "loads")
     if engine == "memory":
@@ -160,7 +163,7 @@ async def measure(directory: Path, engine: str, failovers: int, seconds: float) 
 
 
 async def _wait_for_note(group: Sequence[ReplicaProcess], name: str, since_s: float = 0) -> list[Any]:
-    """Wait until one of these replicas has written something under this name. `since_s`: of times, later ones."""
+    """Wait for values logged under `name`. With `since_s`, only later timestamps count."""
     found: list[Any] = []
 
     def noted() -> bool:
@@ -184,7 +187,7 @@ async def _measure_failover(group: Sequence[ReplicaProcess]) -> float:
 
 
 def render_table(results: Mapping[str, Result]) -> Table:
-    """The figures of all engines."""
+    """Return a table with one row per engine."""
     rows = [
         (
             *(engine, "no" if engine == "memory" else "yes"),
@@ -199,13 +202,13 @@ def render_table(results: Mapping[str, Result]) -> Table:
     ]
     loads = (heading for name in LOADS for heading in (f"{name}: /s", "p50 ms", "p99 ms"))
     headings = ("engine", "fsync", *loads, "failover: median s", "max s")
-    return make_terminal_table("engines, three replicas on one computer (memory: one)", headings, rows, words=2)
+    return make_terminal_table("engines, three replicas on one machine (memory: one)", headings, rows, words=2)
 
 
 @click.command(help=__doc__)
 @click.option("--engine", "engines", multiple=True, type=click.Choice(ENGINES), default=ENGINES, help="Repeatable.")
 @click.option("--failovers", type=click.IntRange(1), default=20, show_default=True)
-@click.option("--seconds", type=click.FloatRange(0.1), default=6.0, show_default=True, help="Of each load, at most.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=6.0, show_default=True, help="Time limit per load.")
 def main(engines: Sequence[str], failovers: int, seconds: float) -> None:
     """Measure one engine after the other, and print the table."""
     results = {}

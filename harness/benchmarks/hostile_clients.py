@@ -1,7 +1,7 @@
 """Measures what hostile clients cost a replica, and whether they affect other clients.
 
-A replica with TLS runs as a process, and so does each attacker. Meanwhile newcomers connect, one after the other, and
-ask a question. The table says how much memory the replica takes, and how long newcomers wait.
+A TLS replica and each attacker run as separate processes, while legitimate clients connect and request the status.
+Reports the replica's memory use and the clients' latency.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from harness.tools.documents import make_terminal_table
 
 ATTACK_S = 5.0
 ELSEWHERE = "127.0.0.2"
-"""The address of the attacker's computer."""
+"""The attacker's source address."""
 SILENT = 3000
 """Connections that one attacker keeps open."""
 STREAMS = 20_000
@@ -45,7 +45,7 @@ BEGINS = "the attack begins"
 
 
 async def open_idle_connections(port: int, _files: Path) -> None:
-    """Connections without a word, made again when the replica ends them. Needs no certificate."""
+    """Keep opening connections that send nothing. Needs no certificate."""
     loop, open_ones = asyncio.get_running_loop(), list[socket.socket]()
     while True:
         if len(open_ones) >= SILENT:
@@ -59,7 +59,7 @@ async def open_idle_connections(port: int, _files: Path) -> None:
 
 
 async def open_idle_streams(port: int, files: Path) -> None:
-    """Streams on which no message ever comes, with the certificate of a host."""
+    """Open streams that send nothing, using a host certificate."""
     channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_load_certificates(files))
     held: list[StreamCall] = []
     while True:
@@ -71,7 +71,7 @@ async def open_idle_streams(port: int, files: Path) -> None:
 
 
 async def flood_resets(port: int, files: Path) -> None:
-    """Streams that are reset as fast as they are opened."""
+    """Open and reset streams as fast as possible."""
     channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 20, certificates=_load_certificates(files))
     while True:
         for _ in range(50):
@@ -80,7 +80,7 @@ async def flood_resets(port: int, files: Path) -> None:
 
 
 async def send_large_messages(port: int, files: Path) -> None:
-    """The largest messages that a replica takes, without sense."""
+    """Send garbage messages near the size limit."""
     channel = GrpcTransport().dial(f"{HOST}:{port}", message_bytes=1 << 23, certificates=_load_certificates(files))
     while True:
         stream = channel.stream(SESSION)
@@ -106,7 +106,7 @@ def _load_certificates(files: Path) -> CertificateReloader:
 
 
 async def ask(server: ServerProcess, files: Path) -> bool:
-    """Connect as a newcomer does, and ask a question. Returns whether the replica answered."""
+    """Request the status on a new connection, and return whether that succeeded."""
     async with open_channel(server.address, _load_certificates(files)) as channel:
         with suppress(StatusError):
             await channel.unary(STATUS, admin_pb2.StatusRequest().SerializeToString(), timeout_ms=REPLY_MS)
@@ -115,7 +115,7 @@ async def ask(server: ServerProcess, files: Path) -> bool:
 
 
 async def observe(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
-    """Let one newcomer after the other connect for `ATTACK_S`. Returns a line of the table."""
+    """Send status requests for `ATTACK_S`, and return a result row."""
     memory, waited_s, rejected, ends_s = 0, list[float](), 0, time.monotonic() + ATTACK_S
     while time.monotonic() < ends_s:
         began_s = time.monotonic()
@@ -127,7 +127,11 @@ async def observe(server: ServerProcess, files: Path, attack: str) -> tuple[str,
 
 
 async def observe_attack(server: ServerProcess, files: Path, attack: str) -> tuple[str, int, int, int, int]:
-    """The same while an attacker runs. Raises ProcessError if the attacker ends by itself."""
+    """Return the result of `observe` during an attack.
+
+    Raises:
+        ProcessError: The attacker exited early.
+    """
     line = [sys.executable, "-m", "harness.benchmarks.hostile_clients", attack, str(server.ports.grpc), str(files)]
     attacker = Process(attack, line, files / f"{attack}.log")
     attacker.start()
@@ -135,14 +139,14 @@ async def observe_attack(server: ServerProcess, files: Path, attack: str) -> tup
         await wait_until(lambda: not attacker.alive or BEGINS in attacker.log_tail(), what=BEGINS)
         found = await observe(server, files, attack)
         if not attacker.alive:
-            raise ProcessError(f"the attacker has ended\n{attacker.log_tail()}")
+            raise ProcessError(f"the attacker exited early\n{attacker.log_tail()}")
         return found
     finally:
         attacker.kill()
 
 
 async def main() -> int:
-    """All attacks, one after the other. Returns the exit code: 0 if every newcomer was served."""
+    """Run each attack. Return exit code 0 if every legitimate client was served."""
     ca = CertificateAuthority()
     with tempfile.TemporaryDirectory(prefix="callboard-attack-") as directory:
         files, own = Path(directory) / "attacker", Path(directory) / "tls"
@@ -162,8 +166,8 @@ async def main() -> int:
             found.append(await observe(server, files, "none, afterwards"))
         finally:
             await cluster.close()
-    headings = ("attack", "MiB at most", "newcomers", "not answered", "slowest, ms")
-    Console().print(make_terminal_table("what newcomers see, and the memory of the replica", headings, found))
+    headings = ("attack", "peak MiB", "clients", "failed", "slowest, ms")
+    Console().print(make_terminal_table("replica memory and client latency under attack", headings, found))
     return int(any(rejected for _, _, _, rejected, _ in found))
 
 

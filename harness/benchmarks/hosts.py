@@ -1,14 +1,11 @@
-"""`python -m harness.benchmarks.hosts`: what it costs three replicas to keep many native hosts members.
+"""Measure the cost of lease renewals from many hosts on three replicas.
 
-The hosts run the real protocol (`HostRunner`), each with a connection of its own, but serve no calls. They share two
-processes, and replicas and hosts share the processors of this computer. So hosts do without gRPC's library (module
-`load_client`), and compute a new table once for all of their process. They join in groups. Every second `--churn` hosts
-are replaced by others: in turns one dies without a word, and one leaves in order. A death moves its slots after the
-failure timeout.
+Each host runs the real protocol on its own connection, but serves no calls. To fit on one machine, the hosts share two
+processes, use a lightweight gRPC client, and decode each table once per process.
 
-A renewal's cost is the processor time that a replica takes beyond that at rest, divided by all renewals that the leader
-answered meanwhile. Bytes are those of messages between hosts and replicas. Changes of leader are those since the
-first host joined: nobody asks for any.
+Every second, `--churn` hosts are replaced; they alternately crash and leave gracefully. The cost per renewal is a
+replica's CPU time above idle, divided by the acknowledged renewals. Bytes count host-replica messages. Leader changes
+count from the first join and should be zero.
 """
 
 from __future__ import annotations
@@ -49,15 +46,15 @@ Found = TypeVar("Found")
 NAMESPACE = "bench"
 PROCESSES = 2
 JOIN_CONCURRENCY = 50
-"""Hosts of one process. The next ones wait as long again as these took, so that those that joined can renew in time."""
+"""Concurrent joins per process. Each batch is followed by an equally long pause, so that members can renew in time."""
 SLOTS_PER_HOST = 4
 LEAVE_MS = 10_000
 KEPT_MAX = 64
 JOIN_S = 600.0
 SETTLE_S = 20.0
-"""After a start, until what it causes is over."""
+"""Time for startup activity to subside."""
 REST_S = 20.0
-"""How long replicas without hosts are measured."""
+"""Duration of the idle measurement."""
 
 
 # -- the hosts -----------------------------------------------------------------------------------------------------
@@ -70,18 +67,18 @@ class CountingHost(NoActors):
         self.numbers = numbers
 
     def load(self) -> host_pb2.Load:
-        """A number that rises, as in a host that works."""
+        """Report a rising turn count, like a busy host."""
         return host_pb2.Load(actors=100, turns=time.monotonic_ns() // 1_000_000)
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
-        """Count answers, and leases that ran out."""
+        """Count renewals and expired leases."""
         super().apply_effect(effect)
         self.numbers["renewals"] += isinstance(effect, LeaseRenewed)
         self.numbers["leases lost"] += isinstance(effect, Ended) and effect.reason is EndReason.LEASE
 
 
 def memoize(compute: Callable[..., Found]) -> Callable[..., Found]:
-    """`compute(*tables)`, once for all hosts of this process: elsewhere each host has processors of its own."""
+    """Share a table computation among this process's hosts, which in production have their own CPUs."""
     found: dict[object, Found] = {}
 
     def find(*tables: object) -> Found:
@@ -96,10 +93,8 @@ def memoize(compute: Callable[..., Found]) -> Callable[..., Found]:
 
 
 async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
-    """Keep `hosts` hosts members, and replace `churn` of them a second once a line on standard input says so."""
-    logging.getLogger("callboard.host.runtime.stalls").setLevel(
-        logging.ERROR
-    )  # each host would say that the process waited
+    """Run `hosts` hosts. After a line arrives on stdin, replace `churn` of them per second."""
+    logging.getLogger("callboard.host.runtime.stalls").setLevel(logging.ERROR)  # every host would report the same stall
     convert.decode_delta = memoize(decode_delta)
     for function in (patch, find_former_owners, changed_types):
         setattr(host_protocol, function.__name__, memoize(function))
@@ -123,7 +118,7 @@ async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: floa
 
     async def replace(number: int) -> None:
         runner, slots = members.pop(0)
-        slots.numbers = Counter()  # that its lease runs out now is no loss
+        slots.numbers = Counter()  # its lease expiry is now expected
         if number % 2:
             await runner.leave(LEAVE_MS)
         else:
@@ -159,11 +154,11 @@ async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: floa
 
 @define(eq=False)
 class Fleet:
-    """One process of hosts."""
+    """A child process that runs many hosts."""
 
     process: asyncio.subprocess.Process
     numbers: Counter[str] = field(factory=Counter)
-    """The newest line of its counts."""
+    """The most recently reported counters."""
 
     @classmethod
     async def start(cls, addresses: Sequence[str], part: int, hosts: int, churn: float) -> Self:
@@ -174,21 +169,21 @@ class Fleet:
         return cls(await asyncio.create_subprocess_exec(*line, stdin=pipes, stdout=pipes))
 
     async def follow(self) -> None:
-        """Read its counts until it ends."""
+        """Read counter updates, and raise `ProcessError` if the process exits."""
         assert self.process.stdout is not None
         while line := await self.process.stdout.readline():
             self.numbers = Counter(json.loads(line))
-        raise ProcessError(f"a process of hosts ended with exit code {await self.process.wait()}")
+        raise ProcessError(f"a host process exited with code {await self.process.wait()}")
 
     def begin_churn(self) -> None:
-        """Have it replace hosts from now on."""
+        """Start replacing hosts."""
         assert self.process.stdin is not None
         self.process.stdin.write(b"\n")
 
 
 @frozen
 class Sample:
-    """Totals at one moment: what the hosts count, and processor seconds by replica."""
+    """A snapshot of the host counters and each replica's CPU seconds."""
 
     at_s: float
     numbers: Counter[str]
@@ -196,18 +191,18 @@ class Sample:
 
     @classmethod
     def take(cls, fleets: Sequence[Fleet], servers: Sequence[ServerProcess]) -> Self:
-        """Read them now."""
+        """Take a snapshot now."""
         numbers = sum((fleet.numbers for fleet in fleets), Counter[str]())
         return cls(time.monotonic(), numbers, {server.name: server.cpu_seconds() for server in servers})
 
     def load_since(self, before: Sample) -> dict[str, float]:
-        """Processors that each replica used since then."""
+        """Return the average number of cores that each replica used since `before`."""
         seconds = self.at_s - before.at_s
         return {name: (cpu_s - before.cpu_s[name]) / seconds for name, cpu_s in self.cpu_s.items()}
 
 
 async def measure(hosts: int, seconds: float, churn: float) -> Table:
-    """Start replicas and hosts, and return what they took in `seconds`."""
+    """Start replicas and hosts, and measure their resource use for `seconds`."""
     bits = min(SLOT_BITS_MAX, max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * hosts - 1).bit_length()))
     async with Cluster(flags=("--slot-bits", str(bits))) as cluster, asyncio.TaskGroup() as following:
         await asyncio.sleep(SETTLE_S)
@@ -237,7 +232,7 @@ async def measure(hosts: int, seconds: float, churn: float) -> Table:
             for server in sorted(cluster.servers, key=lambda each: each is not leader)
         ]
         table = render_table(hosts, after.at_s - before.at_s, after.numbers - before.numbers, rows)
-        table.caption = f"changes of leader: {epochs}; {table.caption}"
+        table.caption = f"leader changes: {epochs}; {table.caption}"
         for fleet, task in zip(fleets, tasks, strict=True):
             task.cancel()
             fleet.process.kill()
@@ -248,7 +243,7 @@ async def measure(hosts: int, seconds: float, churn: float) -> Table:
 def render_table(
     hosts: int, seconds: float, numbers: Counter[str], replicas: Sequence[tuple[str, float, float, float]]
 ) -> Table:
-    """Render the figures. `replicas`: name, processors used, those used at rest, and MB, of the leader first."""
+    """Render the results. `replicas` has (name, cores, idle cores, MB) rows, leader first."""
     rate = numbers["renewals"] / seconds
     rows = [
         (
@@ -257,13 +252,13 @@ def render_table(
         )
         for at, (name, load, at_rest, memory_mb) in enumerate(replicas)
     ]
-    headings = ("", "processors", "at rest", "ms for a renewal", "MB")
+    headings = ("", "cores", "cores when idle", "ms per renewal", "MB")
     table = make_terminal_table(f"{hosts:,} hosts for {seconds:.0f} s: {rate:,.0f} renewals/s", headings, rows)
     sent, received = (numbers[each] / seconds / hosts for each in ("sent", "received"))
     table.caption = (
         f"leases lost: {numbers['leases lost']}; hosts replaced: {numbers['replaced']}; "
-        f"bytes/s of a host: {sent:.0f} to replicas, {received:.0f} from them; "
-        f"processors of the hosts: {numbers['cpu_ms'] / 1000 / seconds:.2f}"
+        f"bytes/s per host: {sent:.0f} to replicas, {received:.0f} from them; "
+        f"cores used by hosts: {numbers['cpu_ms'] / 1000 / seconds:.2f}"
     )
     table.caption_justify = "left"
     return table

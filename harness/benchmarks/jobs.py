@@ -1,4 +1,7 @@
-"""Jobs that write their results exactly once: `uvicorn jobs:app --workers 3`, with DATABASE_URL and TABLE in there."""
+"""Example of jobs that write their results exactly once.
+
+Create `TABLE` in the database at `DATABASE_URL`, then run `uvicorn jobs:app --workers 3`.
+"""
 
 import os
 from collections.abc import AsyncIterator
@@ -12,18 +15,18 @@ from fastapi.responses import JSONResponse
 from callboard.host import Actor, BadCallError, CallError, Host, PostgresStore, method, persistent
 
 TABLE = "CREATE TABLE result (job TEXT)"
-"""Has no key, which would hide a job that ran twice."""
+"""Deliberately has no unique key, which would hide duplicate runs."""
 
 
 class Job(Actor):
-    """One job, which a reminder runs."""
+    """A job triggered by a reminder."""
 
     done = persistent(bool)
     pool: ClassVar[Any]
 
     @method
     async def submit(self, due_ms: int) -> None:
-        """Have the job run after some time, unless it has run. So a caller may repeat this call."""
+        """Schedule the job unless it has already run. Safe to retry."""
         if not self.done:
             await self.context.remind("run", due_ms=due_ms)
 
@@ -35,7 +38,7 @@ class Job(Actor):
             await connection.execute(self.last_statement())
 
     def last_statement(self) -> str:
-        """`harness.benchmarks.reminders` compares this statement with another one."""
+        """Return the statement that completes the job. The reminders benchmark overrides this."""
         return PostgresStore.finish(self.context)
 
 
@@ -51,6 +54,7 @@ async def hosting(job: type[Job], dsn: str, cluster: str | None = None) -> Async
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    """Run a host for the lifetime of the web worker."""
     async with hosting(Job, os.environ["DATABASE_URL"]) as host:
         app.state.client = host.client
         yield
@@ -61,10 +65,12 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/jobs/{name}")
 async def submit(name: str, due_ms: int) -> None:
+    """Schedule a job."""
     await app.state.client.actor(Job, name).submit(due_ms)
 
 
 @app.exception_handler(CallError)
 async def failed(_request: Request, error: CallError) -> JSONResponse:
+    """Map a call error to an HTTP status."""
     status = 400 if isinstance(error, BadCallError) else 503 if error.definite else 500
     return JSONResponse(str(error), status)

@@ -1,11 +1,10 @@
-"""Counts the jobs that run twice when a host is killed during a burst of reminders.
+"""Count the jobs that run twice when a host is killed during a burst of reminders.
 
-One replica, three hosts and PostgreSQL run as processes. toxiproxy delays each answer of the database. Each job of
-harness/benchmarks/jobs.py inserts a row: in one run with `PostgresStore.finish` in its transaction, in the other with
-`fence_check` only. After a third of the jobs one host is killed. After two thirds a lock stops the store's statements
-for longer than the store waits.
+Runs one replica, three hosts, and PostgreSQL with added latency. Each job (see jobs.py) inserts a row. Its transaction
+uses `PostgresStore.finish` in one run, and only `fence_check` in the other. One host is killed after a third of the
+jobs. After two thirds, a table lock makes store statements time out.
 
-It fails if a job is missing, if one counts twice with `finish`, or without it one that the killed host was not running.
+Fails if a job is missing or duplicated. With `fence_check`, jobs that were running on the killed host may repeat.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ import asyncpg
 import click
 from attrs import frozen
 from rich.console import Console
+from typing_extensions import override
 
 from callboard.host import ActorKey, PostgresStore, Reminder, run
 from harness.benchmarks import jobs as application
@@ -29,15 +29,16 @@ from harness.faults.links import run_proxies
 from harness.tools.documents import make_terminal_table
 
 STALL_S = 7
-"""Longer than the store waits for a statement."""
+"""Exceeds the store's statement timeout."""
 WORK_S = 0.2
-"""A job works for so long before its transaction, and after it: the kill meets jobs on both sides of their commit."""
+"""Work before and after the transaction, so that the kill hits jobs on both sides of their commit."""
 RUN_MAX_S = 1_800
 
 
 class Job(application.Job):
     """A job whose reminder names the last statement of its transaction."""
 
+    @override
     async def on_reminder(self, name: str, payload: bytes) -> None:
         print("began", self.context.actor_id, flush=True)
         self.statement = getattr(PostgresStore, name)
@@ -45,19 +46,20 @@ class Job(application.Job):
         await super().on_reminder(name, payload)
         await asyncio.sleep(WORK_S)
 
+    @override
     def last_statement(self) -> str:
         return str(self.statement(self.context))
 
 
 async def serve(cluster: str, dsn: str) -> None:
-    """The program of a host."""
+    """Run a host until it is signaled."""
     async with application.hosting(Job, dsn, cluster) as host:
         await host.serve_until_signal()
 
 
 @frozen
 class Outcome:
-    """Of one run. `repeated`: jobs with several rows. `running`: jobs that the killed host had begun and not ended."""
+    """The result of a run. `repeated` jobs have several rows; `running` jobs were in progress on the killed host."""
 
     statement: str
     missing: int
@@ -67,12 +69,12 @@ class Outcome:
 
     @property
     def is_correct(self) -> bool:
-        """Whether the run kept the promises of the guide."""
+        """Whether the documented guarantees held."""
         return not self.missing and self.repeated <= (frozenset() if self.statement == "finish" else self.running)
 
 
 async def plan(dsn: str, statement: str, jobs: int) -> float:
-    """Set all reminders for one moment, by which hosts can have started. Returns it, in seconds since 1970."""
+    """Schedule all reminders for one instant after host startup, and return it as Unix time."""
     due_s, store = time.time() + 15 + jobs / 500, PostgresStore(dsn, timeout_ms=60_000)
     await store.open()
     for first in range(0, jobs, 100):
@@ -84,7 +86,7 @@ async def plan(dsn: str, statement: str, jobs: int) -> float:
 
 
 async def run_once(directory: Path, server: PostgresServer, statement: str, jobs: int, latency_ms: int) -> Outcome:
-    """Raises TimeoutError or ProcessError if the run does not end."""
+    """Run the burst, ending each job's transaction with `statement`."""
     await asyncio.to_thread(directory.mkdir)
     async with AsyncExitStack() as stack:
         dsn, direct = server.new_database(), f"{HOST}:{server.port}"
@@ -130,7 +132,7 @@ async def measure(directory: Path, jobs: int, latency_ms: int) -> list[Outcome]:
 
 @click.command(help=__doc__)
 @click.option("--jobs", type=click.IntRange(100), default=10_000, show_default=True)
-@click.option("--latency-ms", type=click.IntRange(0, 1000), default=5, show_default=True, help="Of each answer.")
+@click.option("--latency-ms", type=click.IntRange(0, 1000), default=5, show_default=True, help="Database latency.")
 @click.option("--host", nargs=2, hidden=True, help="Be a host: cluster, dsn.")
 def main(jobs: int, latency_ms: int, host: tuple[str, str] | None) -> None:
     """Measure, and print the table."""
@@ -142,7 +144,7 @@ def main(jobs: int, latency_ms: int, host: tuple[str, str] | None) -> None:
     rows = [
         (each.statement, each.missing, len(each.repeated), len(each.running), round(each.seconds)) for each in found
     ]
-    title = f"{jobs:,} reminders at once, {latency_ms} ms to the database, one host killed"
+    title = f"{jobs:,} simultaneous reminders, {latency_ms} ms to the database, one host killed"
     Console().print(make_terminal_table(title, headings, rows))
     for each in found:
         if not each.is_correct:

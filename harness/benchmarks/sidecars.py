@@ -1,10 +1,11 @@
-"""`make bench-sidecars`: how soon do sidecars that start, come and go all hold the same table, and at what cost?
+"""Measure how quickly Dapr sidecars converge on one table, and at what cost.
 
-Three replicas of callboard and, if DAPR_PLACEMENT names a binary of it, three of Dapr's own placement service get the
-same load in turns. Time counts from the start of the last sidecar. Processor time is that of all replicas, memory that
-of the largest one at its peak. Each sidecar has its own connection and acknowledges every order, as daprd 1.18 does.
-Replicas and sidecars share the processors of this computer. Dapr 1.18.3 answers health checks on all its addresses,
-whatever --healthz-listen-address says; everything else stays on 127.0.0.1.
+Runs three callboard replicas and, if DAPR_PLACEMENT is set, three Dapr placement replicas, alternating under the same
+load on this machine. Time counts from the start of the last sidecar. CPU time is summed over the replicas; memory is
+the highest peak. Like daprd 1.18, each sidecar has its own connection and acknowledges every order.
+
+Dapr 1.18.3 serves health checks on all interfaces, ignoring --healthz-listen-address. Everything else listens on
+127.0.0.1.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ ACTOR_TYPES = tuple(f"actor-type-{number:02}" for number in range(100))
 DEADLINE_S = 60.0
 WITHIN_S = 3.0
 LAST_ACKNOWLEDGEMENTS_S = 0.2
-"""After so long the servers have read what the last sidecar said."""
+"""Time for the servers to process the final acknowledgements."""
 
 
 @frozen
 class Cost:
-    """What one step took."""
+    """The duration and resource use of one step."""
 
     seconds: float
     cpu_s: float
@@ -42,7 +43,7 @@ class Cost:
 
 
 def peak_memory_mb(pid: int) -> float:
-    """Most resident memory that a process ever had, in MB (10^6 bytes)."""
+    """Return a process's peak resident memory in MB (10^6 bytes)."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM:"):
             return int(line.split()[1]) * 1024 / 1e6
@@ -50,7 +51,7 @@ def peak_memory_mb(pid: int) -> float:
 
 
 class Measurement:
-    """Sidecars at one cluster."""
+    """Measures the steps of a sidecar fleet against one cluster."""
 
     def __init__(self, cluster: Cluster, types: int) -> None:
         self.cluster = cluster
@@ -59,11 +60,11 @@ class Measurement:
         self._cpu_s = 0.0
 
     def begin(self) -> None:
-        """Note what the replicas have used so far."""
+        """Start measuring a step."""
         self._cpu_s = self._read_cpu()
 
     async def end(self, what: str) -> None:
-        """Wait until all sidecars hold the same table, and note the cost as that of `what`."""
+        """Wait until all sidecars hold the same table, and record the cost under `what`."""
         try:
             seconds = await self.fleet.wait_for_agreement(DEADLINE_S)
         except TimeoutError:
@@ -77,9 +78,9 @@ class Measurement:
 
 
 async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, Cost]:
-    """All steps, at fresh clusters of callboard or of `binary`."""
+    """Measure all steps on fresh clusters of callboard, or of Dapr's `binary` if given."""
     costs: dict[str, Cost] = {}
-    for within_s, what in ((0.0, "at once"), (WITHIN_S, f"in {WITHIN_S:g} s")):
+    for within_s, what in ((0.0, "burst"), (WITHIN_S, f"in {WITHIN_S:g} s")):
         async with Cluster() if binary is None else DaprCluster(binary) as cluster:
             step = Measurement(cluster, types)
             try:
@@ -102,11 +103,11 @@ async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, C
 
 
 Results = dict[tuple[int, int, str], dict[str, list[Cost]]]
-"""By sidecars, types and step: what each service took, run by run."""
+"""Each service's costs per run, by (sidecars, types, step)."""
 
 
 def iter_rows(results: Results, sides: Sequence[str]) -> Iterator[list[str]]:
-    """Medians of all runs, and after two services their ratio."""
+    """Yield rows of medians, with their ratio if two services were measured."""
     for (sidecars, types, what), costs in results.items():
         cells = [f"{sidecars} x {types}", what]
         for field, form in (("seconds", ".2f"), ("cpu_s", ".2f"), ("memory_mb", ".0f")):
@@ -122,14 +123,14 @@ def show(results: Results, sides: Sequence[str]) -> None:
     """Print the table."""
     columns = (*sides, "") if len(sides) == 2 else sides
     headings = [f"{column}\n{unit}" if column else "ratio" for unit in ("s", "cpu s", "MB") for column in columns]
-    title = f"Sidecars x types of each; {os.cpu_count()} processors; medians; {DEADLINE_S:g} s: not within this time"
+    title = f"Sidecars x actor types; {os.cpu_count()} cores; medians; {DEADLINE_S:g} s: timed out"
     Console().print(make_terminal_table(title, ("", "", *headings), iter_rows(results, sides), words=2))
 
 
 @click.command(help=__doc__)
 @click.option("--sidecars", type=click.IntRange(2, 60_000), multiple=True, default=(100, 300, 1000), show_default=True)
 @click.option("--types", type=click.IntRange(1, len(ACTOR_TYPES)), multiple=True, default=(1, 10), show_default=True)
-@click.option("--runs", type=click.IntRange(1), default=3, show_default=True, help="Of each service, in turns.")
+@click.option("--runs", type=click.IntRange(1), default=3, show_default=True, help="Runs per service.")
 @placement_option
 def main(sidecars: tuple[int, ...], types: tuple[int, ...], runs: int, placement: Path | None) -> None:
     """Measure, and print the table."""

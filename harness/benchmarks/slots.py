@@ -1,13 +1,10 @@
-"""Measures the bytes and CPU time of one join and one leave, compared with sending full tables.
+"""Measure the bytes and CPU time of one join and one leave, compared with sending full tables.
 
-For namespaces of 10 to 1,000 hosts with 1 to 50 actor types the same change is made twice in this process, by the code
-that servers and hosts run: as a version of slot tables (apply, delta, encoding; decoding, patch and digest on the side
-of the host), and as tables of the barrier protocol (apply, encoding; decoding on the side of the sidecar). Every host
-has every type.
+Runs the real server and host code in this process, once with slot table deltas and once with the barrier protocol's
+full tables. Every host has every actor type. In "shared" rows all types share one slot table; in "separate" rows the
+types were added one by one, so each has its own.
 
-Slot tables are measured as they are if all hosts always had all types ("shared": one table for all types), and if no
-two types have equal tables because they came one after the other ("separate"). Times are the processor time of this
-process, the median of several repetitions. Slots: the next power of two from 32 for each host on, at least the default.
+Times are median CPU times. The slot count is 32 per host, rounded up to a power of two, and at least the default.
 """
 
 from __future__ import annotations
@@ -55,7 +52,7 @@ REPLICATION_FACTOR = 100
 REPEATED = 3
 
 AIM_HOSTS, AIM_TYPES, AIM_BYTES = 1_000, 10, 2_000
-"""At so many hosts and types a join sends each host less than so many bytes."""
+"""Target: at this size, a join sends each host fewer than `AIM_BYTES`."""
 
 SHARED = "shared"
 SEPARATE = "separate"
@@ -66,8 +63,15 @@ Result = TypeVar("Result")
 
 @frozen
 class Change:
-    """One join or one leave. `apply_ms`: each replica's; `leader_ms`: what the leader adds to it, once for all hosts;
-    `host_ms`: each host's. `bytes_each`: sent to each host that is there. `moved`: slots of one type."""
+    """The cost of one join or leave.
+
+    Attributes:
+        moved: Slots moved per actor type.
+        bytes_each: Bytes sent to each existing host.
+        apply_ms: CPU time on each replica.
+        leader_ms: Additional CPU time on the leader, once for all hosts.
+        host_ms: CPU time on each host.
+    """
 
     what: str
     hosts: int
@@ -84,12 +88,12 @@ class Change:
 
 @define
 class Clock:
-    """Repeats what it measures. Only for what has no effect but its result."""
+    """Times pure functions by running them repeatedly."""
 
     repeated: int
 
     def median_ms(self, work: Callable[[], Result]) -> tuple[Result, float]:
-        """Result and median processor time."""
+        """Return the result of `work` and its median CPU time."""
         taken = []
         for _ in range(self.repeated):
             begun = time.process_time()
@@ -99,20 +103,24 @@ class Clock:
 
 
 def apply_checked(state: ReplicatedState, command: Command) -> ReplicatedState:
-    """The state after a command. Raises RuntimeError if it is refused."""
+    """Return the state after a command.
+
+    Raises:
+        RuntimeError: The command was rejected.
+    """
     state, result = apply(state, state.applied_index + 1, Request(command))
     if not result.succeeded:
-        raise RuntimeError(f"the benchmark's {type(command).__name__} was refused: {result}")
+        raise RuntimeError(f"the benchmark's {type(command).__name__} was rejected: {result}")
     return state
 
 
 def make_empty_state() -> ReplicatedState:
-    """A cluster without namespaces."""
+    """Return a state without namespaces."""
     return apply_checked(ReplicatedState(), StartEpoch("bench", "0"))
 
 
 def type_names(types: int) -> tuple[str, ...]:
-    """As applications call them."""
+    """Return actor type names of realistic length."""
     return tuple(f"ActorType{number:02}" for number in range(types))
 
 
@@ -120,31 +128,31 @@ def type_names(types: int) -> tuple[str, ...]:
 
 
 def slot_bits(hosts: int) -> int:
-    """Enough slots for one host more."""
+    """Return the slot bits needed for `hosts` plus one."""
     return max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * (hosts + 1) - 1).bit_length())
 
 
 def make_host(number: int, kinds: Sequence[str]) -> HostRecord:
-    """One host's report of itself."""
+    """Build a host's registration record."""
     return HostRecord(f"host-{number}", f"10.1.{number // 250}.{number % 250 + 1}:7301", tuple(kinds), "process")
 
 
 def make_host_batch(state: ReplicatedState, *hosts: HostRecord, leaves: Sequence[int] = ()) -> CommitHostBatch:
-    """Joins, and leaves of hosts by their numbers."""
+    """Build a batch that adds `hosts` and removes the hosts numbered in `leaves`."""
     members = state.native[NAMESPACE].members
     removals = tuple(Removal(f"host-{number}", members[f"host-{number}"].incarnation) for number in leaves)
     return CommitHostBatch(state.epoch, NAMESPACE, hosts, removals)
 
 
 def make_host_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
-    """A namespace in which every host has every type."""
+    """Build a namespace in which every host has every type."""
     create = CreateHostNamespace(NAMESPACE, Policy.EXCLUSIVE, slot_bits(hosts), HandoffSettings())
     state, kinds = apply_checked(make_empty_state(), create), type_names(types)
     if shared:
         return apply_checked(state, make_host_batch(state, *(make_host(number, kinds) for number in range(hosts))))
     known: dict[int, list[str]] = {number: [] for number in range(hosts)}
     for position, kind in enumerate(kinds):
-        # Each type begins at other hosts, and the others follow: no two tables are alike.
+        # Introduce each type on a different subset of hosts first, so that all tables differ.
         first = sorted(Random(position).sample(range(hosts), hosts // 2))
         for batch in (first, [number for number in range(hosts) if number not in set(first)]):
             for number in batch:
@@ -155,7 +163,7 @@ def make_host_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
 
 
 def measure_hosts(state: ReplicatedState, what: str, command: Command, tables: str, clock: Clock) -> Change:
-    """One change of a native namespace."""
+    """Measure one membership change with slot tables."""
     before = state.native[NAMESPACE]
     after_state, apply_ms = clock.median_ms(lambda: apply_checked(state, command))
     after = after_state.native[NAMESPACE]
@@ -192,12 +200,12 @@ def measure_hosts(state: ReplicatedState, what: str, command: Command, tables: s
 
 
 def encode(delta: host_pb2.TableDelta) -> bytes:
-    """As it is sent."""
+    """Serialize a delta as the leader sends it."""
     return host_pb2.ServerMessage(table=delta).SerializeToString()
 
 
 def measure_delta_changes(hosts: int, types: int, *, shared: bool, clock: Clock) -> list[Change]:
-    """A join and a leave."""
+    """Measure a join and a leave with slot tables."""
     state, tables = make_host_state(hosts, types, shared=shared), SHARED if shared else SEPARATE
     check_distinct(state.native[NAMESPACE], shared=shared)
     join = make_host_batch(state, make_host(hosts, type_names(types)))
@@ -206,7 +214,7 @@ def measure_delta_changes(hosts: int, types: int, *, shared: bool, clock: Clock)
 
 
 def check_distinct(namespace: HostNamespace, *, shared: bool) -> None:
-    """That the namespace is what its name says. Raises RuntimeError."""
+    """Raise `RuntimeError` unless the tables are all shared or all separate, as requested."""
     distinct = len({id(table) for table in namespace.tables.values()})
     if distinct != (1 if shared else len(namespace.tables)):
         raise RuntimeError(f"{distinct} different tables of {len(namespace.tables)} types")
@@ -216,14 +224,14 @@ def check_distinct(namespace: HostNamespace, *, shared: bool) -> None:
 
 
 def make_sidecar(number: int, kinds: Sequence[str]) -> SidecarRecord:
-    """One sidecar's report of itself."""
+    """Build a sidecar's registration record."""
     return SidecarRecord(
         name=f"10.1.{number // 250}.{number % 250 + 1}:50002", app_id=f"app-{number}", actor_types=tuple(kinds)
     )
 
 
 def measure_full_changes(hosts: int, types: int, clock: Clock) -> list[Change]:
-    """A join and a leave by the barrier protocol: lock, update, unlock."""
+    """Measure a join and a leave with the barrier protocol: lock, update, unlock."""
     kinds = type_names(types)
     state = apply_checked(make_empty_state(), CreateNamespace(NAMESPACE))
     records = tuple(make_sidecar(number, kinds) for number in range(hosts))
@@ -249,7 +257,7 @@ def measure_full_changes(hosts: int, types: int, clock: Clock) -> list[Change]:
 
 
 def measure(hosts: Sequence[int], types: Sequence[int], clock: Clock, progress: Progress) -> list[Change]:
-    """Everything."""
+    """Measure every combination of host count and type count."""
     changes: list[Change] = []
     task = progress.add_task("changes of slot tables", total=len(hosts) * len(types))
     for host_count in hosts:
@@ -263,7 +271,7 @@ def measure(hosts: Sequence[int], types: Sequence[int], clock: Clock, progress: 
 
 
 def render_table(changes: Sequence[Change]) -> Table:
-    """Render the figures as a table, with their meaning below it."""
+    """Render the results as a table with a legend."""
     headings = ("hosts", "types", "", "tables", "moved", "B to\neach", "B to a\nnewcomer", "apply", "leader", "host")
     rows = (
         (
@@ -273,7 +281,7 @@ def render_table(changes: Sequence[Change]) -> Table:
         )
         for change in changes
     )
-    table = make_terminal_table("one change: bytes, and ms of processor time", headings, rows, words=4)
+    table = make_terminal_table("one change: bytes, and ms of CPU time", headings, rows, words=4)
     table.caption = (
         f"aim: at {AIM_HOSTS:,} hosts x {AIM_TYPES} types a join sends each host under {AIM_BYTES:,} B. tables: slot "
         "tables that all types share, or one for each; or full tables of the barrier protocol. moved: slots of each "
@@ -286,7 +294,7 @@ def render_table(changes: Sequence[Change]) -> Table:
 @click.command(help=__doc__)
 @click.option("--hosts", type=click.IntRange(2), multiple=True, default=HOSTS, show_default=True, help="Repeatable.")
 @click.option("--types", type=click.IntRange(1), multiple=True, default=TYPES, show_default=True, help="Repeatable.")
-@click.option("--repeated", type=click.IntRange(1), default=REPEATED, show_default=True, help="For each median.")
+@click.option("--repeated", type=click.IntRange(1), default=REPEATED, show_default=True, help="Runs per median.")
 def main(hosts: Sequence[int], types: Sequence[int], repeated: int) -> None:
     """Measure, and print the table."""
     with Progress(console=Console(stderr=True), transient=True) as progress:

@@ -1,8 +1,7 @@
-"""`python -m harness.benchmarks.state`: the processor time of turns in an actor with a large state.
+"""Measure the CPU time of turns in an actor with a large state.
 
-A chat room has a history of short messages, of one class or another. Its turns read the last message, add one, or
-change one. The host is a real one in a test cluster, with a store in memory: a database adds the time to write the
-whole state. Times are this process's processor time in ms, the least of several turns.
+A chat room actor reads, appends or edits one message in a long history. It runs in a real host with an in-memory store;
+a database would add the time to write the whole state. Times are the minimum over several turns.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ class Room(Actor, Generic[Said]):
 
     @method
     async def add(self, count: int) -> None:
-        """Append so many messages."""
+        """Append `count` messages."""
         self.said.extend(self.make(who="ann", text="x" * 40) for _ in range(count))
 
     @method
@@ -64,7 +63,7 @@ class Room(Actor, Generic[Said]):
 
 
 async def measure_min_ms(work: Callable[[], Awaitable[object]]) -> str:
-    """The least processor time that the work takes."""
+    """Return the minimum CPU time of `work` over `TURNS` runs."""
     times = []
     for _ in range(TURNS):
         began_s = time.process_time()
@@ -74,7 +73,7 @@ async def measure_min_ms(work: Callable[[], Awaitable[object]]) -> str:
 
 
 async def measure_state(kind: Any, messages: int) -> list[str]:
-    """The size of the state in MB, and the times of one encoding of it and of each kind of turn."""
+    """Return the state size in MB, its encoding time, and the time of each kind of turn."""
 
     class OfKind(Room[kind]):
         make = kind
@@ -92,9 +91,9 @@ async def measure_state(kind: Any, messages: int) -> list[str]:
 
 
 @click.command(help=__doc__)
-@click.option("--messages", type=click.IntRange(1, 250_000), default=18_000, show_default=True, help="In the history.")
+@click.option("--messages", type=click.IntRange(1, 250_000), default=18_000, show_default=True, help="History length.")
 def main(messages: int) -> None:
-    """See the module's description."""
+    """Run the benchmark and print the results."""
     kinds: dict[str, Any] = {"msgspec Struct": StructMessage, "dataclass": DataclassMessage}
     if importlib.util.find_spec("pydantic"):
         import pydantic
@@ -102,7 +101,7 @@ def main(messages: int) -> None:
         kinds["pydantic model"] = pydantic.create_model("InModel", who=(str, ...), text=(str, ...))
     rows = [(name, *run(measure_state(kind, messages))) for name, kind in kinds.items()]
     headings = ("messages as", "MB", "one encoding", "read", "append", "change one")
-    Console().print(make_terminal_table("Processor time of a turn, in ms", headings, rows))
+    Console().print(make_terminal_table("CPU time per turn, in ms", headings, rows))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""Checkers of what hosts ran: `SingleActivation`, `TurnBased`, and exactly one activation after the heal
-(`EventuallyServed`).
+"""Checks `SingleActivation`, `TurnBased`, and exactly one activation after the heal (`EventuallyServed`).
 
-Turns are recorded by the actors themselves with two readings of the computer's clock that lie inside the turn, so the
-interval between them is surely part of it: two that overlap are a proof, not a suspicion.
+Actors record two readings of the shared clock inside each turn. Overlapping intervals therefore prove that the turns
+overlapped.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 TURN = "turn"
 """Note of one turn: host, incarnation, actor, fence, begun_ns, ended_ns, chain (of calls, if reentrant)."""
 DEFINITE = "definite "
-"""In a live run, the text of a definite error begins so. Other failed calls had no effect, but may have had a turn."""
+"""Prefix of definite errors in live runs. Other failed calls had no effect, but may have run a turn."""
 NO_TURNS = "no actor had a turn"
 
 
@@ -51,7 +50,7 @@ class Turn:
 
 
 def group_turns(history: History) -> dict[str, list[Turn]]:
-    """Turns by actor, in the order in which they began."""
+    """Group turns by actor, sorted by start time."""
     by_actor: dict[str, list[Turn]] = {}
     for note in history.iter_notes(TURN):
         turn = convert(note.fields, Turn)
@@ -62,14 +61,13 @@ def group_turns(history: History) -> dict[str, list[Turn]]:
 
 
 def check_single_activation(history: History) -> CheckResult:
-    """No two incarnations run turns of one actor at once, and no turn begins under a fence after a turn under a higher
-    fence of the same actor began: a zombie that acts late, which intervals that do not overlap cannot show."""
+    """Check that an actor's turns never overlap across incarnations, and that their fencing tokens never decrease."""
     by_actor = group_turns(history)
     overlaps, stale = list(_find_overlaps(by_actor, same_place=False)), list(_find_stale(by_actor))
     stats = _compute_stats(by_actor) | {"duplicates": len(overlaps) + len(stale)}
     for what, pairs in (
-        ("two incarnations run one actor at once", overlaps),
-        ("a turn under an older fence after one under a newer", stale),
+        ("two incarnations run one actor concurrently", overlaps),
+        ("a turn started with a stale fencing token", stale),
     ):
         if pairs:
             first, second = pairs[0]
@@ -79,7 +77,7 @@ def check_single_activation(history: History) -> CheckResult:
 
 
 def _find_stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, Turn]]:
-    """Turns that began after a turn under a higher fence, each after that one."""
+    """Yield (newer, stale) pairs, where the stale turn started later but has a lower fencing token."""
     for turns in by_actor.values():
         highest: Turn | None = None
         for turn in turns:
@@ -90,7 +88,7 @@ def _find_stale(by_actor: Mapping[str, Sequence[Turn]]) -> Iterable[tuple[Turn, 
 
 
 def check_definite(history: History) -> CheckResult:
-    """`DefiniteOrUnknown`: no turn has run for an operation that was reported as surely not begun."""
+    """Check `DefiniteOrUnknown`: no operation reported as not executed ran a turn."""
     failed: dict[str, Operation] = {
         str(operation.number): operation for operation in history.operations if operation.outcome is Outcome.FAIL
     }
@@ -104,8 +102,7 @@ def check_definite(history: History) -> CheckResult:
 
 
 def check_one_turn(history: History) -> CheckResult:
-    """`DefiniteOrUnknown`: no client repeats a call whose method has begun, or reports a definite error for that call,
-    even if the turn saved nothing."""
+    """Check `DefiniteOrUnknown`: a call that started a turn is neither retried nor reported as not executed."""
     turns = Counter(note.fields["token"] for note in history.iter_notes(TURN) if note.fields.get("token"))
     stats = {"calls": len(turns)}
     definite = tuple(each for each in history.operations if each.error.startswith(DEFINITE))
@@ -117,18 +114,18 @@ def check_one_turn(history: History) -> CheckResult:
 
 
 def check_turn_based(history: History) -> CheckResult:
-    """Within one incarnation turns of one actor follow each other, except along one chain of calls."""
+    """Check that an actor's turns in one incarnation never overlap, except within a reentrant call chain."""
     by_actor = group_turns(history)
     stats = _compute_stats(by_actor)
     for first, second in _find_overlaps(by_actor, same_place=True):
         if not first.chain or first.chain != second.chain:
-            lines = ("two turns of one actor at once in one host", f"  {first}", f"  {second}")
+            lines = ("two turns of one actor overlap in one host", f"  {first}", f"  {second}")
             return CheckResult("turn_based", Verdict.INVALID, lines, stats)
     return pass_if_exercised("turn_based", "turns", stats, NO_TURNS)
 
 
 def check_exactly_one(history: History) -> CheckResult:
-    """After everything has settled, each actor that is called then runs, and in one place only."""
+    """Check that every actor called after recovery runs in exactly one incarnation."""
     by_actor, stats = group_turns(history), {"actors": 0}
     for settled in history.iter_notes("settled"):
         for actor in settled.fields["actors"]:
@@ -144,7 +141,7 @@ def check_exactly_one(history: History) -> CheckResult:
 
 
 def _find_overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> Iterable[tuple[Turn, Turn]]:
-    """Sweep along time: each turn against those that are still open."""
+    """Yield overlapping pairs of turns, using a sweep line."""
     for turns in by_actor.values():
         still_open: list[Turn] = []
         for turn in turns:

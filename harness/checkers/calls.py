@@ -16,12 +16,12 @@ def check_marks(history: History, search_s: float) -> CheckResult:
 
 
 def check_calls(history: History, functions: list[str], search_s: float) -> Iterator[CheckResult]:
-    """Yield the verdicts on what callers saw.
+    """Yield the verdicts on the results that callers observed.
 
     Args:
-        history: of lists to which callers append, and of marks of hosts that operators write.
-        functions: of lists, whose operations have an order.
-        search_s: the limit of each search for an order. Beyond it the verdict is unknown.
+        history: Contains the list and mark operations.
+        functions: The list operations that must be linearizable.
+        search_s: Time limit per search, after which the verdict is unknown.
     """
     yield activations.check_turn_based(history)
     yield check_marks(history, search_s)

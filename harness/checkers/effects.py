@@ -1,5 +1,4 @@
-"""Checkers of what reached the outside: `FenceMonotonic` and `SeenIsStored` at the store; acknowledged work that is
-there once, and work that was said to have failed that is not there (`DefiniteOrUnknown`)."""
+"""Checks stored effects: `FenceMonotonic`, `SeenIsStored` and `DefiniteOrUnknown`."""
 
 from __future__ import annotations
 
@@ -14,12 +13,14 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 STORE = "store"
 """Note of one write at a store, in the order of the store: actor, fence, accepted (true or false), host."""
 STORE_TIMES_NS = 100_000_000
-"""The store's own times are good to some milliseconds only."""
+"""Tolerance for store timestamps, which are only accurate to a few milliseconds."""
 
 
 def check_fences(history: History) -> CheckResult:
-    """The fences of accepted writes of one actor never fall, and what was refused was older than what was accepted.
-    Turns count as well: each has read its actor's state under its fence, and nothing older is accepted after that."""
+    """Return whether the store rejected exactly the accesses with stale fencing tokens.
+
+    A completed turn also makes lower tokens stale, because the actor's state was loaded with its token.
+    """
     ended = _turns_by_end(history)
     accepted: dict[str, int] = {}
     stats = {"accesses": 0, "refused": 0}
@@ -37,7 +38,7 @@ def check_fences(history: History) -> CheckResult:
         else:
             stats["refused"] += 1
             if fence >= newest:
-                text = f"{_describe_access(note)} was refused although none above {newest} was accepted"
+                text = f"{_describe_access(note)} was rejected although none above {newest} was accepted"
                 return CheckResult("fence_monotonic", Verdict.INVALID, (text,), stats)
     return pass_if_exercised("fence_monotonic", "accesses", stats, "no accesses at the store")
 
@@ -50,13 +51,15 @@ def _describe_access(note: Note) -> str:
 
 
 def _earliest_ns(history: History, at_ns: int) -> int:
-    """Return the earliest true time of an access that the store logged at `at_ns`. The store reads the clocks of hosts,
-    which are right only until the first `clock_rate` begins."""
+    """Return the earliest real time of an access that the store logged at `at_ns`.
+
+    The store uses the hosts' clocks, which are correct only until the first `clock_rate` fault.
+    """
     return min([at_ns, *(fault.begun_ns for fault in history.faults if fault.kind == "clock_rate")])
 
 
 def _turns_by_end(history: History) -> dict[str, list[tuple[int, int]]]:
-    """By actor (end, highest fence up to then), in order."""
+    """Return each actor's sorted (turn end, highest fencing token so far) pairs."""
     found: dict[str, list[tuple[int, int]]] = {}
     for actor, turns in group_turns(history).items():
         highest = 0
@@ -67,14 +70,13 @@ def _turns_by_end(history: History) -> dict[str, list[tuple[int, int]]]:
 
 
 def _newest_turn(ended: Sequence[tuple[int, int]], before_ns: int) -> int:
-    """The highest fence of turns that ended before."""
+    """Return the highest fencing token among turns that ended before `before_ns`."""
     place = bisect_left(ended, (before_ns, 0))
     return ended[place - 1][1] if place else 0
 
 
 def check_saves(history: History) -> CheckResult:
-    """Each acknowledged append has a save of its own in the store's log, before its answer. A later save of the whole
-    list does not count."""
+    """Check that the store logged a separate save for each acknowledged append, before the reply."""
     saves = (note for note in history.iter_notes(STORE) if note.fields.get("appended") is not None)
     saved_ns = {note.fields["appended"]: note.at_ns for note in saves}
     appends = [each for each in history.operations if each.function == "append" and each.outcome is Outcome.OK]
@@ -93,12 +95,14 @@ def check_saves(history: History) -> CheckResult:
 def check_acknowledged_once(
     appended: Mapping[str, Sequence[Operation]], final: Mapping[str, Sequence[object]]
 ) -> CheckResult:
-    """Jepsen's set-full, with counts: what was acknowledged is in the final list once, what failed is not in it, what
-    has an unknown outcome at most once, and nothing else is.
+    """Check the final lists against the appends, like Jepsen's set-full checker but with counts.
 
     Args:
-        appended: operations `append(value)` by key; values are distinct within a key.
-        final: the list of each key, read after everything was healed.
+        appended: The `append(value)` operations by key. Values are distinct within a key.
+        final: Each key's list, read after the heal.
+
+    Returns:
+        Valid if acknowledged values appear exactly once, those of unknown outcome at most once, and no others.
     """
     stats = {"keys": len(appended), "acknowledged": 0, "lost": 0, "unknown": 0, "unknown_present": 0}
     problems: list[str] = []
@@ -115,7 +119,7 @@ def check_acknowledged_once(
                         problems.append(f"acknowledged {value} is there {count} times")
                 case Outcome.FAIL:
                     if count:
-                        problems.append(f"{value} surely failed ({operation.error}), but is there {count} times")
+                        problems.append(f"{value} was rejected ({operation.error}), but is there {count} times")
                 case Outcome.INFO:
                     stats["unknown"] += 1
                     stats["unknown_present"] += count > 0

@@ -1,6 +1,6 @@
-"""Checkers of serving rights (`SingleActivation`): what hosts were granted, and what their gates let pass.
+"""Checks `SingleActivation` against the hosts' grants and lease checks.
 
-Both accuse by facts alone: a freeze of a process at any moment cannot make them wrong.
+A process pause cannot cause a false positive in either checker, whenever it occurs.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 
 def check_grants(history: History) -> CheckResult:
-    """A fence of a slot is one right: it is granted once, to one incarnation, and only when earlier rights have ended.
+    """Return whether each slot and fencing token was granted only once, and only after earlier grants ended.
 
-    A noted turn shows that its right was still in force, also if no call has reached the successor yet. A note
-    `admits` shows the same for a host that no call reaches.
+    A recorded turn proves that its grant was still valid, even if no call has reached the successor. An `admits` note
+    proves the same for a host that gets no calls.
     """
     by_slot: dict[int, dict[int, Note]] = {}
     stats = {"grants": 0}
@@ -34,7 +34,7 @@ def check_grants(history: History) -> CheckResult:
         for fence, note in by_slot.get(turn.slot, {}).items():
             is_retained = turn.actor.partition("/")[2] in note.fields["without"]
             if fence > turn.fence and note.at_ns < turn.ended_ns and not is_retained:
-                text = f"{_grant(turn.slot, note)}, but this turn ended later, with an earlier right still in force:"
+                text = f"{_grant(turn.slot, note)}, but this turn ended later, while an earlier grant was still valid:"
                 return CheckResult("grants", Verdict.INVALID, (text, f"  {turn}"), stats)
     for admits in history.iter_notes("admits"):
         asked_ns = admits.fields["asked_ns"]
@@ -56,8 +56,7 @@ def _describe_holder(note: Note) -> str:
 
 
 def check_leases(history: History) -> CheckResult:
-    """Nothing passes a gate after the right has ended. The gate was asked after `asked_ns`; a turn under a higher fence
-    that began before that shows that the right was over."""
+    """Check that no store access passed the lease check after a turn with a higher fencing token had started."""
     by_actor = group_turns(history)
     stats = {"passed": 0}
     for note in history.iter_notes("passed"):
@@ -67,9 +66,9 @@ def check_leases(history: History) -> CheckResult:
         for turn in turns[: bisect_left([turn.begun_ns for turn in turns], fields["asked_ns"])]:
             if turn.fence > fields["fence"]:
                 asked = (
-                    f"the gate of {_describe_holder(note)} was asked after "
+                    f"the lease check of {_describe_holder(note)} ran after "
                     f"{fields['asked_ns'] / 1e6:.3f} ms for {fields['actor']} under fence {fields['fence']}, "
-                    "and let it use the store, although this turn had begun:"
+                    "and allowed a store access, although this turn had begun:"
                 )
                 return CheckResult("lease_check", Verdict.INVALID, (asked, f"  {turn}"), stats)
-    return pass_if_exercised("lease_check", "passed", stats, "no access passed a gate")
+    return pass_if_exercised("lease_check", "passed", stats, "no access passed a lease check")

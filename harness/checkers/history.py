@@ -1,9 +1,8 @@
-"""Histories: what clients did and saw, what was done to the cluster, and what its processes wrote down.
+"""Histories of client operations, injected faults and process observations.
 
-An operation that ended as `fail` surely had no effect; one that ended as `info` may have had its effect, now or later.
-Its process goes on under a new number, so that each process has at most one operation open (Jepsen's discipline).
-
-Times are nanoseconds of one monotonic clock, which all processes of a run share.
+As in Jepsen, a `fail` operation definitely had no effect, and an `info` operation may take effect at any later time.
+After `info` the client continues under a new process number, so each process has at most one open operation. Times are
+nanoseconds on a monotonic clock shared by all processes.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ import msgspec
 from attrs import Factory, define, evolve, frozen
 
 NOBODY = "nobody"
-"""The target of a fault that found none."""
+"""Placeholder for a fault that found no target."""
 
 
 class Outcome(StrEnum):
-    """The end of an operation, as its client knows it."""
+    """An operation's outcome, as seen by its client."""
 
     OK = "ok"
     FAIL = "fail"
@@ -44,11 +43,14 @@ class HistoryError(ValueError):
 
 @frozen
 class Operation:
-    """One operation of one client.
+    """A client operation.
 
-    `returned_ns` is None if no answer came. `key` names the object (an actor, a mark of a host): operations of
-    different keys are independent. `replica` is set if the request went to one replica only. `abandoned_ns` is when
-    the client stopped waiting for an operation of unknown outcome."""
+    Attributes:
+        key: The object, such as an actor or a mark. Operations on different keys are independent.
+        returned_ns: When the response arrived, or None if the outcome is unknown.
+        replica: Set if the request went to one replica only.
+        abandoned_ns: When the client gave up on an operation of unknown outcome.
+    """
 
     number: int
     process: int
@@ -67,8 +69,12 @@ class Operation:
 
 @frozen
 class Fault:
-    """One fault, from the first step of its injection to the last step of its heal. `effect`: the proof that the fault
-    had one; `problem`: why there is no proof. Without both, the fault found no target."""
+    """A fault, from the start of its injection to the end of its heal.
+
+    Attributes:
+        effect: Evidence that the fault took effect.
+        problem: Why there is no evidence. If both are empty, the fault found no target.
+    """
 
     kind: str
     target: str
@@ -81,7 +87,7 @@ class Fault:
 
 @frozen
 class Note:
-    """Anything else that checkers read: an installed table, an access to the store, a change of leader."""
+    """An observation for checkers, such as an installed table, a store access or a leader change."""
 
     kind: str
     at_ns: int
@@ -90,25 +96,25 @@ class Note:
 
 @frozen
 class History:
-    """A whole history, operations in the order of their calls."""
+    """Everything recorded in a run. Operations are in call order."""
 
     operations: tuple[Operation, ...] = ()
     faults: tuple[Fault, ...] = ()
     notes: tuple[Note, ...] = ()
 
     def span_ns(self) -> tuple[int, int]:
-        """From the first to the last instant at which the cluster was live; (0, 0) for an empty history."""
+        """Return the first and last time at which the cluster was live, or (0, 0) for an empty history."""
         times = [note.at_ns for note in self.notes if note.kind in {"phase", "process", "replica"}]
         for operation in self.operations:
             times += [operation.called_ns, operation.returned_ns or operation.called_ns]
         return (min(times), max(times)) if times else (0, 0)
 
     def iter_notes(self, kind: str) -> Iterator[Note]:
-        """Notes of one kind, in their order."""
+        """Yield the notes of one kind in recording order."""
         return (note for note in self.notes if note.kind == kind)
 
     def group_by_key(self, functions: Iterable[str], kind: str = "") -> dict[str, list[Operation]]:
-        """Operations of these functions by key, in the order of their calls. `kind`: the beginning of the keys."""
+        """Group the operations with these functions by key, for keys with the prefix `kind`."""
         wanted, found = frozenset(functions), dict[str, list[Operation]]()
         for operation in self.operations:
             if operation.function in wanted and operation.key.startswith(kind):
@@ -123,7 +129,7 @@ class Recorder:
     now_ns: Callable[[], int] = time.monotonic_ns
     phase: Phase = Phase.BEFORE
     listener: Callable[[str], None] | None = None
-    """Gets each event as a line of text, for people."""
+    """Receives each event as a human-readable line."""
     operations: list[Operation] = Factory(list)
     faults: list[Fault] = Factory(list)
     _notes: list[Note] = Factory(list)
@@ -155,7 +161,7 @@ class Recorder:
         self._notify(outcome.value, number, result, error)
 
     def note(self, kind: str, *, at_ns: Any = None, **fields: Any) -> None:
-        """Record anything else. `at_ns`: when it happened, if not now."""
+        """Record an observation made at `at_ns` (default: now)."""
         self._notes.append(Note(kind, self.now_ns() if at_ns is None else at_ns, fields))
         self._notify(kind, *(f"{name}={value}" for name, value in fields.items()))
 
@@ -164,11 +170,11 @@ class Recorder:
             self.listener(f"{kind} {' '.join(map(str, what))}")
 
     def history(self) -> History:
-        """The history recorded so far."""
+        """Return the history recorded so far."""
         return History(tuple(self.operations), tuple(self.faults), tuple(self._notes))
 
     def digest(self) -> str:
-        """A digest of everything that was recorded."""
+        """Return a digest of everything recorded."""
         hashed = hashlib.blake2b(digest_size=8)
         for event in (*self.operations, *self.faults, *self._notes):
             hashed.update(repr(event).encode())
@@ -181,7 +187,11 @@ def save(history: History, path: Path) -> None:
 
 
 def load(path: Path) -> History:
-    """Read a history from a file. Raises HistoryError."""
+    """Return the history saved at `path`.
+
+    Raises:
+        HistoryError: The file is unreadable or invalid.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=History)
     except (OSError, msgspec.DecodeError) as error:

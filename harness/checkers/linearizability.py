@@ -1,9 +1,8 @@
-"""Linearizability (Herlihy and Wing): is there an order of the operations, true to real time, that the model accepts?
+"""Linearizability checker (Herlihy and Wing): searches for a legal order that respects real time.
 
-`check` searches it without any help of the service: the algorithm of Wing and Gong with Lowe's cache of
-configurations, key by key (P-compositionality, Horn and Kroening 2015). The search is exponential at worst, so it has
-a limit of steps, after which the verdict is unknown. All keys get their turns with growing budgets: one illegal key is
-found although another one is costly.
+Uses Wing and Gong's algorithm with Lowe's configuration cache, key by key (P-compositionality, Horn and Kroening 2015).
+The worst case is exponential, so the verdict is unknown after a time limit. Keys are searched round-robin with growing
+budgets, so an expensive key cannot hide a violation in another.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ SHOWN_MAX = 6
 
 @define
 class _Entry:
-    """A call or a return in a doubly linked list in the order of time."""
+    """A call or return event in a chronological doubly linked list."""
 
     operation: int
     is_call: bool
     previous: _Entry | None = None
     next: _Entry | None = None
     match: _Entry | None = None
-    """Of a call: its return; None if the operation may be ordered after everything or never happen."""
+    """A call's return event, or None if the outcome is unknown."""
 
 
 @define
 class Search:
-    """The search for one key; `run` can be called again and again until it decides."""
+    """A resumable search for one key."""
 
     operations: Sequence[Operation]
     model: Model
@@ -59,7 +58,7 @@ class Search:
         self._open = sum(operation.returned_ns is not None for operation in self.operations)
 
     def run(self, steps_max: int) -> Verdict | None:
-        """Go on for at most `steps_max` steps. None: not decided yet."""
+        """Search for up to `steps_max` more steps. Return the verdict, or None if still undecided."""
         limit = self.steps + steps_max
         while self.verdict is None and self.steps < limit:
             self.steps += 1
@@ -89,7 +88,7 @@ class Search:
         self._entry = self._head.next
 
     def _backtrack(self) -> None:
-        """This operation has returned, so it comes before all that could be tried next: the last choice was wrong."""
+        """Undo the last choice, after reaching the return of an operation that is not yet linearized."""
         self._note_longest()
         if not self._path:
             self.verdict = Verdict.INVALID
@@ -105,7 +104,7 @@ class Search:
             self.longest = tuple(entry.operation for entry, _ in self._path)
 
     def explain(self) -> tuple[str, ...]:
-        """Say where the longest order that was found ends, and what could not follow it."""
+        """Describe the longest linearizable prefix and the operations that cannot follow it."""
         ordered = set(self.longest)
         after = [self.operations[number] for number in self.longest][-EXCERPT_MAX // 2 :]
         rest = [operation for number, operation in enumerate(self.operations) if number not in ordered]
@@ -121,7 +120,7 @@ class Search:
 
 
 def filter_relevant(operations: Sequence[Operation], model: Model) -> list[Operation]:
-    """Without those that surely had no effect, and without reads that nobody saw the answer of."""
+    """Drop failed operations and reads with an unknown outcome."""
     return [
         operation
         for operation in operations
@@ -130,7 +129,7 @@ def filter_relevant(operations: Sequence[Operation], model: Model) -> list[Opera
 
 
 def describe(operation: Operation) -> str:
-    """One line for people."""
+    """Format an operation as one line."""
     returned = "no answer" if operation.returned_ns is None else f"{operation.returned_ns / 1e6:.3f}"
     argument = "" if operation.argument is None else f"{operation.argument!r}"
     replica = f" at {operation.replica}" if operation.replica else ""
@@ -142,7 +141,7 @@ def describe(operation: Operation) -> str:
 
 
 def abbreviate(value: object) -> str:
-    """Of long lists the length and the end, where histories differ."""
+    """Format a value, showing only the tail of a long list, where histories differ."""
     if isinstance(value, list | tuple) and len(value) > SHOWN_MAX:
         end = ", ".join(map(repr, value[-SHOWN_MAX:]))
         return f"[{len(value) - SHOWN_MAX} not shown, {end}]"
@@ -152,7 +151,7 @@ def abbreviate(value: object) -> str:
 def check(
     by_key: Mapping[str, Sequence[Operation]], model: Model, *, time_limit_s: float, checker: str = "linearizability"
 ) -> CheckResult:
-    """Search an order for each key. `time_limit_s` is for all keys together; beyond it the verdict is unknown."""
+    """Check that every key is linearizable. The verdict is unknown after `time_limit_s` in total."""
     searches = {key: Search(operations, model) for key, operations in by_key.items()}
     stats = {"keys": len(searches), "operations": sum(len(search.operations) for search in searches.values())}
     deadline = time.monotonic() + time_limit_s
@@ -174,7 +173,7 @@ def check(
 
 
 def _link_entries(operations: Sequence[Operation]) -> _Entry:
-    """Calls before returns at the same instant: intervals are closed, which only makes more orders possible."""
+    """Build the event list. Calls sort before simultaneous returns, so touching operations count as concurrent."""
     entries: list[tuple[int, int, _Entry]] = []
     for number, operation in enumerate(operations):
         call = _Entry(number, is_call=True)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Protocol, cast
 
+from typing_extensions import override
+
 from harness.checkers.history import Operation
 
 
@@ -22,17 +24,18 @@ class Model(Protocol):
     initial: State
 
     def step(self, state: State, operation: Operation) -> State:
-        """The state after `operation` in `state`. An operation of unknown outcome fits whatever it would have seen."""
+        """Return the next state, or ILLEGAL. An operation of unknown outcome may have had any result."""
 
     def is_read(self, operation: Operation) -> bool:
-        """Return whether the operation changes nothing: of unknown outcome it says nothing and is left out."""
+        """Return whether the operation is read-only, and can thus be dropped if its outcome is unknown."""
 
 
-class Register:
-    """Functions `write(value)` and `read() -> value`. Begins as None."""
+class Register(Model):
+    """A register with `write(value)` and `read() -> value`, initially None."""
 
     initial: State = None
 
+    @override
     def step(self, state: State, operation: Operation) -> State:
         match operation.function:
             case "write":
@@ -41,15 +44,17 @@ class Register:
                 return state if operation.result == state else ILLEGAL
         raise ValueError(f"a register has no function {operation.function!r}")
 
+    @override
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
 
 
-class AppendList:
-    """Functions `append(value)`, which may return the list after it, and `read() -> list`. Begins empty."""
+class AppendList(Model):
+    """An initially empty list with `read() -> list` and `append(value)`, which may return the new list."""
 
     initial: State = ()
 
+    @override
     def step(self, state: State, operation: Operation) -> State:
         assert isinstance(state, tuple)
         match operation.function:
@@ -61,11 +66,12 @@ class AppendList:
                 return state if operation.result is not None and tuple(operation.result) == state else ILLEGAL
         raise ValueError(f"a list has no function {operation.function!r}")
 
+    @override
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
 
 
-class MemberSet:
+class MemberSet(Model):
     """The members of a namespace, as a sorted tuple of names. Begins empty.
 
     Functions: `join(name)`, `leave(name)`, `remove(name) -> whether it was a member`, `evict(name)`, `list() -> names`.
@@ -73,6 +79,7 @@ class MemberSet:
 
     initial: State = ()
 
+    @override
     def step(self, state: State, operation: Operation) -> State:
         assert isinstance(state, tuple)
         name = operation.argument
@@ -90,5 +97,6 @@ class MemberSet:
                 return state if tuple(sorted(operation.result)) == state else ILLEGAL
         raise ValueError(f"a member set has no function {operation.function!r}")
 
+    @override
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "list"

@@ -13,17 +13,16 @@ LEAKS = re.compile(
     r"Traceback|AssertionError|was never awaited|was never retrieved|was destroyed but it is pending|"
     r"leaked task|ResourceWarning|Fatal Python error|unexpected error"
 )
-"""What no process may write, whatever happens to it: bugs that an outer loop caught, tasks that nobody waits for."""
+"""Log patterns that indicate a bug under any fault, such as unhandled exceptions and leaked tasks."""
 
 NO_VOTE = "nobody"
 FAILURE = "failure"
-"""Note of what broke the run off: text. `unsettled`: whether after the heal not everything worked again."""
+"""Note kind for an aborted run. `text` is the cause; `unsettled` means that the cluster did not recover."""
 MS = 1_000_000
 
 
 def check_replicas(history: History) -> CheckResult:
-    """Replicas that applied the same position are in the same state, an epoch is held by one replica only, and no
-    replica forgets a term or its vote in it, whatever happens to its process."""
+    """Check that replicas agree at each log position, each epoch has one leader, and no term or vote is forgotten."""
     digests: dict[tuple[int, int], tuple[str, str]] = {}
     holders: dict[int, str] = {}
     votes: dict[str, tuple[int, str]] = {}
@@ -62,25 +61,25 @@ def _find_forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, 
 
 
 def check_logs(history: History) -> CheckResult:
-    """No process of the run wrote of a bug in itself."""
+    """Check that no process logged a traceback or a leak."""
     lines = [note for note in history.iter_notes("log") if LEAKS.search(note.fields["line"])]
     stats = {"lines_with_errors": sum(1 for _ in history.iter_notes("log")), "bad": len(lines)}
     if lines:
         shown = tuple(f"  {note.fields['process']}: {note.fields['line'][:300]}" for note in lines[:5])
-        return CheckResult("logs", Verdict.INVALID, ("a process wrote of a bug in itself", *shown), stats)
+        return CheckResult("logs", Verdict.INVALID, ("a process logged an internal error", *shown), stats)
     stats["logs"] = sum(len(note.fields["processes"]) for note in history.iter_notes("watched"))
     return pass_if_exercised("logs", "logs", stats, "no process was started")
 
 
 def check_processes(history: History) -> CheckResult:
-    """No process ends by itself, but where a fault is there to make it end: exit codes and logs need not say more."""
+    """Check that no process exited unless a fault was meant to cause it."""
     watched = [name for note in history.iter_notes("watched") for name in note.fields["processes"]]
     ends = [note for note in history.iter_notes("process") if "code" in note.fields]
     unexpected = [note for note in ends if not note.fields["expected"]]
     stats = {"watched": len(watched), "ended_by_fault": len(ends) - len(unexpected), "unexpected": len(unexpected)}
     if unexpected:
         lines = [
-            f"{note.fields['name']} ended by itself at {note.at_ns / MS:.3f} ms, exit code {note.fields['code']}"
+            f"{note.fields['name']} exited unexpectedly at {note.at_ns / MS:.3f} ms, exit code {note.fields['code']}"
             for note in unexpected[:5]
         ]
         return CheckResult("processes", Verdict.INVALID, tuple(lines), stats)

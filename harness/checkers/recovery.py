@@ -32,10 +32,11 @@ class Failover:
 
 
 def check_recovery(history: History) -> CheckResult:
-    """`EventuallyServed`: a whole cluster writes marks of hosts within its bound, and after the heal everything works
-    again before the run gives up: all hosts are members, and every actor and every replica answers.
+    """Check `EventuallyServed` for a fault-free cluster.
 
-    The time for which the computer did not run the harness lengthens the bound.
+    Returns:
+        Valid if a mark write succeeded within its bound (plus harness stalls), and after the heal all hosts rejoined
+        and every actor and replica responded.
     """
     stats = {"settled": sum(1 for _ in history.iter_notes("settled"))}
     problems = [note.fields["text"] for note in history.iter_notes(FAILURE) if note.fields["unsettled"]]
@@ -45,7 +46,7 @@ def check_recovery(history: History) -> CheckResult:
         end_ns = min((at_ns for at_ns in answered if at_ns > whole.at_ns), default=history.span_ns()[1])
         waited_ms, bound_ms = (end_ns - whole.at_ns) // MS, whole.fields["writes_within_ms"]
         if waited_ms > bound_ms + _stalled_ms(history, whole.at_ns, end_ns):
-            problems.append(f"no mark was written for {waited_ms} ms by a whole cluster; the bound is {bound_ms} ms")
+            problems.append(f"no mark was written for {waited_ms} ms by a healthy cluster; the bound is {bound_ms} ms")
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), stats)
     return pass_if_exercised("recovery", "settled", stats, "the run did not get that far")
@@ -75,14 +76,17 @@ def _longest_gap_ms(operations: Sequence[Operation], since_ns: int, until_ns: in
 
 
 def _stalled_ms(history: History, since_ns: int, until_ns: int) -> int:
-    """Return for how much of this time the computer did not run the harness. A stall is noted at its end."""
+    """Return how long the harness was stalled in this interval. Stalls are recorded when they end."""
     stalls = ((note.at_ns - int(note.fields["late_ms"]) * MS, note.at_ns) for note in history.iter_notes("stall"))
     return sum(max(0, min(end_ns, until_ns) - max(begun_ns, since_ns)) for begun_ns, end_ns in stalls) // MS
 
 
 def _find_isolated_spans(history: History, fault: Fault) -> Iterator[tuple[int, int]]:
-    """Yield the stretches without another fault that reach into this fault. Each lasts from the end of another fault
-    (0 if there is none) until the next fault begins or this one ends. Faults that hit nobody do not count."""
+    """Yield the intervals that overlap this fault and have no other active fault.
+
+    Each runs from the end of another fault (0 if none) until the next one starts or this one ends. Faults without a
+    target are ignored.
+    """
     others = ((each.begun_ns, each.ended_ns) for each in history.faults if each is not fault and each.target != NOBODY)
     calm_ns = 0
     for begun_ns, ended_ns in sorted([*others, (fault.ended_ns, fault.ended_ns)]):
@@ -92,8 +96,7 @@ def _find_isolated_spans(history: History, fault: Fault) -> Iterator[tuple[int, 
 
 
 def find_lost_minorities(history: History) -> Iterator[Failover]:
-    """Yield each fault that alone hit a minority of the replicas, or of etcd's members, for longer than the bound, and
-    what then paused for too long ("" if nothing): the writes of marks, or the answers of actors."""
+    """Yield a `Failover` for each isolated fault that hit a replica or etcd minority for longer than the bound."""
     calls = [each for each in history.operations if each.key.startswith("list/") and each.outcome is Outcome.OK]
     writes, changes = (
         _list_acknowledged(history, "write"),
@@ -139,9 +142,11 @@ def find_lost_minorities(history: History) -> Iterator[Failover]:
 
 
 def find_host_failovers(history: History) -> Iterator[Failover]:
-    """Yield each fault that alone silenced one busy host for longer than the bound, while there was a leader, and
-    what the failover lacked ("" if nothing). Another host has to get its slots within the bound. A successor also
-    has to answer a call, but only if a call began after the bound: callers give up on some actors."""
+    """Yield a `Failover` for each isolated fault that silenced one busy host for longer than the bound.
+
+    Only time with a leader counts. Another host must get the slots within the bound. It must also serve a call, but
+    only if one started after the bound, because callers abandon some actors.
+    """
     silent_ms = next((note.fields["within_ms"] for note in history.iter_notes("failover")), math.inf)
     replicas = next((set(note.fields["members"]) for note in history.iter_notes("group")), set())
     writes = _list_acknowledged(history, "write")
@@ -162,7 +167,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
         bound_ms = max(silent_ms, DRAINED_WITHIN_MS) if fault.kind == "blocked_port" else silent_ms
         since_ns, back_ns = _silence_ns(history, fault)
         end_ns = min(end_ns, back_ns)
-        if lost:  # only a leader on the other side can miss the host
+        if lost:  # only a leader on the majority side can detect the failure
             others = (note.at_ns for note in leading if note.at_ns > since_ns and note.fields["replica"] not in lost)
             since_ns = min(others, default=end_ns)
         # A leader that the fault wedges writes no mark. Its last mark shows that it had a quorum after other faults.
@@ -172,7 +177,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
         led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
         for stall in sorted(history.iter_notes("stall"), key=lambda note: note.at_ns):
             begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
-            if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a leader that stood still waits anew
+            if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a stalled leader restarts its wait
                 since_ns = stall.at_ns
                 led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
         if (end_ns - led_ns) // MS <= bound_ms:
@@ -181,7 +186,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
         calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < end_ns]
         late = (each for each in calls if (each.called_ns - led_ns) // MS > bound_ms)
         is_overdue = any(not _stalled_ms(history, each.called_ns, each.returned_ns or 0) for each in late)
-        # A host that is cut off goes on answering until its lease ends.
+        # A partitioned host keeps serving until its lease expires.
         its_own = {note.fields.get("token") for note in history.iter_notes(TURN) if note.fields["host"] == host}
         is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
         taken_ns = min((at_ns for at_ns in _takeovers_ns(history, host) if at_ns > fault.begun_ns), default=end_ns)
@@ -195,8 +200,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
 
 
 def _takeovers_ns(history: History, host: str) -> Iterator[int]:
-    """Yield when another host was granted slots that `host` had last. A host whose lease has run out is also granted
-    its own slots again, which is no failover."""
+    """Yield the times at which other hosts were granted slots last held by `host`."""
     held = set[int]()
     for note in sorted(history.iter_notes("granted"), key=lambda note: note.at_ns):
         slots = set(range(note.fields["first"], note.fields["first"] + note.fields["count"]))
@@ -208,8 +212,10 @@ def _takeovers_ns(history: History, host: str) -> Iterator[int]:
 
 
 def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
-    """Return from when until when a fault silenced its process. A pause or a full disk takes effect only when the
-    process stops, and a process can take part as soon as it is started again."""
+    """Return the interval in which a fault actually silenced its process.
+
+    A pause or full disk takes effect only when the process stops, and a process can participate as soon as it restarts.
+    """
     during = (note for note in history.iter_notes("process") if fault.begun_ns <= note.at_ns <= fault.ended_ns)
     names = fault.target.partition(" ")[0].split(",")
     at_ns = {note.fields["what"]: note.at_ns for note in during if note.fields["name"] in names}
@@ -219,7 +225,7 @@ def _silence_ns(history: History, fault: Fault) -> tuple[int, int]:
 
 
 def _next_write_ns(writes: Sequence[Operation], since_ns: int, default_ns: int) -> int:
-    """Return when a mark first showed, after `since_ns`, that a leader had a quorum and could notice a silent host."""
+    """Return when the first write sent after `since_ns` was acknowledged, proving that a leader had a quorum."""
     return min((each.returned_ns or 0 for each in writes if each.called_ns > since_ns), default=default_ns)
 
 

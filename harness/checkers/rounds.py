@@ -1,4 +1,4 @@
-"""Checks rounds of sidecars from outside the leader: notes what it sends and hears, and whose turn each message is."""
+"""Checks barrier rounds by observing the messages between the leader and sidecars."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Sent = tuple[Phase, int]
 
 @define(eq=False)
 class StreamRecord:
-    """One sidecar's stream. `owed`: the messages that it has not acknowledged, and whether each was written to it."""
+    """A sidecar's stream. `owed` maps each unacknowledged message to whether it has been written yet."""
 
     name: str
     newest: Sent | None = None
@@ -24,9 +24,10 @@ class StreamRecord:
 
 @define(eq=False)
 class RoundChecker:
-    """The rounds of one namespace while one replica leads. Raises PropertyViolation at the first wrong step.
+    """Checks one namespace's rounds under one leader, raising `PropertyViolation` at the first invalid step.
 
-    `saw` gets the name of each rare situation that occurs.
+    Attributes:
+        saw: Called with the name of each coverage goal reached.
     """
 
     settings: BarrierSettings
@@ -37,24 +38,24 @@ class RoundChecker:
     _waiting_from_ms: int = field(init=False, default=0)
 
     def on_opened(self, stream_id: int, name: str) -> None:
-        """A sidecar opened a stream."""
+        """Track a new sidecar stream."""
         self.streams[stream_id] = StreamRecord(name)
         if self.round_version is not None:
             self.saw("a sidecar comes during a round")
 
     def on_closed(self, stream_id: int) -> None:
-        """A stream ended."""
+        """Stop tracking a closed stream."""
         self.streams.pop(stream_id, None)
         self._members.pop(stream_id, None)
 
     def on_written(self, stream_id: int, phase: Phase, version: int) -> None:
-        """The leader has written a message to a stream."""
+        """Record that the leader wrote a message to a stream."""
         record = self.streams.get(stream_id)
         if record is not None and (phase, version) in record.owed:
             record.owed[phase, version] = True
 
     def on_report(self, stream_id: int, report: SidecarReport) -> None:
-        """The leader has read a report of a sidecar."""
+        """Apply the acknowledgements in a sidecar's report."""
         record = self.streams[stream_id]
         phase = ACKNOWLEDGED_PHASE.get(report.operation)
         if report.operation is HostOperation.UNKNOWN:
@@ -65,7 +66,7 @@ class RoundChecker:
             self.saw("an acknowledgement of an older round comes late")
 
     def on_send(self, stream_id: int, phase: Phase, version: int, now_ms: int) -> None:
-        """The leader sends a message, which must be the next one of its round."""
+        """Check that an outgoing message is the next one in its round."""
         record = self.streams[stream_id]
         self._check(stream_id, record, phase, version, now_ms)
         record.newest = phase, version
@@ -96,7 +97,7 @@ class RoundChecker:
             self._require(Phase.LOCK if phase is Phase.UPDATE else Phase.UPDATE, version)
 
     def _was_a_push(self, stream_id: int) -> None:
-        """The leader sends lock, update and unlock at once, which it may do only while no round runs."""
+        """Check that a push (lock, update and unlock sent together) happens only outside a round."""
         record = self._members.pop(stream_id, None)
         if record is None:
             return
@@ -109,17 +110,17 @@ class RoundChecker:
     def _require(self, phase: Phase, version: int) -> None:
         for record in self._members.values():
             if (phase, version) in record.owed:
-                text = f"round {version} goes on, but {record.name} has not acknowledged {phase}"
+                text = f"round {version} advances, but {record.name} has not acknowledged {phase}"
                 raise PropertyViolation("BarrierOrder", text)
 
     def on_finished(self, version: int) -> None:
-        """The leader ends a round, for which every member must have acknowledged its last message."""
+        """Check that every member acknowledged the unlock before the round ended."""
         if self.round_version is not None:
             self._require(Phase.UNLOCK, version)
         self.round_version, self._members = None, {}
 
     def cut(self, stream_id: int, now_ms: int) -> None:
-        """The leader ends a silent stream, which must owe an acknowledgement and have had its time for it."""
+        """Check that a stream closed for silence had an overdue acknowledgement."""
         record = self.streams.get(stream_id)
         self._waiting_from_ms = now_ms
         if record is None:
@@ -140,8 +141,7 @@ class RoundChecker:
             raise PropertyViolation("SlowHostIsolation", f"round {self.round_version} waits for nobody")
 
     def on_tick(self, now_ms: int, resumed_ms: int) -> None:
-        """After a timer: a round that waits beyond its bound has lost those that it waits for. A replica that stood
-        still until `resumed_ms` could not know."""
+        """Check that a round does not wait past its bound, ignoring a replica pause that ended at `resumed_ms`."""
         if self.round_version is None:
             return
         phase_ms = min(self.settings.phase_ms_min, self.settings.round_timeout_ms)

@@ -1,4 +1,4 @@
-"""The checker of tables: `TableMonotonic` and `TableAgreement`."""
+"""Checks `TableMonotonic`, `TableAgreement` and `BarrierOrder`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 
 def check_tables(history: History) -> CheckResult:
-    """No connection or incarnation gets an older or equal version after a newer one, and one version has one digest: at
-    the replicas, on the suite's own watches and at hosts."""
+    """Check that versions strictly increase for each receiver, and that a version has one digest everywhere."""
     newest: dict[tuple[str, int], int] = {}
     digests: dict[int, tuple[str, str]] = {}
     stats = {"installed": 0}

@@ -9,7 +9,7 @@ from attrs import Factory, frozen
 
 
 class Verdict(StrEnum):
-    """A checker that ran out of time (unknown) or saw nothing relevant (not exercised) never says valid."""
+    """A checker's conclusion. `UNKNOWN` means that it timed out, `NOT_EXERCISED` that it had nothing to check."""
 
     VALID = "valid"
     INVALID = "invalid"
@@ -21,8 +21,9 @@ class Verdict(StrEnum):
 class CheckResult:
     """The verdict on one property over one history.
 
-    `explanation`: for a failure the shortest excerpt that shows it, one line each. `stats`: what was looked at, so
-    that a check of nothing is seen to be one.
+    Attributes:
+        explanation: Lines that show a violation, or say why there is no verdict.
+        stats: Counts of what was checked, which expose a vacuous pass.
     """
 
     checker: str

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class PropertyViolation(AssertionError):
-    """A property of the design does not hold; `name` is the property's."""
+    """The property `name` was violated."""
 
     def __init__(self, name: str, text: str) -> None:
         super().__init__(f"{name}: {text}")

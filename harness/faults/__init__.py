@@ -1,1 +1,1 @@
-"""The fault-injection suite: real processes, every link through a proxy, histories first, checkers afterwards."""
+"""Fault-injection suite: runs real processes behind proxies, records a history, then checks it."""

@@ -1,8 +1,8 @@
-"""Check what runs of the fault suite have recorded once more, and write their verdicts and pages anew:
+"""Recheck saved fault runs and regenerate their verdicts and reports.
 
     .venv/bin/python -m harness.faults DIRECTORY...
 
-Runs themselves are tests: `pytest -m live`.
+To start a new run, use `make faults`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from harness.faults.runner import HISTORY, SCHEDULE, RunReport
 
 
 def main(arguments: list[str]) -> int:
-    """Entry point; returns the exit code: 0 all passed, 1 something was found, 2 a directory has no run."""
+    """Return the exit code: 0 if all runs pass, 1 if any fails, 2 if a directory has no readable run."""
     if not arguments or arguments[0] in {"-h", "--help"}:
         print(__doc__)
         return 2
@@ -37,7 +37,7 @@ def main(arguments: list[str]) -> int:
             results = report.write()
         except (ValueError, KeyError) as error:
             why = f"{HISTORY} lacks {error}" if isinstance(error, KeyError) else str(error)
-            print(f"{directory} was not checked, and any verdict in it is an earlier one: {why}", file=sys.stderr)
+            print(f"{directory} was not checked, and its saved verdict may be outdated: {why}", file=sys.stderr)
             return 2
         was_repeated = report.schedule.expect and directory.parent / f"run-{report.schedule.seed + 1}" in runs
         if was_repeated and not results["passed"]:

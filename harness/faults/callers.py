@@ -1,5 +1,4 @@
-"""Callers that work all the time while faults come and go, and record what they do: they append to lists, which are
-actors, and operators write marks of hosts."""
+"""Client workloads that run throughout the faults: appends to list actors, and writes of host weights (marks)."""
 
 from __future__ import annotations
 
@@ -29,9 +28,9 @@ from harness.faults.web_servers import WORKERS, post
 from harness.faults.workload_host import NAMESPACE, Journal, RolledBackError, Tally
 
 REQUEST_S = 5.0
-"""How long a caller waits for a worker that makes a call."""
+"""Timeout for a call made through a web worker."""
 REJECTED_BY_STORE = frozenset({"StaleFenceError", "VersionConflictError", "StoreUnavailableError"})
-"""Errors of actors' methods that surely wrote nothing."""
+"""Actor errors that guarantee that nothing was written."""
 LISTS, MARKS = 10, 3
 TALLIES, BURST, BURST_HOLD_MS = 3, 3, 50
 RAISES = 0.02
@@ -39,26 +38,26 @@ RAISES = 0.02
 READS = 0.3
 BLOCK_MS = 350
 HOLDS_MS = (100, 300, 900, 1500)
-"""How long turns may take. Some outlive the drain time: an actor that moves away must not wait for them for ever."""
+"""Durations of long turns. Some exceed the drain timeout, to test that they cannot block a handoff."""
 NAMES = 100
-"""Drawn for each new key: the first whose actor is at the host that is due is taken, so that every host serves some."""
+"""Candidate ids per new key. The first one owned by the intended host is used, so that every host gets load."""
 OPERATIONS_PER_KEY = 150
 UNKNOWN_PER_KEY = 4
-"""Each may have happened at any later time: many of them make the search of an order expensive."""
+"""Kept low because each unknown outcome makes the linearizability search more expensive."""
 FINAL_CONCURRENCY = 12
 
 
 class NotExecutedError(Exception):
-    """The operation surely had no effect."""
+    """The operation definitely had no effect."""
 
 
 @define
 class Caller:
-    """One process of a history: one operation at a time."""
+    """A Jepsen-style client process, which runs one operation at a time."""
 
     recorder: Recorder
     result: Any = None
-    """Of the last operation that succeeded."""
+    """Result of the last successful operation."""
     _process: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -67,7 +66,7 @@ class Caller:
     async def record_operation(
         self, function: str, key: str, argument: Any, call: Callable[[str], Awaitable[Any]], replica: str = ""
     ) -> Outcome:
-        """Record one operation around `call`, which is given its token."""
+        """Run `call` with the operation's unique token, then record and return the outcome."""
         number = self.recorder.invoke(self._process, function, key, argument, replica)
         try:
             self.result = await call(str(number))
@@ -83,7 +82,12 @@ class Caller:
 
 
 async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
-    """The answer of a call to an actor. Raises NotExecutedError, or the CallError if its effect is not known."""
+    """Return the result of an actor call.
+
+    Raises:
+        NotExecutedError: The call failed and definitely had no effect.
+        CallError: The outcome is unknown.
+    """
     try:
         return await call
     except CallError as error:
@@ -94,13 +98,13 @@ async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
 
 
 def was_not_executed(error: StatusError) -> bool:
-    """Return whether a replica that answered so, or did not answer, has surely changed nothing."""
+    """Return whether this error guarantees that the replica changed nothing."""
     return not error.sent or ONLY_THE_LEADER in error.text or NOTHING_CHANGED in error.text
 
 
 @define
 class Key:
-    """A key in use, until it has had enough operations."""
+    """A workload key and its usage counts."""
 
     name: str
     operations: int = 0
@@ -114,7 +118,7 @@ class Key:
 
 @define(eq=False)
 class Callers:
-    """All callers of a run. They call from `start` until `stop`."""
+    """Runs all client workloads between `start` and `stop`."""
 
     cluster: FaultCluster
     recorder: Recorder
@@ -128,7 +132,7 @@ class Callers:
     _longest_wait_ns: int = 0
 
     async def start(self) -> None:
-        """Begin to write marks, and to call actors if the hosts run any."""
+        """Start the mark workload, and the actor workloads if the hosts run actors."""
         if self.cluster.runs_actors:
             await self._start_routers()
             for place, source in itertools.product(range(LISTS), self.cluster.clients):
@@ -196,7 +200,7 @@ class Callers:
         return [name for process in self.cluster.hosts.values() for name in sorted(process.members())]
 
     def _pick_actor_per_host(self, names: list[str], actor_type: str = Journal.__name__) -> dict[str, str]:
-        """Return for each host the first of these actors that it owns, by the table of the first router."""
+        """Return the first of these actors that each host owns, according to the first router."""
         if not self._routers:
             return {}
         client = self._routers[self.cluster.clients[0]].client
@@ -219,13 +223,13 @@ class Callers:
         )
 
     async def read_list(self, caller: Caller, source: str, key: str) -> Outcome:
-        """Operation `read` of a list."""
+        """Read a list and record the operation."""
         return await caller.record_operation(
             "read", key, None, lambda token: call_actor(self._call(source, key, "read", token), reads=True)
         )
 
     async def _call(self, source: str, key: str, method: str, *arguments: object) -> Any:
-        """Call an actor by the router of an end. The last end asks a web server instead, if there is one."""
+        """Call an actor through the router of `source`. The last caller uses the web server instead, if any."""
         if self.cluster.schedule.web_server and source == self.cluster.clients[-1]:
             _, (result,) = await self._ask_worker(
                 self.random.choice(list(self.cluster.hosts)), [key], method, arguments
@@ -289,7 +293,7 @@ class Callers:
         return await self.write_mark(caller, source, key)
 
     async def write_mark(self, caller: Caller, source: str, key: str) -> Outcome:
-        """Operation `write`: weigh a name that no host has, at each replica until one does it or may have done it."""
+        """Write a random weight, trying each replica until the write succeeds or its outcome is unknown."""
         weight = self.random.randint(1, 10_000)
         request = admin_pb2.MarkHostRequest(namespace=MEMBERS, host=key.partition("/")[2], weight=weight)
 
@@ -309,7 +313,7 @@ class Callers:
         return await caller.record_operation("write", key, weight, call)
 
     async def read_mark(self, caller: Caller, source: str, key: str, replica: str) -> Outcome:
-        """Operation `read` of a weight; None if the name has none."""
+        """Read a weight (None if unset) and record the operation."""
         request = admin_pb2.ListMembersRequest(namespace=MEMBERS, linearizable=True)
 
         async def call(_token: str) -> int | None:
@@ -326,7 +330,7 @@ class Callers:
         async with open_channel(self.cluster.dial_address(source, replica)) as channel:
             return await channel.unary(ADMIN + method, request.SerializeToString(), timeout_ms=CALL_TIMEOUT_MS)
 
-    # -- the end -----------------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------------
 
     def list_missing(self, phase: Phase) -> list[str]:
         """Name the kinds of operations that never succeeded in a phase."""
@@ -341,13 +345,15 @@ class Callers:
         return [f"{function} ({kind})" for function, kind in sorted(wanted)]
 
     def find_error(self) -> BaseException | None:
-        """Return the error that ended a task, if one did: a fault of the harness, never of the service."""
+        """Return the exception of a crashed workload task, if any. It always indicates a harness bug."""
         return next((task.exception() for task in self._tasks if task.done() and not task.cancelled()), None)
 
     async def settle(self) -> list[str]:
-        """After the heal: wait until each actor and replica answers each caller, and each worker answers.
+        """Wait until every caller reaches every actor and replica, and every web worker responds.
 
-        Returns the actors, as turns name them."""
+        Returns:
+            The actor names, as they appear in turn notes.
+        """
         keys = [key.name for (kind, _), key in self._current.items() if kind == "list"]
         await asyncio.gather(*(self._read_until_ok(source, key) for source in self.cluster.clients for key in keys))
         for server in self.cluster.hosts if self.cluster.schedule.web_server else ():
@@ -365,7 +371,7 @@ class Callers:
                 silent.discard((await self._ask_worker(server, keys, "read", [""]))[0])  # no operation, so no token
 
         async def all_answered() -> bool:
-            await asyncio.gather(*(ask() for _ in range(2 * WORKERS)))  # at once, or one worker may accept them all
+            await asyncio.gather(*(ask() for _ in range(2 * WORKERS)))  # concurrent, or one worker may accept them all
             return not silent
 
         await wait_until(all_answered, what=f"each worker of {server} reaches all actors")
@@ -376,7 +382,7 @@ class Callers:
         async def answered() -> bool:
             return await self.read_list(caller, source, key) is Outcome.OK
 
-        await wait_until(answered, what=f"an answer of {key} to {source}")
+        await wait_until(answered, what=f"a reply from {key} to {source}")
         return caller.result
 
     async def _append_until_ok(self, source: str, key: str) -> None:
@@ -397,7 +403,7 @@ class Callers:
         await wait_until(answered, what=f"a linearizable read of {source} at {replica}")
 
     async def stop(self) -> None:
-        """Let each operation end, raise what a task died of, and read every list and mark once more."""
+        """Finish pending operations, propagate task errors, and do a final read of every list and mark."""
         self.stopping = True
         await asyncio.gather(*self._tasks)
         semaphore, source = asyncio.Semaphore(FINAL_CONCURRENCY), self.cluster.clients[0]
@@ -411,11 +417,11 @@ class Callers:
         await asyncio.gather(*(read(key) for key in self.used if key.startswith("list/")))
         await asyncio.gather(*(self._read_tally(source, key) for key in self.used if key.startswith("tally/")))
         for key in self.used:
-            if key.startswith("mark/"):  # a mark that nobody has overwritten shows whether a crash has lost it
+            if key.startswith("mark/"):  # detects a last write that a crash has lost
                 await self._read_mark_until_ok(source, key, next(iter(self.cluster.replicas)))
 
     async def close(self) -> None:
-        """End everything at once. Idempotent."""
+        """Cancel all workloads and close the routers. Idempotent."""
         self.stopping = True
         for task in self._tasks:
             task.cancel()
@@ -425,5 +431,5 @@ class Callers:
 
 
 def actor_name(key: str) -> str:
-    """Return the name that turns have for the actor of a key."""
+    """Return the actor name that turn notes use for a key."""
     return f"Journal/{key.partition('/')[2]}"

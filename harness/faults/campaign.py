@@ -1,4 +1,4 @@
-"""A campaign: the live runs of a session of pytest, in one folder, with one summary."""
+"""Campaigns: all live runs of one pytest session, with a shared directory and summary."""
 
 from __future__ import annotations
 
@@ -30,28 +30,31 @@ from harness.seeded_bugs import BUGS
 
 LINE_MAX = 240
 LINES_MAX = 12
-"""Of an explanation, in a failure's text; the page has all."""
+"""Explanation lines shown in a failure message. The HTML report has the rest."""
 RUNS_MAX = 3
-"""The budget of each control."""
+"""Attempts that a control gets to detect its bug."""
 SEEDS = re.compile(r"(\d+)(-?)(\d*)")
 
 
 def select_schedules(options: argparse.Namespace) -> list[Schedule]:
-    """Return the stored schedules that the options name, or else a campaign. Raises ValueError.
+    """Return the schedules named in the options, or else those of a campaign.
 
-    A campaign begins with the seeds that cover all policies, engines and stores. Scenarios, in an order that the first
-    seed decides, then alternate with the remaining seeds.
+    A campaign starts with seeds that cover all policies, engines and stores. Scenarios, shuffled by the first seed,
+    then alternate with the remaining seeds.
+
+    Raises:
+        ValueError: A schedule or option is invalid.
     """
     stored = [load(Path(path)) for path in options.fault_schedule]
     for schedule in stored or SCENARIOS:
         if not re.fullmatch(r"\w[\w. -]*", schedule.name):
-            raise ValueError(f"name {schedule.name!r} cannot be the name of the run's folder")
+            raise ValueError(f"name {schedule.name!r} is not a valid directory name")
         if [each.name for each in stored].count(schedule.name) > 1:
-            raise ValueError(f"two schedules have the name {schedule.name!r}, and would share one folder")
+            raise ValueError(f"two schedules have the name {schedule.name!r}, and would share a directory")
         check(schedule)
         if schedule.bug and schedule.bug not in BUGS:
-            shown = f"live runs show these: {', '.join(sorted(each.bug for each in CONTROLS if each.bug))}"
-            raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is none of harness/seeded_bugs; {shown}")
+            shown = f"live runs can detect: {', '.join(sorted(each.bug for each in CONTROLS if each.bug))}"
+            raise ValueError(f"{schedule.name}: bug {schedule.bug!r} is not in harness/seeded_bugs; {shown}")
     if stored:
         return stored
     seeds = parse_seeds(options.fault_seeds, parse_time_budget(options))
@@ -69,12 +72,16 @@ def is_out_of_time(schedule: Schedule, directory: Path, options: argparse.Namesp
 
 
 def parse_seeds(text: str, live_s: float) -> range:
-    """`7`, `1-65`, or `7-` for as many from there on as there can be runs in this time. Raises ValueError."""
+    """Return the seeds for `7`, `1-65` or `7-` (as many as fit into `live_s` seconds).
+
+    Raises:
+        ValueError: The range is malformed, empty or unbounded.
+    """
     if not text:
         return range(0)
     found = SEEDS.fullmatch(text)
     if found is None:
-        raise ValueError(f"--fault-seeds {text!r} is none of 7, 1-65, 7-")
+        raise ValueError(f"--fault-seeds {text!r} must look like 7, 1-65 or 7-")
     first, dash, last = found.groups()
     if dash and not last and isinf(live_s):
         raise ValueError(f"--fault-seeds {text} has no end: give --fault-time too")
@@ -85,12 +92,12 @@ def parse_seeds(text: str, live_s: float) -> range:
 
 
 def parse_time_budget(options: argparse.Namespace) -> float:
-    """The live cluster time that a campaign may use, in seconds. Raises ValueError."""
+    """Return the campaign's budget of cluster time in seconds; infinite if unset."""
     return parse_duration_ms(options.fault_time) / 1000 if options.fault_time else float("inf")
 
 
 def summarize(directory: Path) -> dict[str, Any]:
-    """Add up the results of all runs in a campaign's folder."""
+    """Aggregate the results of all runs in a campaign directory."""
     runs = {path.parent.name: json.loads(path.read_text()) for path in sorted(directory.glob(f"*/{RESULTS}"))}
     settings = [list_settings(each["schedule"]) for each in runs.values()]
     summary: dict[str, Any] = {
@@ -134,7 +141,7 @@ def describe_campaign(summary: Mapping[str, Any]) -> Iterator[str]:
 
 
 def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
-    """Why a run failed, where everything about it is, and how to run it again."""
+    """Return a run's failure message, with the report path and the replay command."""
     lines = [*(line[:LINE_MAX] for line in "; ".join(results["problems"]).splitlines()), f"see {directory / PAGE}"]
     for result in results["results"]:
         if result["verdict"] == "invalid" or result["checker"] in results["problems"]:
@@ -144,7 +151,7 @@ def explain_failure(directory: Path, results: Mapping[str, Any]) -> str:
 
 
 def describe_detections(campaign: Path) -> Iterator[str]:
-    """For each run of a control in a campaign's folder: what found the bug, what else was found, and the page."""
+    """Yield the findings and the report path of each control run in a campaign."""
     for path in sorted(campaign.glob(f"controls/*/*/{RESULTS}")):
         results = json.loads(path.read_text())
         expected = results["schedule"]["expect"]
@@ -155,26 +162,29 @@ def describe_detections(campaign: Path) -> Iterator[str]:
         for name in filter(found.__contains__, expected):
             yield "\n    ".join([f"  `{name}` found {what}:", *(line[:LINE_MAX] for line in found[name][:LINES_MAX])])
         if others := found.keys() - expected:
-            yield f"  checkers that this control does not name found something too: {', '.join(sorted(others))}"
+            yield f"  other checkers also failed: {', '.join(sorted(others))}"
         yield f"  see {path.parent / PAGE}"
 
 
 def format_stat(value: object) -> str:
-    """A figure of a summary, for people."""
+    """Format a summary statistic for display."""
     if isinstance(value, dict):
         return ", ".join(f"{name} ({format_stat(each)})" for name, each in value.items()) or "none"
     return ", ".join(value) or "none" if isinstance(value, list) else str(value)
 
 
 async def find(control: Schedule, directory: Path, say: Say) -> list[RunReport]:
-    """Run a control until one of its checkers finds something, each time with another seed, or the budget is used. The
-    last report says what was found."""
+    """Run a control with successive seeds until its bug is detected, at most `RUNS_MAX` times.
+
+    Returns:
+        One report per attempt.
+    """
     reports: list[RunReport] = []
     bug = BUGS.get(control.bug)
-    say(f"callboard is broken on purpose here, and a checker has to notice: {bug.what if bug else control.name}")
+    say(f"a checker must detect this seeded bug: {bug.what if bug else control.name}")
     for seed in range(1, RUNS_MAX + 1):
         reports.append(await run(directory / f"run-{seed}", evolve(control, seed=seed), say))
         if reports[-1].passed:
             break
-        say(f"run {seed} of at most {RUNS_MAX}: not found{', another seed follows' if seed < RUNS_MAX else ''}")
+        say(f"run {seed} of at most {RUNS_MAX}: not found{', trying another seed' if seed < RUNS_MAX else ''}")
     return reports

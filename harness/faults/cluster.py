@@ -1,8 +1,8 @@
-"""A cluster under test: real replicas and hosts, where every ordered pair of peers meets through a link of its own.
+"""The cluster under test: real replicas and hosts, with a proxy (link) for each client-server pair.
 
-Names of processes are `replica-1`, ..., `h1`, ... and of callers' ends `c1`, `c2`: those of the links' ends. A replica
-has two ends to be dialled at: its gRPC port under its own name, and its consensus port under NAME.raft. With the etcd
-engine it has a member of etcd beside it, at NAME.etcd; members of etcd talk to each other directly."""
+Link endpoints are named `replica-1`, ..., `h1`, ..., and `c1`, `c2` for callers. A replica's gRPC port is NAME and its
+consensus port NAME.raft. With the etcd engine, its etcd member is NAME.etcd; etcd members talk to each other directly.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ RAFT = ".raft"
 ETCD = ".etcd"
 LEADER_RETRIES = 4
 WARN = {"PYTHONWARNINGS": "default"}
-"""For processes: they write into their logs, which are checked, what was never closed."""
+"""Makes processes log ResourceWarnings, which the log checker reports."""
 
 
 @define(eq=False)
 class FaultCluster:
-    """See the module's description. An async context manager: everything runs inside, and nothing after it."""
+    """Async context manager that owns all processes and proxies of a run."""
 
     directory: Path
     schedule: Schedule
@@ -48,7 +48,7 @@ class FaultCluster:
     hosts: dict[str, HostProcess] = Factory(dict)
     etcd: dict[str, EtcdMember] = Factory(dict)
     clients: tuple[str, ...] = ("c1", "c2")
-    """Ends from which the run's own callers dial."""
+    """Link endpoints of the harness's callers."""
     links: dict[tuple[str, str], Link] = Factory(dict)
     minority: set[str] = Factory(set)
     """The replicas that a partition now separates from every quorum."""
@@ -89,7 +89,7 @@ class FaultCluster:
 
     @property
     def routers(self) -> dict[str, str]:
-        """The names of the callers' routers, each with the end that it dials from."""
+        """The link endpoint of each caller's router, by router name."""
         return {f"router-{source}": source for source in self.clients if self.runs_actors}
 
     @property
@@ -156,13 +156,13 @@ class FaultCluster:
         return await (await self.group.leader()).call_admin(method, request)
 
     def _map_upstreams(self, hosts: Mapping[str, str]) -> dict[tuple[str, str], str]:
-        """Return the address of the second of each pair of ends that talk to each other: who dials, who listens."""
+        """Return the server address for each (client, server) pair that needs a link."""
         replicas, upstream = list(self.replicas), dict[tuple[str, str], str]()
         for name, replica in self.replicas.items():
             for source in exclude([*replicas, *hosts, *self.clients], name):
                 upstream[source, name] = replica.address
             for source in replicas:
-                if source > name:  # of two replicas the one with the greater id dials
+                if source > name:  # the replica with the greater id dials
                     upstream[source, name + RAFT] = f"{HOST}:{replica.ports.consensus}"
         for name, member in zip(replicas, self.etcd.values(), strict=False):
             upstream |= {(source, name + ETCD): member.endpoint for source in replicas}
@@ -173,7 +173,7 @@ class FaultCluster:
         return upstream
 
     def _dial_flags(self, replica: ServerProcess) -> list[str]:
-        """Return the options by which a replica dials the others, and etcd, through its links."""
+        """Return the flags that route a replica's peer and etcd connections through its links."""
         name, peers = replica.name, exclude(self.replicas, replica.name)
         services = [f"{name}={replica.address}", *(f"{peer}={self.dial_address(name, peer)}" for peer in peers)]
         flags = ["--dial", ",".join(services)]
@@ -205,7 +205,7 @@ class FaultCluster:
         return HostProcess(name, port, self.directory, module=module, options=options, environment=WARN)
 
     def processes(self) -> list[Process]:
-        """All processes."""
+        """Return all etcd members, replicas and hosts."""
         return [*self.etcd.values(), *self.replicas.values(), *self.hosts.values()]
 
     def dial_address(self, source: str, target: str) -> str:
@@ -217,16 +217,19 @@ class FaultCluster:
         return [self.dial_address(source, name) for name in self.replicas]
 
     def host_addresses(self, source: str) -> dict[str, str]:
-        """Return the addresses at which `source` dials hosts, by the addresses in the tables."""
+        """Map each host's advertised address to the proxy address that `source` dials."""
         return {host.address: self.dial_address(source, name) for name, host in self.hosts.items()}
 
     def witness_path(self, replica: ServerProcess) -> Path:
-        """The file into which a replica's witness of syncs writes, if it has one."""
+        """Return the file that records a replica's synced sizes (see `witness`)."""
         return replica.data_dir.with_name("synced")
 
     async def ready(self, process: Process) -> bool:
-        """Return whether a replica or a member of etcd says that it is ready, or the hosts of a process have installed
-        a table since it was started. Raises ProcessError if the process has ended."""
+        """Return whether a process is ready. A host is ready once it has installed a table.
+
+        Raises:
+            ProcessError: The process has exited.
+        """
         _ = process.pid
         if isinstance(process, HostProcess):
             tables = (line for line in process.trace(process.started_ns) if line["kind"] == "table")
@@ -236,14 +239,16 @@ class FaultCluster:
         return await self.replicas[process.name].ready()
 
     async def wait_members(self) -> None:
-        """Wait until the members are exactly the running hosts. Names do not suffice: a killed host stays a member for
-        a while, under the name of its successor. The leader must have heard of each member since this call began, or it
-        may still remove the member for its silence."""
+        """Wait until the members are exactly the running hosts.
+
+        Comparing names is not enough: a killed host remains a member for a while under the same name as its successor.
+        The leader must also have heard from each member during this call, or it might still evict it.
+        """
         begun_s = time.monotonic()
 
         async def joined() -> bool:
             if not all(host.wanted and host.pid for host in self.hosts.values()):
-                return False  # another fault has ended a host, and will start it again
+                return False  # another fault has stopped a host and will restart it
             with suppress(Exception):
                 waited_ms = 1000 * (time.monotonic() - begun_s)
                 members = await (await self.group.leader(deadline_s=2)).members(NAMESPACE)
@@ -262,7 +267,7 @@ class FaultCluster:
         await wait_until(joined, what=f"members {', '.join(self.hosts)}")
 
     async def heal(self) -> None:
-        """Make every link whole, and let every process run."""
+        """Restore all links, and resume or restart all processes."""
         for process in self.processes():
             process.resume()
         await heal()
@@ -271,5 +276,5 @@ class FaultCluster:
 
 
 def exclude(names: Iterable[str], *without: str) -> list[str]:
-    """`names` without some, in order."""
+    """Return `names` minus `without`, preserving order."""
     return [name for name in names if name not in without]

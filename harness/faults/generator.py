@@ -24,7 +24,7 @@ WORKLOADS = (
 SIZES = ((3, 3), (3, 4), (3, 3), (5, 4), (3, 3), (3, 4), (1, 3))
 """Replicas and hosts. The lengths of SIZES, WORKLOADS and ENGINES are coprime, so that all combinations occur."""
 COVERING_SEEDS = len(WORKLOADS)
-"""Any so many consecutive seeds cover both engines, and every policy with each of its stores."""
+"""This many consecutive seeds cover both engines, and every policy with each of its stores."""
 SLACK_S = 2.0
 
 

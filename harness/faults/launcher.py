@@ -1,8 +1,8 @@
-"""Runs a replica or a host of a fault run with a seeded bug, or with a witness of its syncs:
+"""Run a replica or host with a seeded bug or with fsync tracking.
 
-python -m harness.faults.launcher [--bug NAME] [--witness] PROGRAM ARGUMENTS...
+    python -m harness.faults.launcher [--bug NAME] [--witness] PROGRAM ARGUMENTS...
 
-PROGRAM is `replica` (whose arguments are those of `callboard`) or `host` (those of harness.faults.workload_host).
+PROGRAM is `replica` (with the arguments of `callboard`) or `host` (with those of harness.faults.workload_host).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def main() -> int:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--bug", choices=sorted(BUGS))
-    parser.add_argument("--witness", action="store_true", help="of the replica's syncs, beside its data directory")
+    parser.add_argument("--witness", action="store_true", help="record synced sizes next to the data directory")
     parser.add_argument("program", choices=["replica", "host"])
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()

@@ -1,8 +1,8 @@
-"""Links: proxies of a real toxiproxy server between the processes of a run, one for each ordered pair (who dials, who
-listens).
+"""Links: one toxiproxy proxy for each client-server pair in a run.
 
 Toxiproxy works on TCP streams, so it cannot drop single packets or connection attempts: a client that dials through a
-black hole connects and receives nothing. If the server is down, that connection is closed even in a black hole."""
+black hole connects and receives nothing. If the server is down, that connection is closed even in a black hole.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from harness.cluster.programs import find_program
 
 REPLY_S = 1.5
 GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000")
-"""The first bytes of every client of gRPC: the server answers with its settings."""
+"""The HTTP/2 client preface, to which a gRPC server replies with its settings."""
 PING, PING_ACK = (bytes.fromhex(f"00000806{flags}00000000") + bytes(8) for flags in ("00", "01"))
 POSTGRES_GREETING = bytes.fromhex("0000000804d2162f")
 """An SSLRequest, which PostgreSQL answers with one byte."""
@@ -37,15 +37,15 @@ FLUSH_S = 0.3
 HEAL_TIMEOUT_S = 60.0
 
 SESSION = requests.Session()
-"""Of the client library, which by itself takes errors of the server for success."""
+"""HTTP session for the toxiproxy client library, which would otherwise ignore error responses."""
 SESSION.hooks["response"] = [lambda response, **_: response.raise_for_status()]
-SESSION.trust_env = False  # a proxy for web pages, named by http_proxy, does not know our addresses
+SESSION.trust_env = False  # ignore http_proxy: the server is on loopback
 toxiproxy.api.requests = SESSION
 
 
 @frozen(eq=False)
 class Link:
-    """One ordered pair: `source` dials the address of the proxy and reaches `target`."""
+    """A proxy through which `source` connects to `target`."""
 
     source: str
     target: str
@@ -57,7 +57,7 @@ class Link:
         return str(self.proxy.listen)
 
     def refuse(self) -> None:
-        """End open connections and refuse new ones."""
+        """Close open connections and refuse new ones."""
         self.proxy.disable()
 
     def add_toxic(self, toxic: str, streams: Iterable[str] = BOTH_WAYS, **attributes: int) -> None:
@@ -80,7 +80,7 @@ class Link:
         self.add_toxic("latency", [stream], latency=latency_ms, jitter=jitter_ms)
 
     def throttle(self, rate_kb_s: int) -> None:
-        """Limit each connection to so many kilobytes a second in each direction."""
+        """Limit each connection to `rate_kb_s` kilobytes per second in each direction."""
         self.add_toxic("bandwidth", rate=rate_kb_s)
 
     def slice(self, size_bytes: int) -> None:
@@ -89,18 +89,24 @@ class Link:
         self.add_toxic("slicer", average_size=size_bytes - 1, size_variation=1, delay=1000 * SLICE_PAUSE_MS)
 
     def end_by_resets(self) -> None:
-        """Let connections that begin from now on end with a TCP reset, whoever ends them."""
-        # The server looks for this toxic when a connection begins. If the toxic acted on them, they would end at once.
+        """Make new connections end with a TCP reset, whichever side closes them."""
+        # Toxiproxy looks for this toxic on connect. A nonzero toxicity would reset the connection immediately.
         self.proxy.add_toxic(type="reset_peer", toxicity=0.0)
 
     def end_connections(self) -> None:
-        """End open connections. New ones are welcome."""
+        """Close open connections, but accept new ones."""
         self.proxy.disable()
         self.proxy.enable()
 
     async def call(self, count_bytes: int = 1) -> bytes:
-        """Greet the server behind the link, and return so many bytes of its answer; -1: all until the connection ends.
-        Raises ConnectionRefusedError, ConnectionResetError, or TimeoutError if they do not come soon."""
+        """Send a protocol greeting to the server behind the link.
+
+        Returns:
+            Up to `count_bytes` of the response, or everything until EOF for -1.
+
+        Raises:
+            OSError: The connection was refused or reset, or timed out.
+        """
         async with asyncio.timeout(REPLY_S):
             reader, writer = await asyncio.open_connection(*self.address.split(":"))
             try:
@@ -112,7 +118,10 @@ class Link:
     async def ping(self, padding_bytes: int = 0) -> float | None:
         """Time an HTTP/2 ping to the gRPC server behind the link, sent after up to 16 KiB of padding.
 
-        Unlike the server's first bytes, the reply needs both directions. Returns seconds, or None without a reply.
+        Unlike the server's first bytes, the reply needs both directions.
+
+        Returns:
+            The round trip in seconds, or None without a reply.
         """
         padding = padding_bytes.to_bytes(3) + b"\xbb" + bytes(5 + padding_bytes)  # servers skip unknown frame types
         with suppress(OSError, asyncio.IncompleteReadError):
@@ -128,19 +137,19 @@ class Link:
         return None
 
     async def is_responsive(self) -> bool:
-        """Return whether the server behind the link answers soon."""
+        """Return whether the server behind the link responds within `REPLY_S`."""
         with suppress(OSError):
             return bool(await self.call())
         return False
 
 
 async def to_each(links: Iterable[Link], act: Callable[[Link], None]) -> None:
-    """Do the same to some links, several at once, while the event loop goes on."""
+    """Apply `act` to the links concurrently, in threads."""
     await asyncio.gather(*(asyncio.to_thread(act, link) for link in links))
 
 
 async def heal() -> None:
-    """Undo everything on every link. All faults of links are in one lane, so that none undoes another."""
+    """Restore every link. Link faults share one lane, so this cannot undo another active fault."""
     try:
         async with asyncio.timeout(HEAL_TIMEOUT_S):
             await asyncio.to_thread(_flush_toxics)
@@ -168,8 +177,13 @@ def _flush_toxics() -> None:
 async def run_proxies(
     directory: Path, upstream: Mapping[tuple[str, str], str]
 ) -> AsyncIterator[dict[tuple[str, str], Link]]:
-    """Run a toxiproxy server with a link for each pair of ends, to the address at which the second one listens. A
-    process has one such server at a time: the client library keeps its address in a class."""
+    """Run a toxiproxy server with a link for each (client, server) pair in `upstream`.
+
+    Only one can run per process, because the client library stores the address globally.
+
+    Yields:
+        The links by pair.
+    """
     toxiproxy = find_program("toxiproxy-server", "run `harness/setup.sh faults`, or put one into PATH")
     lease = PortLease(1 + len(upstream))  # links keep their ports also while they refuse connections
     port = lease.ports.pop()
@@ -179,7 +193,7 @@ async def run_proxies(
     try:
         api = Toxiproxy()
         api.update_api_consumer(HOST, port)
-        await wait_until(lambda: server.pid > 0 and api.running(), what="the toxiproxy server's first answer")
+        await wait_until(lambda: server.pid > 0 and api.running(), what="toxiproxy is ready")
         yield {
             ends: Link(*ends, api.create(address, "-to-".join(ends), f"{HOST}:{lease.ports.pop()}"))
             for ends, address in upstream.items()

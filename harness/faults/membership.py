@@ -28,7 +28,7 @@ from harness.faults.schedules import CALL_TIMEOUT_MS
 
 PAUSE_S = (0.2, 0.7)
 ABANDONED_SHARE = 0.2
-"""Of the members that join, so many neither leave nor are removed."""
+"""Fraction of members that never leave and are not removed, so the leader must evict them."""
 EVICTIONS = frozenset({Cause.SILENT, Cause.OVERDUE})
 
 

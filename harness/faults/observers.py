@@ -1,4 +1,4 @@
-"""Records tables, replicas' states, hosts' traces, logs, and ends of processes beside the operations of a run."""
+"""Records tables, replica states, host traces, logs and process exits in the history."""
 
 from __future__ import annotations
 
@@ -77,8 +77,7 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
 
 
 async def watch_processes(cluster: FaultCluster, recorder: Recorder) -> None:
-    """Write down which processes ended by themselves, and when this one, and so most likely the computer, could not run
-    for a while: bounds on times are lengthened by that much."""
+    """Record unexpected process exits, and harness stalls, which extend the checkers' time bounds."""
     while True:
         note_ends(cluster, recorder)
         asleep = time.monotonic()
@@ -89,7 +88,7 @@ async def watch_processes(cluster: FaultCluster, recorder: Recorder) -> None:
 
 
 async def poll(replica: ServerProcess, recorder: Recorder) -> None:
-    """Write down the state of a replica again and again."""
+    """Record a replica's state periodically."""
     while True:
         if not replica.alive:
             recorder.note("replica", replica=replica.name, alive=False)
@@ -105,7 +104,7 @@ async def poll(replica: ServerProcess, recorder: Recorder) -> None:
 
 
 def read_vote(details: dict[str, str]) -> dict[str, Any]:
-    """The durable vote, if the engine votes. It belongs to a directory: a replacement begins anew."""
+    """Return the durable vote, if any. It is tied to the data directory, so a replacement starts without one."""
     if "vote_term" not in details:
         return {}
     return {
@@ -116,14 +115,14 @@ def read_vote(details: dict[str, str]) -> dict[str, Any]:
 
 
 def note_ends(cluster: FaultCluster, recorder: Recorder) -> None:
-    """Write down ends that nobody asked for, each once."""
+    """Record each unrequested process exit once."""
     for process in cluster.processes():
         for ended in process.pop_unexpected_exits():
             recorder.note("process", name=process.name, what="exited", code=ended.code, expected=ended.expected)
 
 
 def collect(cluster: FaultCluster, recorder: Recorder) -> None:
-    """Append what host processes and the store wrote themselves, in the order of time, and errors in logs."""
+    """Add the store's access log, the host traces and logged errors to the history."""
     note_ends(cluster, recorder)
     recorder.note("watched", processes=[process.name for process in cluster.processes() if process.started_ns])
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
@@ -156,13 +155,13 @@ def _collect_store(cluster: FaultCluster, recorder: Recorder) -> None:
 
 @contextmanager
 def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
-    """Write the log of this process, in which the callers live, to `path`. Note its bad lines at the end."""
+    """Log this process, which runs the callers, to `path`, and record its error lines on exit."""
     handler = logging.FileHandler(path)
     handler.setFormatter(logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s"))
     logging.getLogger().addHandler(handler)
 
     def show(message: Warning | str, category: type[Warning], filename: str, lineno: int, *_: object) -> None:
-        # `logging.captureWarnings` would add the source line, and `find_bad_lines` would judge that line too.
+        # `logging.captureWarnings` would add the source line, and `find_bad_lines` would match that line too.
         logging.getLogger("py.warnings").warning("%s:%d: %s: %s", filename, lineno, category.__name__, message)
 
     try:
@@ -177,7 +176,7 @@ def capture_caller_logs(path: Path, recorder: Recorder) -> Iterator[None]:
 
 
 def find_bad_lines(path: Path, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
-    """Errors, and what speaks of a bug first: no number of ordinary errors may hide it. Tracebacks are left out."""
+    """Return a log's error lines without stack frames. Signs of bugs come first, so truncation cannot hide them."""
     text = REQUESTED.sub("", TRACEBACK.sub(r"\2 ", path.read_text(errors="replace")))
     lines = (CONFLICT.sub("", text) if policy is Policy.EVENTUAL else text).splitlines()
     found = [line for line in lines if BAD_LINE.search(line)]

@@ -25,17 +25,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--fault-seeds",
         default="",
         metavar="1-65",
-        help="drawn schedules too: 7, 1-65, or 7- for as many as fit into --fault-time",
+        help="also run generated schedules: 7, 1-65, or 7- for as many as fit into --fault-time",
     )
-    group.addoption("--fault-time", metavar="10m", help="live cluster time in all; no run begins after it")
+    group.addoption("--fault-time", metavar="10m", help="total cluster time, after which no run starts")
     group.addoption("--fault-schedule", action="append", default=[], metavar="FILE", help="only these stored schedules")
-    group.addoption("--fault-dir", metavar="DIR", help=f"for what runs leave; default: {DIRECTORY}/TIME")
+    group.addoption("--fault-dir", metavar="DIR", help=f"output directory; default: {DIRECTORY}/TIME")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Choose the folder of this session's live runs, the same for all workers of pytest-xdist. Raises UsageError
-    for a folder with earlier runs, which would count for the summary and the time of this campaign, and for an
-    option that the session would ignore."""
+    """Choose the output directory, which all pytest-xdist workers share.
+
+    Raises:
+        pytest.UsageError: An option would be ignored, or the directory has earlier runs, which would distort the
+            campaign's summary and time budget.
+    """
     for name in ("seeds", "time", "schedule"):
         if getattr(config.option, f"fault_{name}") and not re.search(r"(?<!not )\blive\b", config.option.markexpr):
             raise pytest.UsageError(f"--fault-{name} needs -m live, also for the schedule of a control")
@@ -43,17 +46,17 @@ def pytest_configure(config: pytest.Config) -> None:
     chosen = worker["fault_dir"] if worker else config.option.fault_dir or DIRECTORY / time.strftime("%Y%m%d-%H%M%S")
     config.option.fault_dir = str(config.rootpath / chosen)
     if not worker and any(Path(config.option.fault_dir).glob("*/**/schedule.json")):
-        raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another folder")
+        raise pytest.UsageError(f"--fault-dir {chosen} has earlier runs: remove them, or choose another directory")
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
-    """Tell a worker the folder."""
+    """Pass the output directory to a pytest-xdist worker."""
     node.workerinput["fault_dir"] = node.config.option.fault_dir
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: pytest.ExitCode) -> None:
-    """Let `make faults ONLY=list` succeed: it asks for the names, and for no run."""
+    """Let `make faults ONLY=list` succeed although it selects no tests."""
     if _selected_no_run(session.config, exitstatus) and session.config.option.keyword == "list":
         session.exitstatus = pytest.ExitCode.OK
 
@@ -65,8 +68,7 @@ def _selected_no_run(config: pytest.Config, exitstatus: pytest.ExitCode) -> bool
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, exitstatus: pytest.ExitCode, config: pytest.Config
 ) -> None:
-    """Write the summary of the session's live runs, and show it; of a single run, show what happened in it. If `-k`
-    selected no run, show the names that there are."""
+    """Save and print the summary of the live runs, or list the available names if `-k` matched none."""
     if _selected_no_run(config, exitstatus):
         from harness.faults.scenarios import CONTROLS, SCENARIOS
 

@@ -1,8 +1,7 @@
-"""One run: a cluster under calls, faults by a schedule, everything healed, and a verdict.
+"""Runs a fault schedule against a cluster under load, heals the cluster and checks the history.
 
-The schedule says everything about the run, and the history everything that happened in it. Both are on disk before
-anything is checked, so that a saved run can be checked again. A run that finds nothing must also show that it looked:
-each kind of operation succeeded in each phase, every fault had its effect, actors moved.
+The schedule and history are saved before checking, so a run can be rechecked. A run must also have enough coverage to
+pass: every kind of operation succeeded in each phase, every fault took effect, and actors moved.
 """
 
 from __future__ import annotations
@@ -50,20 +49,20 @@ from harness.faults.world import World
 from harness.seeded_bugs import BUGS, inject_bug
 
 QUIET_S = 2.0
-"""How long callers call before the faults, and after the heal, at least."""
+"""Minimum duration of the fault-free phases before and after the faults."""
 HISTORY = "history.json"
 RESULTS = "results.json"
 SCHEDULE = "schedule.json"
 TIMEOUT_S = 480.0
-"""What a run may take besides its faults: to start, and to settle."""
+"""Time allowed for startup and recovery, in addition to the faults."""
 OVERHEAD_S = 15.0
-"""What a run allows each fault besides its duration: for its proof, and until its processes are ready again."""
+"""Extra time per fault for collecting evidence and restarting processes."""
 Say = Callable[[str], None]
 
 
 @define
 class RunReport:
-    """The verdict on one run. `results` are of the checkers; `unexercised` say what the run failed to exercise."""
+    """The outcome of a run: checker results and coverage gaps (`unexercised`)."""
 
     directory: Path
     schedule: Schedule
@@ -73,7 +72,11 @@ class RunReport:
 
     @classmethod
     def from_directory(cls, directory: Path) -> Self:
-        """Check what a run has left in a directory. Raises ValueError."""
+        """Return the report for the run saved in `directory`.
+
+        Raises:
+            ValueError: The schedule or history is unreadable.
+        """
         schedule, history = load_schedule(directory / SCHEDULE), load(directory / HISTORY)
         results, stale_reads = run_checkers(history, schedule.policy), schedule.policy is Policy.EVENTUAL
         return cls(
@@ -86,12 +89,12 @@ class RunReport:
 
     @property
     def passed(self) -> bool:
-        """True if nothing was found and everything was looked at; of a control, if it was caught."""
+        """Whether the run has no violations or coverage gaps. A control passes if its bug was detected."""
         return not self.problems
 
     @property
     def problems(self) -> list[str]:
-        """Everything that makes the run fail, one line each, what broke the run itself first; empty if it passed."""
+        """The reasons why the run failed, starting with errors that aborted it. Empty if it passed."""
         findings = [result.checker for result in self.results if self._is_finding(result)]
         if self.schedule.expect:  # a control: its bug may break anything except the agreement of the checkers
             disputed = [each for each in findings if each == porcupine.CHECKER]
@@ -116,13 +119,15 @@ class RunReport:
 
     @property
     def failures(self) -> list[str]:
-        """Parts that did not come back after the heal, and errors that broke the run itself."""
+        """Errors that aborted the run, including a failure to recover after the heal."""
         return [note.fields["text"] for note in self.history.iter_notes(FAILURE)]
 
     @property
     def caught_by(self) -> str:
-        """Of a control the first expected checker that found the bug; empty if none did, or if the cluster never
-        started: what checkers find then has other causes."""
+        """The first expected checker that detected a control's bug, or an empty string.
+
+        Findings do not count if the cluster never started, because they then have other causes.
+        """
         if not any(self.history.iter_notes("phase")):
             return ""
         invalid = (result for result in self.results if result.verdict is Verdict.INVALID)
@@ -130,7 +135,7 @@ class RunReport:
         return next((checker for checker in self.schedule.expect if checker in found), "")
 
     def write(self) -> dict[str, Any]:
-        """Leave the verdict in the run's directory, for programs and as a page, and return it."""
+        """Write `results.json` and the HTML report, and return the results."""
         view = View(self.history)
         results = {
             "passed": self.passed,
@@ -151,7 +156,7 @@ class RunReport:
 
 
 def list_unexercised(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[str]:
-    """Name what the run did not exercise; nothing for a run that counts."""
+    """Return the run's coverage gaps."""
     unexercised = [
         f"no {what} succeeded" for note in history.iter_notes("missing") for what in note.fields["operations"]
     ]
@@ -196,15 +201,15 @@ def count_moves(history: History) -> int:
 
 
 def compute_stats(history: History) -> dict[str, Any]:
-    """Counts of what was done and seen, which a campaign adds up: numbers, and dictionaries of numbers."""
+    """Return the run's counters, in a form that a campaign can sum."""
     first_ns, last_ns = history.span_ns()
     epochs = {note.fields["epoch"] for note in history.iter_notes("replica") if note.fields.get("leads")}
     duplicated_ids, duplicated_s = measure_duplicates(history)
     return {
         "live_s": round((last_ns - first_ns) / 1e9, 1),
         "operations": Counter(one.outcome.value for one in history.operations),
-        "stale accesses refused": sum(not note.fields["accepted"] for note in history.iter_notes("store")),
-        "moves of actors": count_moves(history),
+        "stale accesses rejected": sum(not note.fields["accepted"] for note in history.iter_notes("store")),
+        "actor moves": count_moves(history),
         "new leader epochs": max(0, len(epochs) - 1),
         "sampled ids with two owners": duplicated_ids,
         "seconds with two owners": round(duplicated_s, 1),
@@ -224,9 +229,20 @@ def measure_recovery(history: History) -> dict[str, list[float]]:
 
 
 async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
-    """One whole run. Leaves its schedule, history, results, page and logs in a new directory, whose path is absolute:
-    the processes of the run have working directories of their own. The history says why a run could not be finished.
-    Raises MissingProgramError if the schedule needs what this computer lacks."""
+    """Run a schedule and check its history.
+
+    Args:
+        directory: New directory for the schedule, history, results, report and logs. Must be absolute, because child
+            processes have their own working directories.
+        schedule: The cluster and its faults.
+        say: Receives progress lines.
+
+    Returns:
+        The report. Errors that aborted the run are in its `failures`.
+
+    Raises:
+        MissingProgramError: The schedule needs a program that is not installed.
+    """
     if any(fault.kind == "clock_rate" for fault in schedule.faults):
         process.find_libfaketime()
     save_schedule(schedule, directory / SCHEDULE)
@@ -268,13 +284,13 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
 
 
 def drop_bulk(directory: Path) -> None:
-    """Remove the files of etcd's members, whose logs are written 64 MB at a time. What is checked and shown stays."""
+    """Delete the etcd data directories, whose WAL files take 64 MB each."""
     for data in directory.glob("etcd/*/member"):
         shutil.rmtree(data)
 
 
 class UnsettledError(Exception):
-    """After the heal not everything works again within a generous time: a failure of the service."""
+    """The cluster did not recover within `settle_s` after the heal."""
 
 
 @define(eq=False)
@@ -285,14 +301,14 @@ class _Run:
     say: Say
 
     async def execute(self) -> None:
-        """From the first process to the last line of the history."""
+        """Start the cluster, run all phases, shut down and collect the traces."""
         async with FaultCluster(self.directory, self.schedule) as cluster:
             world = World(cluster, self.recorder, random.Random(f"targets/{self.schedule.seed}"))
             callers = Callers(cluster, self.recorder, random.Random(f"calls/{self.schedule.seed}"))
             observing = asyncio.ensure_future(observe(cluster, self.recorder))
             try:
                 await self._run_phases(cluster, world, callers)
-                # Hosts before replicas: whoever has tasks or connections left then says so in its log.
+                # Stop gracefully, hosts first, so that each process logs any leaked tasks or connections.
                 await asyncio.gather(*(world.stop(host, is_last=True) for host in cluster.hosts.values()))
                 await callers.close()  # or their routers would warn that the replicas are gone
                 await asyncio.gather(*(world.stop(replica, is_last=True) for replica in cluster.replicas.values()))
@@ -303,10 +319,10 @@ class _Run:
                 collect(cluster, self.recorder)
             await asyncio.wait([observing])
             if not observing.cancelled():
-                observing.result()  # raises what an observer died of: the checkers would judge half a history
+                observing.result()  # an observer crash leaves the history incomplete, so propagate it
 
     async def _run_phases(self, cluster: FaultCluster, world: World, callers: Callers) -> None:
-        self.say("replicas run, hosts start")
+        self.say("replicas are ready; starting hosts")
         for host in cluster.hosts.values():
             host.start()
         await cluster.wait_members()
@@ -329,7 +345,7 @@ class _Run:
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
         self.say("waiting until placement converges")
         await record_convergence(cluster, self.recorder, initial_version, world.healed_ns or self.recorder.now_ns())
-        self.say("waiting until everything works again")
+        self.say("waiting for the cluster to recover")
         waits_for = "not all replicas were ready"
         try:
             async with asyncio.timeout(self.schedule.settle_s):
@@ -340,18 +356,23 @@ class _Run:
                 actors = await callers.settle()
         except TimeoutError as error:
             why = str(error) or f"{waits_for} within {self.schedule.settle_s:g} s (settle_s)"
-            raise UnsettledError(f"after the heal not everything works again: {why}") from None
+            raise UnsettledError(f"the cluster did not recover after the heal: {why}") from None
         self.recorder.note("settled", actors=actors)
         if self.schedule.policy is Policy.EXCLUSIVE:
             await record_wanted_keys(cluster, self.recorder)
         await self._run_for(Phase.AFTER, QUIET_S, callers)
         self.recorder.note("stopping")
-        self.say("reading everything once more")
+        self.say("running the final reads")
         await callers.stop()
 
     async def _run_for(self, phase: Phase, seconds: float, callers: Callers) -> None:
-        """Let callers call for so long, and on until each kind of operation has succeeded in this phase: a busy
-        computer needs longer for the same. What has not succeeded after `settle_s` more is for the gates to tell."""
+        """Run a phase for at least `seconds`, and until every kind of operation has succeeded in it.
+
+        Operations that have not succeeded after another `settle_s` are recorded as missing.
+
+        Raises:
+            RuntimeError: A workload task crashed.
+        """
         self.recorder.phase = phase
         self.recorder.note("phase", phase=phase.value)
         until = time.monotonic() + seconds
@@ -382,8 +403,16 @@ class _Run:
             await self._run_fault(spec, world)
 
     async def _run_fault(self, spec: FaultSpec, world: World) -> None:
-        """Take a fault through its `Course`. A fault of the leader hits a drawn replica if none leads. A fault
-        has to hit each process that its target names. Only in a drawn schedule may a fault hit nobody."""
+        """Inject, verify and heal one fault, and record it.
+
+        A leader fault hits a random replica if there is no leader. A fault must hit every process that it names, and
+        only in a generated schedule may it hit none. Errors before the evidence are recorded; later ones propagate.
+
+        Raises:
+            NoEffectError: The nemesis reported a failure while healing.
+            TimeoutError: The heal timed out.
+            ProcessError: A process failed during the heal.
+        """
         label, named = "", {name for name in spec.target.split(",") if name[-1].isdigit()}
         nemesis, due_ns = NEMESES[spec.kind], time.monotonic_ns()
         spec = nemesis.add_defaults(spec)

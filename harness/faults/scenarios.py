@@ -1,8 +1,9 @@
-"""Schedules that are written by hand: situations in which other systems failed, and negative controls.
+"""Handwritten schedules: failures known from other systems, and negative controls.
 
-A scenario is here if virtual time cannot show it: frozen processes, disks that lose power or fill up, ports that are
-used again, clocks. The simulator has all others (tests/simulation). A control has a seeded bug, or a fault beyond what
-callboard promises to bear, and names checkers of which one has to find something."""
+Scenarios cover what virtual time cannot: paused processes, power loss, full disks, port reuse and clock drift. The rest
+are in tests/simulation. A control has a seeded bug, or a fault outside callboard's assumptions, which one of the named
+checkers must detect.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from harness.faults.web_servers import SERVERS
 
 
 def on(lane: str, kind: str, target: str, at_s: float, duration_s: float, **parameters: int | str) -> FaultSpec:
-    """One fault."""
+    """Build a `FaultSpec`."""
     return FaultSpec(kind, at_s, duration_s, lane, target, parameters)
 
 
@@ -33,7 +34,7 @@ REMOVED = Schedule(
     "leader gave",
     times=HandoffSettings(lease_ms=15_000, failure_timeout_ms=16_000),
 )
-"""With the usual short times a lease is over before its host is removed, and no leader has to wait."""
+"""Needs a long lease: the usual short one expires before the host is removed, so no leader would have to wait."""
 DEFAULT = Schedule(
     "leaders-and-hosts-fail",
     20,
@@ -70,30 +71,28 @@ SCENARIOS = (
             on("network", "partition", "h2,c1", 20, 7, style="black_hole"),
             on("network", "partition", "h1,c1", 30, 7, style="refuse"),
         ),
-        "Hosts' clocks run as far apart as the namespace's bound of rate errors allows, while hosts are cut off and "
-        "come back",
+        "Host clocks drift by nearly the allowed maximum while hosts are partitioned and rejoin",
     ),
     Schedule(
         "dapr-3023-quick-restart",
         2,
         20,
         tuple(on("hosts", "restart", host, at_s, 1) for host, at_s in (("h1", 1), ("h2", 8), ("h3", 15))),
-        "Dapr #3023: a host is back on its old address before its former life is gone from the tables",
+        "Dapr #3023: a host restarts on its old address while its previous incarnation is still in the table",
     ),
     Schedule(
         "disk-full",
         52,
         30,
         (on("replicas", "full_disk", "leader", 2, 22),),
-        "The leader's disk is full: it stops and says so, the others go on, and with room again it comes back with "
-        "everything",
+        "The leader's disk fills up: it exits with an error, the others keep serving, and it rejoins without data loss",
     ),
     Schedule(
         "disk-hangs",
         53,
         24,
         (on("replicas", "hung_disk", "leader", 1, 20),),
-        "The leader's disk hangs, with default timeouts: it says so, the others serve, and it rejoins after the heal "
+        "The leader's disk hangs, with default timeouts: it reports it, others serve, and it rejoins after the heal "
         "(etcd #15247)",
         times=HandoffSettings(),
         require=("failover",),
@@ -130,7 +129,7 @@ SCENARIOS = (
         21,
         18,
         (on("hosts", "kill", "h1", 1, 16),),  # so long that a call which begins after the bound can time out
-        "A host crashes and stays away while nothing else is wrong: other hosts have to take over in time, and answer",
+        "A host crashes and stays down with no other fault active: other hosts must take over in time",
     ),
     *(
         Schedule(
@@ -139,7 +138,7 @@ SCENARIOS = (
             50,
             # `failover` checks the freeze only after the killed replica is back and the cluster had time to recover.
             (on("replicas", "kill", "leader", 1, 18), on(lane, "pause", target, 31, 18)),
-            f"The leader crashes, and later {frozen} freezes: each stays away, and the others have to serve meanwhile",
+            f"The leader crashes, and later {frozen} freezes: each stays down, and the others have to serve meanwhile",
             engine=engine,
         )
         for engine, lane, target, frozen in (
@@ -152,14 +151,14 @@ SCENARIOS = (
         10,
         20,
         tuple(on("hosts", "kill", "all", at_s, 1) for at_s in (1, 8, 14)),
-        "Orleans #5536: all hosts start at once and are called at once",
+        "Orleans #5536: all hosts start concurrently and receive calls immediately",
     ),
     Schedule(
         "posthog-76169-two-zombies",
         19,
         33,
         tuple(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("all", 23))),
-        "PostHog #76169: several frozen hosts wake up after their leases, one after the other's successor",
+        "PostHog #76169: several paused hosts resume after their leases have expired",
     ),
     REMOVED,
     DEFAULT,
@@ -257,8 +256,7 @@ SCENARIOS = (
                 on("hosts", "hung", "h1", 20, 1),
                 on("hosts", "restart", "h1", 44, 1),
             ),
-            f"Hosts inside the workers of {server}: started at once, blocked for two leases, and replaced, killed and "
-            "stopped by the web server's rules",
+            f"Hosts in {server} workers start concurrently, block for two leases, and are reloaded, killed and stopped",
             hosts=1,
             web_server=server,
         )
@@ -268,12 +266,12 @@ SCENARIOS = (
 
 
 def control(bug: str, checkers: tuple[str, ...], duration_s: float, *faults: FaultSpec) -> Schedule:
-    """The schedule that shows a seeded bug. `checkers`: any of these has to find it."""
+    """Build a control schedule in which at least one of `checkers` must detect `bug`."""
     return Schedule(bug, 1, duration_s, faults, expect=checkers, bug=bug, settle_s=40)
 
 
 def without_bug(control: Schedule) -> Schedule:
-    """The schedule of a control for the code of this checkout, which has to pass it."""
+    """Return the control's schedule without its bug. This run must pass."""
     return evolve(
         control,
         name=f"{control.name}-without-the-bug",

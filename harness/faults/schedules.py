@@ -33,8 +33,16 @@ SHORT = HandoffSettings(
 
 @frozen
 class FaultSpec:
-    """One fault: what happens, when, for how long and to whom. Faults of one `lane` follow each other; lanes run side
-    by side. `target`: names with commas, or who is to be drawn (see `World.pick`) when the fault begins."""
+    """A scheduled fault.
+
+    Attributes:
+        kind: The nemesis name.
+        at_s: The earliest start, counted from the end of the warm-up.
+        duration_s: How long the fault lasts.
+        lane: Faults in one lane run in sequence; lanes run concurrently.
+        target: Comma-separated names, or a selector resolved when the fault starts (see `World.pick`).
+        parameters: Nemesis-specific parameters.
+    """
 
     kind: str
     at_s: float
@@ -46,7 +54,7 @@ class FaultSpec:
 
 @frozen
 class Schedule:
-    """One run: its cluster, its faults, and what callers do. `seed` decides what is drawn while the faults happen."""
+    """The cluster, faults and workload of a run. `seed` determines random targets and requests."""
 
     name: str
     seed: int
@@ -54,9 +62,9 @@ class Schedule:
     faults: tuple[FaultSpec, ...]
     about: str = ""
     expect: tuple[str, ...] = ()
-    """Checkers of which one must find something: a control that shows that it can."""
+    """For a control: at least one of these checkers must fail."""
     finding: str = ""
-    """Words that such a checker must say, if other errors would alarm it too."""
+    """Text that the finding must contain, to tell it from unrelated failures."""
     engine: str = "pysyncobj"
     replicas: Annotated[int, msgspec.Meta(ge=1)] = 3
     hosts: Annotated[int, msgspec.Meta(ge=1)] = 3
@@ -64,13 +72,13 @@ class Schedule:
     """uvicorn or gunicorn: each of the `hosts` is such a server, with a host in each of its workers."""
     times: HandoffSettings = SHORT
     bug: str = ""
-    """A bug of harness/seeded_bugs that all replicas and hosts have."""
+    """Name of the seeded bug to inject into all replicas and hosts."""
     long_turns: Share = 0.04
-    """The share of calls whose turn takes long."""
+    """Fraction of calls with a long turn."""
     blocking_turns: Share = 0.0
-    """The share of calls whose turn computes for long, and lets nobody else in its process run."""
+    """Fraction of calls that block the event loop."""
     settle_s: float = DEADLINE_S
-    """How long after the heal everything may take to work again."""
+    """Time allowed for recovery after the heal."""
     policy: Policy = Policy.EXCLUSIVE
     """Under `barrier`, the hosts are simulated Dapr sidecars."""
     store: str = "sqlite"
@@ -115,19 +123,25 @@ def save(schedule: Schedule, path: Path) -> None:
 
 
 def load(path: Path) -> Schedule:
-    """Read a schedule. Raises ValueError that names the file and the field."""
+    """Return the schedule saved at `path`.
+
+    Raises:
+        ValueError: The file is unreadable or invalid. The message names the file and field.
+    """
     try:
         stored = msgspec.json.decode(path.read_bytes())
         schedule = msgspec.convert(stored, Schedule)
     except (OSError, msgspec.DecodeError) as error:
-        raise ValueError(f"{path} is no schedule: {error}") from None
+        raise ValueError(f"{path} is not a schedule: {error}") from None
     faults = ((fault, FaultSpec) for fault in stored["faults"])
     for given, record in ((stored, Schedule), (stored.get("times", {}), HandoffSettings), *faults):
         if unknown := given.keys() - fields_dict(record):
-            raise ValueError(f"{path} is no schedule: {min(unknown)!r} is none of {', '.join(fields_dict(record))}")
+            raise ValueError(
+                f"{path} is not a schedule: {min(unknown)!r} is not one of {', '.join(fields_dict(record))}"
+            )
     return schedule
 
 
 def format_replay_command(path: Path) -> str:
-    """The command that runs a stored schedule."""
+    """Return the command that replays a saved schedule."""
     return f".venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {shlex.quote(str(path))}"

@@ -28,13 +28,13 @@ def check(schedule: Schedule) -> None:
     except ValueError as error:
         raise ValueError(f"{where}: {error}") from None
     if len(lanes := {fault.lane for fault in schedule.faults if NEMESES[fault.kind].hits == "links"}) > 1:
-        text = f"faults of links need one lane, not {', '.join(sorted(lanes))}: the end of one heals every link"
+        text = f"link faults need one lane, not {', '.join(sorted(lanes))}: ending one heals every link"
         raise ValueError(f"{schedule.name}: {text}")
 
 
 def _check_choice(field: str, value: Value, allowed: Collection[Value], hint: str = "") -> None:
     if value not in allowed:
-        raise ValueError(f"{field} {value!r} is none of: {', '.join(map(str, allowed)) or '-'}{hint}")
+        raise ValueError(f"{field} {value!r} must be one of: {', '.join(map(str, allowed)) or '-'}{hint}")
 
 
 def _check_cluster(schedule: Schedule) -> None:

@@ -35,7 +35,7 @@ MEANING = {
     "acknowledged_once": "acknowledged writes apply once, rejected ones never",
     "one_turn": "a call runs at most once, and never if it was rejected",
     "exactly_one": "after the faults every actor runs, in one host",
-    "single_activation": "no two hosts with leases run one actor at once",
+    "single_activation": "no two hosts with leases run one actor concurrently",
     "fence_monotonic": "the store accepted no stale fencing token",
     "saves": "each change was stored before its reply",
     "grants": "no slot is granted to two hosts",
@@ -51,7 +51,7 @@ MEANING = {
     "failover": "service resumes in time during a long, isolated fault",
     "porcupine": "an independent linearizability checker agrees",
 }
-"""What holds if a checker says valid."""
+"""The property that each checker verifies."""
 
 
 def run_checkers(history: History, policy: Policy = Policy.EXCLUSIVE) -> list[CheckResult]:

@@ -12,6 +12,7 @@ from typing import Any
 
 import aiohttp
 import psutil
+from typing_extensions import override
 
 from callboard.host import OutcomeUnknownError
 from callboard.host.common.invocation import decode_failure
@@ -21,7 +22,7 @@ from harness.cluster.processes import UnexpectedExit
 
 WORKERS = 3
 TIMEOUT_S = 20
-"""A web server kills a worker that stands still, or has not started, for so long."""
+"""The web server kills a worker that hangs or fails to start for this long."""
 SERVERS = {
     "uvicorn": "--port={port} --no-access-log --timeout-worker-healthcheck={timeout}",
     "gunicorn": "--bind=127.0.0.1:{port} --worker-class=asgi --timeout={timeout} --graceful-timeout=60 "
@@ -29,7 +30,7 @@ SERVERS = {
 }
 """The options of each server. spec/guide/web.md explains the times."""
 WARN = {"PYTHONWARNINGS": "default,ignore:unclosed <socket.socket fd=3:ResourceWarning"}
-"""As for other processes, but for the listening socket, which uvicorn's parent process never closes."""
+"""Enables warnings, except about the listening socket, which uvicorn's parent process never closes."""
 OPTIONS = "WORKER_OPTIONS"
 """The variable in which workers get the options of their hosts, as JSON."""
 SERVER_PID = "SERVER_PID"
@@ -37,8 +38,11 @@ SERVER_PID = "SERVER_PID"
 
 
 class WebServer(HostProcess):
-    """uvicorn or gunicorn with WORKERS workers, which share its log and trace. Their hosts are named NAME-PID, listen
-    at free ports, and dial each other directly. `address` is that of HTTP."""
+    """A uvicorn or gunicorn server whose workers share one log and trace.
+
+    Each worker runs a host named NAME-PID on a free port. These hosts dial each other directly. `address` is the HTTP
+    address.
+    """
 
     def __init__(self, server: str, name: str, port: int, directory: Path, options: Mapping[str, str]) -> None:
         super().__init__(name, port, directory, module=(), options={}, environment=WARN)
@@ -48,10 +52,11 @@ class WebServer(HostProcess):
         self._workers = directory / f"{name}.workers"
         """Each worker makes a file here, with its process id as the name."""
         self.doomed = set[int]()
-        """The workers that a fault ends."""
+        """Workers that a fault is expected to terminate."""
         given = {**options, "name": name, "trace": str(self.trace_path), "workers": str(self._workers)}
         self.environment[OPTIONS] = json.dumps(given)
 
+    @override
     def start(self) -> None:
         shutil.rmtree(self._workers, ignore_errors=True)
         self._workers.mkdir()
@@ -68,21 +73,25 @@ class WebServer(HostProcess):
                 found |= {pid} if psutil.Process(pid).status() != psutil.STATUS_ZOMBIE else set()
         return found
 
+    @override
     def members(self) -> set[str]:
         names = {f"{self.name}-{pid}" for pid in self.workers() - self.doomed}
         return names if len(names) >= WORKERS else {*names, f"another worker of {self.name}"}
 
     def pop_unexpected_exits(self) -> list[UnexpectedExit]:
-        """Also of workers: the web server hides their ends, and their exit codes, by starting others."""
+        """Include worker exits, which the web server hides by starting replacements."""
         ended = self._list_started() - self.workers() - self.doomed if self.wanted else set()
         self.doomed |= ended
         return [*super().pop_unexpected_exits(), *(UnexpectedExit(-1, expected=False) for _ in ended)]
 
 
 async def post(address: str, path: str, body: object, timeout_s: float) -> Any:
-    """Send a request on a new connection, which any worker may accept, and return the answer.
+    """Return the response to a POST on a new connection, which any worker may accept.
 
-    Raises the CallError that the worker got; OutcomeUnknownError if no worker answered."""
+    Raises:
+        CallError: The worker's actor call failed.
+        OutcomeUnknownError: No worker responded.
+    """
     try:
         limit = aiohttp.ClientTimeout(timeout_s)
         async with aiohttp.request("POST", f"http://{address}/{path}", json=body, timeout=limit) as response:

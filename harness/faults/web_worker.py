@@ -1,5 +1,4 @@
-"""The application of each worker of a `WebServer`: the host of `workload_host`, started by the web server as the guide
-shows it, and requests that call actors through that host's client."""
+"""The ASGI application in each `WebServer` worker: runs a workload host and calls actors through its client."""
 
 from __future__ import annotations
 
@@ -54,8 +53,7 @@ async def call(request: Request) -> Response:
 
 
 async def block(request: Request) -> Response:
-    """Hold the event loop, as a handler does that calls a blocking library. Answers with this worker's name, and its
-    host's incarnation and lease afterwards."""
+    """Block the event loop, then respond with the host's name, incarnation and remaining lease."""
     time.sleep(await request.json())  # noqa: ASYNC251
     return JSONResponse(
         [Journal.host.name, Journal.host.incarnation, Journal.host.runtime.admission.lease_remaining_ms()]

@@ -1,9 +1,9 @@
-"""Sees what a replica synced: the size that each file had when its last fsync or fdatasync returned.
+"""Tracks how much of each file a replica has synced, to simulate power loss.
 
-A process that is killed loses nothing: what it wrote is in the kernel's page cache. A computer that loses power keeps
-what was synced only. So that a run can cut what was not (see `disk_faults`), a replica that is started by `launched`
-keeps these sizes in a small file that is mapped into memory. The same file says how long a sync takes at least: a slow
-disk. Production knows nothing of this.
+Killing a process loses no writes, because they are in the page cache. A power failure loses everything unsynced. A
+replica started with `launcher --witness` records each file's size at its last fsync or fdatasync in a memory-mapped
+file, so that `nemesis.disk` can truncate the rest. The same file holds a minimum sync latency, which simulates a slow
+disk.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SIZE = _SLOW.size + SLOTS * _ENTRY.size
 
 
 def synced_bytes(path: Path, file: Path) -> int:
-    """Return how many bytes of `file` are surely on the disk: 0 if nobody synced it. Never more than it has."""
+    """Return how many bytes of `file` are durable, or 0 if it was never synced."""
     found, data = file.stat(), path.read_bytes()
     for place in range(SLOTS):
         inode, size = _ENTRY.unpack_from(data, _SLOW.size + place * _ENTRY.size)
@@ -34,7 +34,7 @@ def synced_bytes(path: Path, file: Path) -> int:
 
 
 def slow_down(path: Path, milliseconds: int) -> None:
-    """From now on each sync takes so long at least; 0 for as long as the disk needs."""
+    """Set the minimum sync latency; 0 removes the delay."""
     with path.open("r+b") as file:
         file.write(_SLOW.pack(milliseconds))
 
@@ -45,7 +45,6 @@ def install(path: Path) -> None:
         path.write_bytes(bytes(SIZE))
     with path.open("r+b") as file:
         memory = mmap.mmap(file.fileno(), SIZE)
-    # Names that other modules look up when they sync.
     for name in ("fsync", "fdatasync"):
         setattr(os, name, _wrap_sync(getattr(os, name), memory))
 
@@ -65,8 +64,8 @@ def _wrap_sync(real: Callable[[Any], None], memory: mmap.mmap) -> Callable[[Any]
 
 
 def _note(memory: mmap.mmap, inode: int, size: int) -> None:
-    """The newest file is in front; the oldest falls out."""
+    """Record a synced size, evicting the least recently synced file."""
     known = [_ENTRY.unpack_from(memory, _SLOW.size + place * _ENTRY.size) for place in range(SLOTS)]
     entries = [(inode, size), *(entry for entry in known if entry[0] != inode)][:SLOTS]
-    # One copy of all, so that a kill cannot leave half of them.
+    # A single copy, so that a kill cannot leave a partial update.
     memory[_SLOW.size :] = b"".join(_ENTRY.pack(*entry) for entry in entries)

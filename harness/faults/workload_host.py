@@ -1,5 +1,4 @@
-"""A host process under test: lists that keep their state in a store that checks fences, and a trace of everything that
-checkers want to know. See NOTES.md for the lines that it writes."""
+"""The host process under test: list actors on a fencing store, with a trace for the checkers (see NOTES.md)."""
 
 from __future__ import annotations
 
@@ -21,6 +20,7 @@ from pathlib import Path
 from typing import Any, ClassVar, cast
 
 from attrs import Factory, asdict, define
+from typing_extensions import override
 
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host_events import Ended, EndReason, Granted, HeldGrant, Retained, TableInstalled
@@ -66,13 +66,13 @@ LIMITS = RuntimeLimits(reminders=ReminderSettings(retry_ms=50))
 LEAK_CHECKS = 20
 LEAK_PAUSE_S = 0.1
 ASKED_NS: ContextVar[int] = ContextVar("asked_ns", default=0)
-"""When the present turn was about to ask for an access to the store."""
+"""Timestamp taken just before the current turn's store access."""
 CLOCK = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 COLUMNS = "at_ms, actor, fence, accepted, kind, host, incarnation, appended"
 
 
 def _select_field(name: str) -> str:
-    """A field of a stored state, in SQL."""
+    """Return the SQL expression for a field of the stored state."""
     return f"json_extract(CAST(NEW.value AS TEXT), '$.{name}')"
 
 
@@ -93,12 +93,12 @@ CREATE TRIGGER IF NOT EXISTS raised AFTER UPDATE OF fence ON callboard_actor BEG
     INSERT INTO access ({COLUMNS}) VALUES ({CLOCK}, NEW.type || '/' || NEW.id, NEW.fence, 1, 'load', '', 0, NULL);
 END;
 """  # noqa: S608
-"""A log of accesses, kept by the database itself: in one transaction with each of them, and in their order."""
+"""Triggers log each access in the same transaction, so the log has the database's own order."""
 
 
 CLOCK_GETTIME = {"x86_64": 228, "aarch64": 113}
 FALSIFIED = "LD_PRELOAD"
-"""Set for a process whose clock is wrong: libfaketime replaces the functions of the C library, and not the kernel's."""
+"""Set when running under libfaketime, which intercepts libc but not raw system calls."""
 
 
 class _Timespec(ctypes.Structure):
@@ -114,7 +114,7 @@ def _read_kernel_clock() -> int:
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 real_ns: Callable[[], int] = _read_kernel_clock if os.environ.get(FALSIFIED) else time.monotonic_ns
-"""Nanoseconds of CLOCK_MONOTONIC, true ones."""
+"""Reads CLOCK_MONOTONIC in nanoseconds, bypassing libfaketime."""
 
 
 @define
@@ -124,7 +124,7 @@ class Trace:
     descriptor: int
 
     def write(self, kind: str, **fields: Any) -> None:
-        """One line."""
+        """Append a timestamped JSON line."""
         line = {"kind": kind, "at_ns": real_ns(), **fields}
         os.write(self.descriptor, json.dumps(line, separators=(",", ":")).encode() + b"\n")
 
@@ -134,16 +134,18 @@ class TracedStore(StateStore):
 
     host: TracedHost
 
+    @override
     async def load(self, key: ActorKey, fence: int) -> Stored:
         self._record_lease_check(key, fence, "load")
         return await super().load(key, fence)  # type: ignore[safe-super]
 
+    @override
     async def commit(self, commit: Commit) -> int:
         self._record_lease_check(commit.key, commit.fence, "save")
         return await super().commit(commit)  # type: ignore[safe-super]
 
     def _record_lease_check(self, key: ActorKey, fence: int, access: str) -> None:
-        """An access has passed the host's gate, which was asked after `asked_ns`."""
+        """Trace an access that passed the lease check some time after `asked_ns`."""
         asked_ns = ASKED_NS.get()
         if asked_ns:
             incarnation = self.host.runner.protocol.incarnation
@@ -175,6 +177,7 @@ class TracedSqliteStore(TracedStore, SqliteStore):
 
     rejections: ClassVar[ThreadPoolExecutor] = ThreadPoolExecutor(1, thread_name_prefix="refusals")
 
+    @override
     async def open(self) -> str:
         store_id = await super().open()
         with closing(self._second_connection()) as connection:
@@ -185,9 +188,12 @@ class TracedSqliteStore(TracedStore, SqliteStore):
         return sqlite3.connect(self.path, timeout=LOCK_S, isolation_level=None)
 
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
-        """Check the fence, and log each access under an old fence. Fences only rise, so the log may come later.
-        A second thread writes the log: the turn may be cancelled first, and this thread holds the store's lock."""
-        actor, incarnation = f"{key.actor_type}/{key.actor_id}", self.host.runner.protocol.incarnation
+        """Check the fencing token, and log every access with a stale one."""
+        actor, incarnation = (
+            f"{key.actor_type}/{key.actor_id}",
+            self.host.runner.protocol.incarnation,
+        )  # NL# Log from another thread: this one holds the store's lock, and the turn may be cancelled. The delay is
+        # harmless because tokens only rise.
         query = "SELECT fence FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
         (newest,) = connection.execute(query, (key.namespace, key.actor_type, key.actor_id)).fetchone() or (0,)
         try:
@@ -208,12 +214,13 @@ class TracedSqliteStore(TracedStore, SqliteStore):
 
 
 class TracedHost(Host):
-    """A host that writes down its tables and the effects on its slots of `Journal`."""
+    """A host that traces its tables and its `Journal` grants."""
 
     trace: Trace
     _holder = 0
     """The incarnation that got the last grant. The runner begins the next incarnation before the last `Ended`."""
 
+    @override
     def apply_effect(self, effect: ConnectionEffect) -> None:
         if isinstance(effect, Granted) and not effect.again:
             self._holder = self.runner.protocol.incarnation
@@ -230,7 +237,7 @@ class TracedHost(Host):
                 self._write("ended", reason=EndReason.RELEASED.value, first=grant.slot, count=1)
 
     def trace_grants(self) -> None:
-        """Write down, again and again, under which fences this host would begin turns, even if no call reaches it."""
+        """Periodically trace the grants under which this host would start turns, even if it gets no calls."""
         asked_ns, protocol = real_ns(), self.runner.protocol
         slots = [run.first for run in protocol.live_runs() if run.actor_type == ACTOR_TYPE][:GRANTS_MAX]
         replies = (protocol.admit(Journal.__name__, slot, SystemClock().now_ms()) for slot in slots)
@@ -265,7 +272,7 @@ class State:
 
 
 class Journal(Actor):
-    """A list that keeps its state in the store, reads it again after anything went wrong, and traces turns."""
+    """A persistent list that traces its turns and reloads its state after any error."""
 
     host: ClassVar[TracedHost]
     state: State | None = None
@@ -282,10 +289,13 @@ class Journal(Actor):
 
     @method
     async def append(self, value: int, token: str, hold_ms: int = 0, block_ms: int = 0) -> list[int]:
-        """Return the list after it.
+        """Return the list after appending a value.
 
-        `hold_ms`: how long the turn takes, half of that before its save and half after it. `block_ms`: how long it
-        computes and lets nobody else in the process run.
+        Args:
+            value: The value to append.
+            token: Identifies the operation in the trace.
+            hold_ms: How long the turn sleeps, half before the save and half after it.
+            block_ms: How long the turn blocks the event loop.
         """
         return await self._run_turn("append", token, [value], hold_ms, block_ms)
 
@@ -304,7 +314,7 @@ class Journal(Actor):
             state, self.state = self.state or await self._load(), None
             if added:
                 state = State([*state.values, *added], self.host.name, incarnation, self.context.fence)
-                time.sleep(block_ms / 1000)  # noqa: ASYNC251 - what a turn does that computes for long
+                time.sleep(block_ms / 1000)  # noqa: ASYNC251 - simulates a CPU-bound turn
                 ASKED_NS.set(real_ns())
                 await self.context.save(json.dumps(asdict(state)).encode())
             self.state = state
@@ -314,16 +324,19 @@ class Journal(Actor):
             trace(cancelled=True)
             raise
         except StaleFenceError:
-            # Its host believes to have the right, and another one had a newer: that is worth writing down.
+            # Checkers must see it if this host considers its grant valid while another has a newer one.
             trace()
             raise
         trace()
         return state.values
 
     def _trace(self, name: str, token: str, begun_ns: int, incarnation: int, *, cancelled: bool = False) -> None:
-        """Write the turn down, if its right was in force until now. Asked after the time was taken: a turn that was
-        frozen before this line ends outside its right, and shows it (a lease that ran out ends every right of its
-        incarnation for good). A turn is cancelled before its right ends, or because it has ended: the gate knows."""
+        """Trace the turn if its grant is still valid.
+
+        The clock is read before the lease check, so a pause in between cannot record an end time outside the grant
+        (lease expiry permanently ends all grants of an incarnation). A cancelled turn needs the full lease check,
+        because the end of its grant may be what cancelled it.
+        """
         ended_ns = real_ns()
         left_ms = self.context.lease_remaining_ms()  # None: a seeded bug has given the lease no end
         in_force = (left_ms is None or left_ms > 0) and self.host.runner.protocol.incarnation == incarnation
@@ -393,19 +406,19 @@ async def serve_tenant(key: OwnedKey) -> None:
 
 
 def parse_dial(text: str) -> dict[str, str]:
-    """ "A=B,C=D": dial B for A."""
+    """Parse "A=B,C=D" into a map from advertised address to dial address."""
     return dict(pair.split("=", 1) for pair in text.split(",") if pair)
 
 
 async def trace_clock(trace: Trace) -> None:
-    """Write down what this process takes for the time, beside the computer's."""
+    """Periodically trace this process's clock together with the real clock."""
     while True:
         trace.write("clock", real_ns=real_ns(), host_ns=time.clock_gettime_ns(time.CLOCK_BOOTTIME))
         await asyncio.sleep(CLOCK_PERIOD_S)
 
 
 async def find_leaked_tasks() -> set[asyncio.Task[Any]]:
-    """Tasks that still run some time after everything was told to end."""
+    """Return the tasks that are still running after a grace period."""
     others: set[asyncio.Task[Any]] = set()
     for _ in range(LEAK_CHECKS):
         others = {task for task in asyncio.all_tasks() if task is not asyncio.current_task()}
@@ -438,9 +451,9 @@ def make_host(options: argparse.Namespace) -> TracedHost:
 
 
 async def run(options: argparse.Namespace) -> int:
-    """Serve until SIGTERM, then leave in order."""
+    """Serve until SIGTERM, then leave gracefully and return the exit code."""
     host = make_host(options)
-    # Before it has joined: that may take long, and the clock is wrong from now on.
+    # Start before joining, which can be slow: the clock is already drifting.
     clock = asyncio.ensure_future(trace_clock(host.trace)) if os.environ.get(FALSIFIED) else None
     try:
         await host.start()

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import cache
 from random import Random
 
+from typing_extensions import override
+
 from harness.dapr.checks import OrderChecker
 from harness.dapr.events import SidecarSettings, SidecarSpec
 from harness.dapr.modern import ModernSidecar
@@ -31,6 +33,7 @@ class TracedOrders(OrderChecker):
         self._trace = trace
         self._table: tuple[int, str] | None = None
 
+    @override
     def on_order(self, spec: SidecarSpec, attempt: int, order: Order) -> None:
         super().on_order(spec, attempt, order)
         fields = {"host": spec.name, "version": order.version}

@@ -29,9 +29,9 @@ class World:
     recorder: Recorder
     random: random.Random
     busy: set[str] = field(factory=set)
-    """Processes that some fault is doing something to."""
+    """Processes reserved by an active fault."""
     begun: set[tuple[str, str]] = field(factory=set)
-    """The kinds and lanes of the faults that have hit somebody so far."""
+    """The (kind, lane) of every fault that has hit a target so far."""
     healed_ns: int = 0
     """When the last fault began to heal."""
 
@@ -40,8 +40,15 @@ class World:
             process.listener = partial(self._note, process.name)
 
     async def stop(self, process: Process, *, is_last: bool = False) -> int:
-        """End a process by SIGTERM, and return its exit code. The history notes an unexpected exit if the process
-        crashes, or if a host's leave times out without an excuse. `is_last` excuses it: all hosts leave together."""
+        """Stop a process with SIGTERM, recording a crash or an unexplained leave timeout as an unexpected exit.
+
+        Args:
+            process: The process to stop.
+            is_last: Whether this is the final shutdown, in which all hosts leave together and may time out.
+
+        Returns:
+            The exit code.
+        """
         ran, code = process.alive, await process.stop()
         is_excused = code == LEAVE_TIMED_OUT and (is_last or self._may_hinder_leaves())
         if ran and code not in {0, -signal.SIGTERM} and not is_excused:
@@ -49,15 +56,17 @@ class World:
         return code
 
     def _may_hinder_leaves(self) -> bool:
-        """Whether the cluster has only one host, or other faults than restarts in one lane have begun.
-        Those faults may be over: an election or a lease outlasts its fault."""
+        """Return whether a leave may time out because there is only one host or another fault has started.
+
+        Healed faults count too, since an election or lease can outlast its fault.
+        """
         return len(self.begun) > 1 or len(self.cluster.hosts) == 1
 
     def _note(self, name: str, what: str) -> None:
         self.recorder.note("process", name=name, what=what)
 
     async def pick(self, target: str, names: Iterable[str]) -> list[str]:
-        """Choose out of `names` by a target: all, one, majority or follower. Other targets are names with commas."""
+        """Resolve a target (all, one, majority, follower, or comma-separated names) against `names`."""
         among = list(names)
         match target:
             case "all":
@@ -70,7 +79,7 @@ class World:
         return target.split(",")
 
     async def leader(self) -> str:
-        """Return the leading replica; an empty text if no replica leads within some seconds."""
+        """Return the leader's name, or an empty string if there is none within `LEADER_S`."""
         try:
             return (await self.cluster.group.leader(deadline_s=LEADER_S)).name
         except TimeoutError:
@@ -78,8 +87,13 @@ class World:
 
     @asynccontextmanager
     async def reserve(self, target: str, among: Mapping[str, P]) -> AsyncIterator[list[P]]:
-        """Choose processes that run and that no other fault has, for as long as the body runs. Those that do not run
-        are started again after it, and the fault lasts until each process that it has started is ready."""
+        """Reserve running processes that no other fault is using.
+
+        On exit, restarts any that are down and waits until all restarted ones are ready.
+
+        Yields:
+            The processes that `target` selects.
+        """
         free = [name for name, process in among.items() if process.alive and name not in self.busy]
         chosen = [name for name in await self.pick(target, free) if name in free]
         self.busy.update(chosen)
@@ -93,8 +107,7 @@ class World:
             self.busy.difference_update(chosen)
 
     async def _wait_ready(self, processes: Iterable[Process]) -> None:
-        """Wait up to `settle_s` until processes are ready, unless the run ends early. The checkers report a process
-        that has ended, or that is still not ready after the heal."""
+        """Wait up to `settle_s` for readiness, unless cancelled. The checkers report any process that fails."""
         if (task := asyncio.current_task()) and task.cancelling():
             return
         with suppress(TimeoutError, ProcessError):
@@ -104,5 +117,5 @@ class World:
 
 
 def join_names(processes: Iterable[Process]) -> str:
-    """Return names with commas."""
+    """Return the process names, separated by commas."""
     return ",".join(process.name for process in processes)

@@ -34,7 +34,7 @@ STORE_TIMEOUT_MS = 5000
 def run_cell(
     cell: Cell, seed: int, *, bug: str = "", watch_s: int = WATCH_S, say: PRINTED | None = None
 ) -> Measurement:
-    """Run a cell.
+    """Return the measurement from one run of a cell.
 
     Args:
         cell: The experiment.

@@ -1,4 +1,4 @@
-"""What a run measures, and the targets that it has to meet."""
+"""Measurements and their targets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STEP_DOWNS_MAX = 3
 """When all replicas share a fault, each may try to lead once."""
 SHARE_MAX = 2 / HOSTS
 UNDISTURBED_PERCENT = 95
-"""Of the runs with one faulty replica, this share must cancel no turn."""
+"""Percentage of runs with one faulty replica that must cancel no turn."""
 
 
 @define

@@ -1,25 +1,25 @@
-"""The registry of seeded bugs: callboard, broken in one place, for everything that looks for bugs.
+"""Seeded bugs: deliberate defects that verify that the tests and checkers can fail.
 
-    membership  the log's state: sessions, members, versions, epochs
-    slots       who owns which slot, under which right, in the log's state
-    tables      tables on the wire
-    barrier     rounds of sidecars
-    handoff     leaders and hosts of native namespaces
-    connection  hosts and the replicas to which they talk
+    membership  replicated state: sessions, members, versions, epochs
+    slots       replicated state: slot owners and grants
+    tables      table deltas, snapshots and digests
+    barrier     sidecar rounds
+    handoff     the lease and handoff protocol
+    connection  host-to-replica connections
     drains      automatic drains of faulty hosts
-    actors      the host's runtime
+    actors      the actor runtime
     owned       functions that own keys
-    client      callers
-    stores      state stores, and who owns them
+    client      clients and routers
+    stores      state stores and their ownership
     values      encoding of state, arguments and results
-    server      replicas around the core
-    fitness     leaders that step down
+    server      the replica's I/O layer
+    fitness     leader step-down
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
 
-`python -m tests.seeded_bugs` lets finders look for bugs; `python -m harness.simulation --bug NAME` simulates a
-cluster that has one, and `pytest -m control` starts real processes with some. The package knows nothing of them.
+Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
+`python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bugs of hosts around the core: turns of actors, reminders, and how a host leaves."""
+"""Seeded bugs in the actor runtime: turns, reminders and shutdown."""
 
 from __future__ import annotations
 
@@ -39,21 +39,21 @@ BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
-@bug("TurnBased", origin="GoAkt #573: one name is spawned twice at once")
+@bug("TurnBased", origin="GoAkt #573: one name is spawned twice concurrently")
 def always_the_turn(patched: pytest.MonkeyPatch) -> None:
-    """A call does not wait for the turn that runs."""
+    """A call does not wait for the running turn."""
     patched.setattr(Activation, "can_start", lambda _activation, _turn: True)
 
 
 @bug("TurnBased")
 def any_chain_reenters(patched: pytest.MonkeyPatch) -> None:
-    """A chain that comes back runs inside whatever turn runs, and in actors that are not reentrant."""
+    """A cyclic call reenters any running turn, even in a non-reentrant actor."""
     patched.setattr(Activation, "reenters", lambda activation, chain: activation.name in chain.path)
 
 
 @bug("TurnBased", "DefiniteOrUnknown")
 def mailbox_is_a_stack(patched: pytest.MonkeyPatch) -> None:
-    """Who came last gets the turn first."""
+    """Queued calls run in LIFO order."""
     original = Activation.queue
 
     def queue(self: Activation, turn: Turn, body: Any, timeout_s: float | None) -> None:
@@ -65,7 +65,7 @@ def mailbox_is_a_stack(patched: pytest.MonkeyPatch) -> None:
 
 @bug("DefiniteOrUnknown")
 def late_turns_are_said_not_to_have_run(patched: pytest.MonkeyPatch) -> None:
-    """A caller whose turn still runs at the deadline gets the error of calls that did not run."""
+    """A call that is still running at its deadline is reported as not executed."""
     original = Dispatcher.call
 
     async def call(self: Dispatcher, invocation: Invocation) -> bytes:
@@ -77,9 +77,9 @@ def late_turns_are_said_not_to_have_run(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Dispatcher, "call", call)
 
 
-@bug("TurnBased", "DefiniteOrUnknown", origin="Dapr #9514: a busy actor goes on although it moved away")
+@bug("TurnBased", "DefiniteOrUnknown", origin="Dapr #9514: a busy actor keeps running after it has moved")
 def turns_begin_after_the_slot_is_lost(patched: pytest.MonkeyPatch) -> None:
-    """Calls that wait are run although their slot has another owner."""
+    """Queued calls still run after their slot has moved."""
     patched.setattr(Admission, "may_begin", lambda _runtime, _activation: True)
     patched.setattr(ActivationTable, "reject_waiting", lambda _runtime, _activation: None)
     original = TurnExecutor._release
@@ -95,7 +95,7 @@ def turns_begin_after_the_slot_is_lost(patched: pytest.MonkeyPatch) -> None:
 
 @bug("TurnBased", "DefiniteOrUnknown", "EventuallyServed")
 def cancelled_turns_are_not_given_back(patched: pytest.MonkeyPatch) -> None:
-    """After a turn that was cancelled nobody gets the turn."""
+    """A cancelled turn blocks its actor forever."""
     original, original_cancel, cancelled = TurnExecutor._on_turn_ended, Turn.cancel, set[Turn]()
 
     def cancel(turn: Turn) -> None:
@@ -114,19 +114,19 @@ def cancelled_turns_are_not_given_back(patched: pytest.MonkeyPatch) -> None:
 
 @bug("TurnBased", "DefiniteOrUnknown")
 def early_calls_are_not_woken(patched: pytest.MonkeyPatch) -> None:
-    """Calls that came before their slot was granted wait until their time is over."""
+    """Calls that arrive before their slot is granted wait until they time out."""
     patched.setattr(EarlyCalls, "wake", lambda _runtime: None)
 
 
 @bug("SeenIsStored", needs=Scope.CLUSTER)
 def results_leave_before_the_save(patched: pytest.MonkeyPatch) -> None:
-    """A streamed result goes to its reader before the change that it shows is saved."""
+    """A streamed result is sent before the change that it reflects is saved."""
     patched.setattr(ActivationTransaction, "has_changes", lambda _transaction: False)
 
 
 @bug("SeenIsStored", needs=Scope.CLUSTER)
 def saves_are_dropped(patched: pytest.MonkeyPatch) -> None:
-    """Each tenth save returns without writing to the store."""
+    """Every tenth save returns without writing to the store."""
     original, saves = ActivationTransaction._write, count(1)
 
     async def write(self: ActivationTransaction, commit: Commit) -> None:
@@ -168,7 +168,7 @@ def ended_streams_keep_their_connections(patched: pytest.MonkeyPatch) -> None:
 
 @bug("NothingLeft", needs=Scope.CLUSTER)
 def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
-    """A host forgets a call only in the call's task, which never runs if the caller gives the call up at once."""
+    """A host leaks a call that is cancelled before its task starts."""
     original, original_ended, begun = (
         ServerCallStream._handle_call,
         ServerCallStream._on_ended,
@@ -189,7 +189,7 @@ def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
 
 @bug("NoUnexpectedErrors", needs=Scope.CLUSTER)
 def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
-    """A load beside a save takes the older version, so that the actor's next save is a conflict with itself."""
+    """A load concurrent with a save keeps the old version, so the next save conflicts."""
     original = ActivationTransaction.load
 
     async def load(self: ActivationTransaction) -> bytes | None:
@@ -204,7 +204,7 @@ def loads_do_not_wait_for_saves(patched: pytest.MonkeyPatch) -> None:
 
 @bug(needs=Scope.CLUSTER)
 def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
-    """A task dies of an exception that nobody takes."""
+    """A task fails with an exception that is never retrieved."""
     original = Handoff.handle_grant
 
     async def fails() -> None:
@@ -221,17 +221,17 @@ def a_task_is_lost(patched: pytest.MonkeyPatch) -> None:
     "TurnsInsideGrants",
     "SingleActivation",
     "DefiniteOrUnknown",
-    origin="Dapr #9514: a busy actor goes on although it moved away",
+    origin="Dapr #9514: a busy actor keeps running after it has moved",
     needs=Scope.CLUSTER,
 )
 def the_runtime_skips_the_lease_check(patched: pytest.MonkeyPatch) -> None:
-    """Turns begin, write and answer without a look at whether their host still has the slot."""
+    """Turns start, write and reply without a lease check."""
     patched.setattr(Admission, "passes_lease_check", lambda *_: True)
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)
 def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
-    """A host that has left waits for callers with an older table, of whom none may come."""
+    """A host that has left waits forever for callers with a stale table."""
 
     async def linger(_service: ActorService) -> None:
         await asyncio.get_running_loop().create_future()
@@ -241,7 +241,7 @@ def leaving_hosts_wait_for_ever(patched: pytest.MonkeyPatch) -> None:
 
 @bug("RemindersFire", needs=Scope.CLUSTER)
 def lost_reminders_are_acknowledged(patched: pytest.MonkeyPatch) -> None:
-    """An actor is not told that the store has refused its reminder."""
+    """A failed reminder write is reported as successful."""
     original = ActivationTransaction._write_changes
     synchronize = ActivationTransaction._synchronize
 
@@ -261,7 +261,7 @@ def lost_reminders_are_acknowledged(patched: pytest.MonkeyPatch) -> None:
 
 @bug("RemindersFire", needs=Scope.CLUSTER)
 def cancelled_reminders_stay(patched: pytest.MonkeyPatch) -> None:
-    """An actor cancels a reminder, and its host deletes nothing."""
+    """Cancelling a reminder does not delete it."""
 
     async def cancel(*_: object) -> bool:
         return True
@@ -271,7 +271,7 @@ def cancelled_reminders_stay(patched: pytest.MonkeyPatch) -> None:
 
 @bug("RemindersFire", needs=Scope.CLUSTER)
 def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
-    """A periodic reminder comes a little later each time, by the time that its delivery took."""
+    """A periodic reminder drifts by the duration of each delivery."""
     patched.setattr(
         delivery, "compute_next_ms", lambda reminder, now_ms: reminder.period_ms and now_ms + reminder.period_ms
     )
@@ -279,7 +279,7 @@ def periods_count_from_the_delivery(patched: pytest.MonkeyPatch) -> None:
 
 @bug("RemindersFire", needs=Scope.CLUSTER)
 def only_the_first_owner_reminds(patched: pytest.MonkeyPatch) -> None:
-    """A host does not look for the reminders that earlier owners of its slots have set."""
+    """A host does not scan for reminders set by a slot's previous owners."""
     patched.setattr(ReminderScanner, "_start_scan", lambda _reminders: None)
 
 

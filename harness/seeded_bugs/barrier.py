@@ -1,4 +1,4 @@
-"""Bugs of barrier rounds: subclasses that take the protocol's place wherever it is made, and patches."""
+"""Seeded bugs in barrier rounds."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 from attrs import define, field
+from typing_extensions import override
 
 from callboard.core.dapr.barrier import BarrierNamespace
 from callboard.core.dapr.events import BarrierSettings, Effect, Event, Phase, Round, StreamProgress
@@ -20,8 +21,8 @@ BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
-def take_the_place(patched: pytest.MonkeyPatch, broken: type[BarrierNamespace]) -> None:
-    """Let every loaded module of this project make `broken` where it made the protocol."""
+def patch_protocol(patched: pytest.MonkeyPatch, broken: type[BarrierNamespace]) -> None:
+    """Replace `BarrierNamespace` with `broken` in every loaded project module."""
     sound = BarrierNamespace  # this module is among those that are patched
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] in PACKAGES and vars(module).get("BarrierNamespace") is sound:
@@ -31,11 +32,11 @@ def take_the_place(patched: pytest.MonkeyPatch, broken: type[BarrierNamespace]) 
 def register_replacement(
     name: str, *properties: str, origin: str = ""
 ) -> Callable[[type[BarrierNamespace]], type[BarrierNamespace]]:
-    """Register a class that takes the protocol's place, as the bug `name`."""
+    """Register a `BarrierNamespace` subclass as the bug `name`."""
 
     def register(broken: type[BarrierNamespace]) -> type[BarrierNamespace]:
         def prepare(patched: pytest.MonkeyPatch) -> None:
-            take_the_place(patched, broken)
+            patch_protocol(patched, broken)
 
         prepare.__name__, prepare.__doc__ = name, broken.__doc__
         bug(*properties, origin=origin)(prepare)
@@ -66,7 +67,7 @@ class RestartsRounds(BarrierNamespace):
 )
 @define(eq=False)
 class ForgetsToAdvanceWhenTypelessHostDies(BarrierNamespace):
-    """A host without actor types that dies as the last one awaited stalls the round (upstream's closeconn)."""
+    """The round stalls if the last awaited host has no actor types and dies (upstream's closeconn)."""
 
     def _forget(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
@@ -91,7 +92,7 @@ class CutsEveryone(BarrierNamespace):
 @register_replacement("unlock_without_update", "BarrierOrder")
 @define(eq=False)
 class SkipsUpdate(BarrierNamespace):
-    """Unlock follows lock."""
+    """A round skips the update phase."""
 
     def _broadcast_order(self, running: Round) -> None:
         if running.phase is Phase.UPDATE:
@@ -125,7 +126,7 @@ class PushesDuringRounds(BarrierNamespace):
 @register_replacement("table_of_the_version_before", "TableAgreement")
 @define(eq=False)
 class TellsYesterdaysTable(BarrierNamespace):
-    """Updates carry the members of the version before."""
+    """Updates carry the previous version's members."""
 
     _before: Mapping[str, SidecarMember] = field(init=False, factory=dict)
 
@@ -134,6 +135,7 @@ class TellsYesterdaysTable(BarrierNamespace):
             self._before = self._members
         super()._adopt(version, members)
 
+    @override
     def members_at(self, version: int) -> Mapping[str, SidecarMember]:
         return self._before
 
@@ -145,6 +147,7 @@ class PushesOldVersions(BarrierNamespace):
 
     _known: dict[int, Mapping[str, SidecarMember]] = field(init=False, factory=dict)
 
+    @override
     def handle(self, event: Event, now_ms: int) -> list[Effect]:
         effects = super().handle(event, now_ms)
         self._known[self._version] = self._members
@@ -155,6 +158,7 @@ class PushesOldVersions(BarrierNamespace):
         super()._push_to_unchanged(now_ms)
         self._version = current
 
+    @override
     def members_at(self, version: int) -> Mapping[str, SidecarMember]:
         return self._known.get(version, self._members)
 
@@ -162,14 +166,14 @@ class PushesOldVersions(BarrierNamespace):
 @register_replacement("changes_lost_while_committing", "Convergence")
 @define(eq=False)
 class ForgetsChangesWhileCommitting(BarrierNamespace):
-    """What changed while a batch was in flight is lost."""
+    """Changes that arrive while a batch is in flight are lost."""
 
     def _adopt(self, version: Version, members: Mapping[str, SidecarMember]) -> None:
         super()._adopt(version, members)
         self._changed = {}
 
 
-@register_replacement("nobody_is_removed", "Convergence", origin="Dapr #7311: a ghost host stays in the table for ever")
+@register_replacement("nobody_is_removed", "Convergence", origin="Dapr #7311: a ghost host stays in the table forever")
 @define(eq=False)
 class NeverRemoves(BarrierNamespace):
     """Members that left stay in the tables."""
@@ -184,7 +188,7 @@ class NeverRemoves(BarrierNamespace):
 )
 @define(eq=False)
 class NeverEndsGrace(BarrierNamespace):
-    """Members that did not come back after a leader change stay for ever."""
+    """Members that do not reconnect after a leader change are never removed."""
 
     def _expire(self, now_ms: int) -> None:
         unseen = set(self._unseen)
@@ -195,7 +199,7 @@ class NeverEndsGrace(BarrierNamespace):
 @register_replacement("no_timeout", "SlowHostIsolation")
 @define(eq=False)
 class NeverTimesOut(BarrierNamespace):
-    """A silent host holds a round up for ever."""
+    """A silent host blocks a round forever."""
 
     def _expire(self, now_ms: int) -> None:
         if self._round is not None:
@@ -206,7 +210,7 @@ class NeverTimesOut(BarrierNamespace):
 @register_replacement("queued_streams_forgotten", "Convergence")
 @define(eq=False)
 class ForgetsQueuedStreams(BarrierNamespace):
-    """Streams that joined during a round and need no change are never looked at again."""
+    """Streams that connect during a round without changing the membership are forgotten."""
 
     def _begin_round(self, now_ms: int) -> None:
         self._unchecked = {}
@@ -220,7 +224,7 @@ class ForgetsQueuedStreams(BarrierNamespace):
 
 @bug("BarrierOrder", origin="Dapr staleunlock: an unlock of an older round counts")
 def acknowledgement_without_version(patched: pytest.MonkeyPatch) -> None:
-    """An acknowledgement counts for whatever is owed, whichever version it names."""
+    """The version in an acknowledgement is ignored."""
 
     def acknowledged(stream: StreamProgress, phase: Phase, version: int) -> None:
         stream.outstanding = [order for order in stream.outstanding if order.phase.rank > phase.rank]
@@ -240,7 +244,7 @@ def heartbeat_before_the_write(patched: pytest.MonkeyPatch) -> None:
 
 @bug("SlowHostIsolation")
 def late_phases_are_cut_short(patched: pytest.MonkeyPatch) -> None:
-    """A phase that begins late is cut at the round's first deadline."""
+    """A phase that starts late gets no extension of the round's deadline."""
 
     def deadline_ms(running: Round, settings: BarrierSettings) -> int:
         return running.budget_from_ms + settings.round_timeout_ms

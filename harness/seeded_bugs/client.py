@@ -1,4 +1,4 @@
-"""Bugs of callers: the client of hosts and routers, and the table that a router follows."""
+"""Seeded bugs in clients and routers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ bug = Registrar(BUGS)
 
 @bug("DefiniteOrUnknown")
 def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
-    """A caller tries again although its call may have run."""
+    """A client retries a call that may have run."""
     original = Client._attempt
 
     async def attempt(self: Client, owner: Any, call: Invocation) -> bytes:
@@ -40,7 +40,7 @@ def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
 
 @bug(needs=Scope.CLUSTER)
 def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
-    """A caller whose call no host serves tries again each 20 ms until its deadline. Only the effort shows this."""
+    """A client retries every 20 ms without backoff, which shows only in the effort measurement."""
     original = Client.__init__
 
     def init(self: Client, *arguments: Any, **named: Any) -> None:
@@ -50,15 +50,15 @@ def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Client, "__init__", init)
 
 
-@bug("Convergence", origin="callboard: a web worker refused half of its users", needs=Scope.CLUSTER)
+@bug("Convergence", origin="callboard: a web worker rejected half of its users", needs=Scope.CLUSTER)
 def hosts_that_are_out_keep_their_table(patched: pytest.MonkeyPatch) -> None:
-    """The client of a host that is no member any more goes by the host's last table."""
+    """A removed host's client keeps routing by its last table."""
     patched.setattr(Membership, "_is_member", lambda self: True)
 
 
 @bug("TableMonotonic", origin="etcd #15271: a watcher travels back in time")
 def watch_goes_back(patched: pytest.MonkeyPatch) -> None:
-    """A router that comes to a replica that lags takes its older table."""
+    """A router accepts an older table from a lagging replica."""
 
     def install(self: TableWatch, delta: TableDelta) -> None:
         empty = empty_view(delta.slot_bits)
@@ -69,9 +69,9 @@ def watch_goes_back(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(TableWatch, "_install", install)
 
 
-@bug("Convergence", origin="Dapr #10369: a host goes on with a stale table")
+@bug("Convergence", origin="Dapr #10369: a host keeps using a stale table")
 def routers_keep_their_first_table(patched: pytest.MonkeyPatch) -> None:
-    """A router does not install what changes."""
+    """A router ignores table updates."""
     original = TableWatch._install
 
     def install(self: TableWatch, delta: TableDelta) -> None:
@@ -83,7 +83,7 @@ def routers_keep_their_first_table(patched: pytest.MonkeyPatch) -> None:
 
 @bug()
 def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
-    """Callers compare the server's address with its certificate, and not whom the certificate speaks for."""
+    """Clients verify a certificate against the server's address instead of its identity."""
     original = GrpcChannel.__init__
     patched.setattr(grpc_transport, "check", lambda _identity, _expected: None)
 
@@ -96,7 +96,7 @@ def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
 
 @bug("CallsStayInCluster", origin="callboard: production's writes went to staging", needs=Scope.CLUSTER)
 def hosts_serve_any_cluster(patched: pytest.MonkeyPatch) -> None:
-    """A host runs the calls of another cluster that had a host of its name at its address."""
+    """A host accepts calls meant for another cluster's host with the same name and address."""
     patched.setattr(ActorService, "_find_cluster_mismatch", lambda *_: None)
 
 

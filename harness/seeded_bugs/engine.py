@@ -23,7 +23,7 @@ LOST = (
     "DurableMembership", "LinearizableMembership", "ReplicaAgreement", "LeaderCompleteness", "StateMachineSafety",
     "LogMatching", "EngineFailed",
 )  # fmt: skip
-"""What breaks when an acknowledged entry is lost, under the names of all who check it."""
+"""The properties that any detector may report when an acknowledged entry is lost."""
 REPLIES = ("LinearizableMembership", "Linearizability")
 
 
@@ -132,7 +132,7 @@ def replies_leave_before_the_sync(patched: pytest.MonkeyPatch) -> None:
 
 @bug(*LOST)
 def followers_cut_first(patched: pytest.MonkeyPatch) -> None:
-    """V1: a leader sends again, and a follower cuts what it has acknowledged."""
+    """V1: a retransmission makes a follower truncate acknowledged entries."""
     original = GuardedRaft._on_append
 
     def cut(self: Any, node: Any, message: codec.Append) -> None:
@@ -154,7 +154,7 @@ def followers_cut_first(patched: pytest.MonkeyPatch) -> None:
 
 @bug(*LOST)
 def commit_index_is_believed(patched: pytest.MonkeyPatch) -> None:
-    """V2: a chunk of a snapshot commits the follower's own tail."""
+    """V2: a snapshot chunk commits the follower's unverified log tail."""
     original = GuardedRaft._on_chunk
 
     def believe(self: Any, node: Any, message: codec.SnapshotChunk) -> None:
@@ -178,14 +178,14 @@ def old_acknowledgements_count(patched: pytest.MonkeyPatch) -> None:
 
 
 def _copy_with(message: codec.Acknowledge, **changes: Any) -> codec.Acknowledge:
-    """A copy with some fields changed."""
+    """Return a copy with some fields changed."""
     values = {name: getattr(message, name) for name in message.__struct_fields__}
     return codec.Acknowledge(**{**values, **changes})
 
 
 @bug(*LOST)
 def leader_commits_alone(patched: pytest.MonkeyPatch) -> None:
-    """A leader commits alone."""
+    """A leader commits without a quorum."""
     original = GuardedRaft.tick
 
     def tick(self: Any) -> None:
@@ -215,7 +215,7 @@ def leaders_rewrite_their_log(patched: pytest.MonkeyPatch) -> None:
 
 @bug("LogMatching", "ReplicaAgreement")
 def entries_change_on_the_way(patched: pytest.MonkeyPatch) -> None:
-    """A follower stores another command than its leader."""
+    """A follower stores a different command than the leader sent."""
     original = Journal.add
 
     def add(self: Any, command: bytes, idx: int, term: int) -> None:
@@ -256,7 +256,7 @@ def success_is_reported_early(patched: pytest.MonkeyPatch) -> None:
 
 @bug(*REPLIES)
 def unknown_is_reported_as_rejected(patched: pytest.MonkeyPatch) -> None:
-    """An unknown outcome is reported as refused."""
+    """An unknown outcome is reported as a rejection."""
 
     def end(self: Any, error: OutcomeUnknown) -> None:
         pending, self._pending = self._pending, {}
@@ -268,7 +268,7 @@ def unknown_is_reported_as_rejected(patched: pytest.MonkeyPatch) -> None:
 
 @bug(*REPLIES)
 def reads_without_quorum(patched: pytest.MonkeyPatch) -> None:
-    """Linearizable reads ask nobody."""
+    """Linearizable reads skip the quorum check."""
 
     def read_barrier(self: Any, done: Callable[[Any], None]) -> ReadTicket:
         ticket = ReadTicket(done)
@@ -280,7 +280,7 @@ def reads_without_quorum(patched: pytest.MonkeyPatch) -> None:
 
 @bug("EveryProposalEnds")
 def waiting_proposals_are_forgotten(patched: pytest.MonkeyPatch) -> None:
-    """Proposals that wait when leadership is lost get no outcome."""
+    """Pending proposals never complete after leadership is lost."""
 
     def end(self: Any, _error: OutcomeUnknown) -> None:
         self._pending.clear()
@@ -313,20 +313,20 @@ def remote_reads_skip_the_barrier(patched: pytest.MonkeyPatch) -> None:
 
 @bug("EngineFailed")
 def exceptions_of_commands_pass(patched: pytest.MonkeyPatch) -> None:
-    """V7: a command that raises ends the engine."""
+    """V7: an exception in a command crashes the engine."""
     patched.setattr(core, "apply_safely", lambda state_machine, index, command: state_machine.apply(index, command))
 
 
 @bug("Convergence")
 def conflicts_go_back_one_entry_at_a_time(patched: pytest.MonkeyPatch) -> None:
-    """V8: a leader goes back one entry for each refusal of a follower."""
+    """V8: a leader backtracks only one entry per rejection."""
     patched.setattr(GuardedRaft, "_back_off", lambda _self, conflict: conflict)
     _every_reset_counts(patched)
 
 
 @bug("Convergence")
 def chunks_are_not_answered(patched: pytest.MonkeyPatch) -> None:
-    """V9: a follower does not say that it refuses a chunk of a snapshot."""
+    """V9: a follower rejects a snapshot chunk without replying."""
     original = GuardedRaft._reply
 
     def reply(self: Any, node: Any, next_index: int, *, reset: bool, success: bool) -> None:
@@ -338,7 +338,7 @@ def chunks_are_not_answered(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Convergence")
 def nobody_is_asked_before_an_election(patched: pytest.MonkeyPatch) -> None:
-    """V10: a replica that comes back deposes the leader, since it asks nobody before an election."""
+    """V10: without pre-vote, a returning replica deposes the leader."""
 
     def campaign(self: Any) -> None:
         if self.role() != LEADER and self.election_deadline() < self._clock():
@@ -349,7 +349,7 @@ def nobody_is_asked_before_an_election(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Convergence")
 def elections_need_every_replica(patched: pytest.MonkeyPatch) -> None:
-    """A replica stands for election only after all other replicas have answered, so no leader follows a dead one."""
+    """Pre-vote requires all replicas, so a dead leader is never replaced."""
     original = GuardedRaft._on_pre_vote
 
     def count(self: Any, node: Any, message: codec.PreVote) -> None:

@@ -1,7 +1,6 @@
-"""Bugs of leaders and hosts of native namespaces: one weakened guard each.
+"""Seeded bugs in the lease and handoff protocol, each of which weakens one guard.
 
-They mirror the mutants of the modules ExclusiveHandoff and Leases in tla, under the same names, where these are
-in the protocols.
+Where the TLA+ modules ExclusiveHandoff and Leases have a corresponding mutant, it has the same name.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ SERVED = "EventuallyServed"
 
 @bug(SERVED, needs=Scope.CLUSTER)
 def sizes_are_estimated(patched: pytest.MonkeyPatch) -> None:
-    """The leader fills commands by an estimate that holds in new clusters only."""
+    """The leader sizes commands by an estimate that is valid only in new clusters."""
 
     def estimated(item: object) -> int:
         return 35 + len(item.actor_type) if isinstance(item, FenceSpan | SlotSpan) else encoded_bytes(item)
@@ -94,7 +93,7 @@ def one_release_is_enough(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SINGLE)
 def change_of_holding_applied_to_any_base(patched: pytest.MonkeyPatch) -> None:
-    """What a host says that it holds is applied to whatever was known before."""
+    """The leader applies a host's incremental grant report to the wrong base."""
     original = KnownHost.apply_report
 
     def apply_report(self: KnownHost, renewal: Renewal) -> bool:
@@ -107,7 +106,7 @@ def change_of_holding_applied_to_any_base(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE, origin="etcd #11456: a lock is granted on a dead lease")
 def tombstone_removed_immediately(patched: pytest.MonkeyPatch) -> None:
-    """A removed incarnation is taken for gone at once."""
+    """A removed incarnation is declared gone without waiting for its lease."""
     patched.setattr(Liveness, "compute_lease_expiry_ms", lambda self, incarnation: 0)
 
 
@@ -124,7 +123,7 @@ def new_leader_does_not_wait(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE)
 def reply_not_stamped(patched: pytest.MonkeyPatch) -> None:
-    """The wait is counted from the beginning of the epoch, not from the last answer."""
+    """The lease wait counts from the start of the epoch instead of the last renewal reply."""
 
     def compute_lease_expiry_ms(self: Liveness, incarnation: int) -> int:
         return self.started_ms + self.namespace.settings.wait_ms()
@@ -134,13 +133,13 @@ def reply_not_stamped(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE)
 def round_of_an_old_epoch_counts(patched: pytest.MonkeyPatch) -> None:
-    """A round that failed confirms the leader."""
+    """A failed quorum check counts as successful."""
     patched.setattr(LeaderProtocol, "_on_quorum_check_failed", LeaderProtocol._on_quorum_confirmed)
 
 
 @bug(SHUT, SINGLE)
 def answered_without_a_round(patched: pytest.MonkeyPatch) -> None:
-    """Renewals are answered without asking the quorum."""
+    """Renewals are acknowledged without a quorum check."""
     original = LeaderProtocol._begin_check
 
     def begin_round(self: LeaderProtocol) -> None:
@@ -192,7 +191,7 @@ def removed_host_answered(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE, origin="Akka.NET #6973: two coordinators after a handover")
 def follows_the_log_of_later_epochs(patched: pytest.MonkeyPatch) -> None:
-    """A deposed leader goes on as if it still led."""
+    """A deposed leader keeps acting as leader."""
     original = LeaderProtocol.handle
 
     def handle(self: LeaderProtocol, event: Any, now_ms: int) -> list[Any]:
@@ -225,16 +224,15 @@ def lapse_not_made_good(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Releases, "request", lambda self, owner, requests, now_ms: None)
 
 
-@bug(SERVED, "Convergence", origin="Dapr #7311: a ghost host stays in the table for ever")
+@bug(SERVED, "Convergence", origin="Dapr #7311: a ghost host stays in the table forever")
 def the_silent_stay(patched: pytest.MonkeyPatch) -> None:
-    """A host that is not heard of stays a member."""
+    """A silent host is never evicted."""
     patched.setattr(Liveness, "find_silent", lambda self, now_ms: [])
 
 
 @bug(SERVED, "Convergence")
 def failed_rounds_end_all_rounds(patched: pytest.MonkeyPatch) -> None:
-    """After a round that failed there are no others."""
-
+    """No further quorum check starts after one fails."""
     patched.setattr(LeaderProtocol, "_on_quorum_check_failed", lambda self, check_id: None)
 
 
@@ -245,19 +243,19 @@ def failed_rounds_end_all_rounds(patched: pytest.MonkeyPatch) -> None:
     origin="callboard 26025c7: under policy eventual a host was removed after one renewal was lost",
 )
 def lost_reports_are_not_asked_for(patched: pytest.MonkeyPatch) -> None:
-    """Whoever builds on a renewal that was lost is not asked to say everything again."""
+    """The leader does not request a full report after a renewal is lost."""
     patched.setattr(KnownHost, "holding_known", property(lambda self: True))
 
 
 @bug(SERVED, "Convergence")
 def tombstones_stay(patched: pytest.MonkeyPatch) -> None:
-    """Removed incarnations are waited for for ever."""
+    """Tombstones are never removed, so their slots stay blocked."""
     patched.setattr(LeaderProtocol, "_build_remove_tombstones", lambda self: None)
 
 
 @bug(SERVED, SINGLE, "SlowHostIsolation")
 def granted_of_another_since(patched: pytest.MonkeyPatch) -> None:
-    """Slots are granted with another `since` than the table's, so that no host accepts them."""
+    """Grants carry a `since` that differs from the table's, so hosts reject them."""
     original = SlotIndex.iter_granted
 
     def granted(
@@ -271,7 +269,7 @@ def granted_of_another_since(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE, needs=Scope.CLUSTER)
 def every_deregistration_believed(patched: pytest.MonkeyPatch) -> None:
-    """The leader believes a farewell from any process."""
+    """The leader accepts a deregistration from any process."""
     patched.setattr(leader, "find_deregistration_problem", lambda deregistration, hello, known: None)
 
 
@@ -291,19 +289,19 @@ def _reply_with(patched: pytest.MonkeyPatch, sent_ms: Callable[[HostProtocol, Re
 
 @bug(SHUT, SINGLE)
 def lease_from_receipt(patched: pytest.MonkeyPatch) -> None:
-    """A lease counts from when the answer came."""
+    """A lease starts when the reply arrives instead of when the renewal was sent."""
     _reply_with(patched, lambda self, message, now_ms: now_ms)
 
 
 @bug(SHUT, SINGLE)
 def lease_from_newest_renewal(patched: pytest.MonkeyPatch) -> None:
-    """A lease counts from the newest renewal, whichever was answered."""
+    """A lease starts at the newest renewal instead of the acknowledged one."""
     _reply_with(patched, lambda self, message, now_ms: max(self._renewals.sent_ms.values()))
 
 
 @bug(SHUT, SINGLE, FENCE, INSIDE, origin="PostHog #76169: a fence nobody is alive to apply")
 def lease_check_ignores_expiry(patched: pytest.MonkeyPatch) -> None:
-    """The gate looks at rights only, not at the clock."""
+    """The lease check ignores expiry."""
 
     def passes_lease_check(self: HostProtocol, grant: HeldGrant, now_ms: int) -> bool:
         return self._held_grants.live.get(grant.actor_type, {}).get(grant.slot) is grant
@@ -313,7 +311,7 @@ def lease_check_ignores_expiry(patched: pytest.MonkeyPatch) -> None:
 
 @bug(INSIDE, FENCE, origin="PostHog #76169: two zombies")
 def lease_check_ignores_the_fence(patched: pytest.MonkeyPatch) -> None:
-    """A turn from before a lapse may write under the next right of its host."""
+    """A turn from before a lease expiry can write under the host's next grant."""
 
     def passes_lease_check(self: HostProtocol, grant: HeldGrant, now_ms: int) -> bool:
         mine = grant.slot in self._held_grants.live.get(grant.actor_type, {})
@@ -324,7 +322,7 @@ def lease_check_ignores_the_fence(patched: pytest.MonkeyPatch) -> None:
 
 @bug("DrainIsGiven")
 def admits_up_to_the_cancel_deadline(patched: pytest.MonkeyPatch) -> None:
-    """Turns begin that cannot have their whole drain time."""
+    """Turns are admitted too late to get their full drain time."""
 
     def later(policy: Policy, settings: HandoffSettings, base_ms: int | None) -> Deadlines:
         found = compute_deadlines(policy, settings, base_ms)
@@ -342,9 +340,9 @@ def cancels_immediately(patched: pytest.MonkeyPatch) -> None:
     )
 
 
-@bug("DrainIsGiven", origin="callboard: two seconds without processor time ended a host for good")
+@bug("DrainIsGiven", origin="callboard: two seconds without CPU time stopped a host permanently")
 def stalls_count_for_turns(patched: pytest.MonkeyPatch) -> None:
-    """A host that stood still cancels turns as if they had run meanwhile."""
+    """Time during which a host was stalled counts against its turns' drain time."""
     original = HostProtocol._end_drains
 
     def end_drains(self: HostProtocol, now_ms: int) -> None:
@@ -358,13 +356,13 @@ def stalls_count_for_turns(patched: pytest.MonkeyPatch) -> None:
 
 @bug(FENCE, SINGLE, SHUT, "Convergence")
 def grants_survive_lapse(patched: pytest.MonkeyPatch) -> None:
-    """A late answer revives rights that had ended with their lease."""
+    """A late renewal reply revives grants that expired with the lease."""
     patched.setattr(HeldGrants, "expire_all", lambda self: [])
 
 
 @bug(FENCE, SINGLE, origin="Akka.NET #3455: the same allocation is taken twice")
 def grant_accepted_twice(patched: pytest.MonkeyPatch) -> None:
-    """A grant that is still on its way revives a right that had ended."""
+    """A delayed grant message revives a grant that has ended."""
 
     def may_accept(self: HeldGrants, kind: str, slot: int, fence: int) -> bool:
         return fence >= self.fences.get(kind, {}).get(slot, -1) and slot not in self.live.get(kind, {})
@@ -396,7 +394,7 @@ def release_while_serving(patched: pytest.MonkeyPatch) -> None:
 
 @bug(INSIDE, origin="Proto.Actor Go #799: the old owner is never told to stop")
 def admits_to_lost_slot(patched: pytest.MonkeyPatch) -> None:
-    """A host goes on admitting calls to slots that its table took away."""
+    """A host keeps admitting calls to slots that it has lost."""
 
     def drain(self: HeldGrants, slots: Iterable[tuple[str, int]], *times_ms: int) -> None:
         kept = {kind: dict(of_kind) for kind, of_kind in self.admitting.items()}
@@ -416,7 +414,7 @@ def admits_to_lost_slot(patched: pytest.MonkeyPatch) -> None:
 
 @bug("ExactlyOneAfterHeal", INSIDE, policy=Policy.EVENTUAL)
 def lost_slots_are_kept(patched: pytest.MonkeyPatch) -> None:
-    """A host of policy eventual never lets go of slots that its table took away."""
+    """Under policy `eventual`, a host never releases slots that it has lost."""
 
     def stop_admitting(self: HostProtocol, slots: list[tuple[str, int]], now_ms: int) -> None:
         if self.policy is not Policy.EVENTUAL:
@@ -428,7 +426,7 @@ def lost_slots_are_kept(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE, origin="Orleans #6883: handoff during an orderly stop races the end")
 def deregisters_while_serving(patched: pytest.MonkeyPatch) -> None:
-    """A leaving host says farewell while turns still run."""
+    """A leaving host deregisters while turns are still running."""
 
     def finish(self: HostProtocol) -> None:
         if self.phase is HostPhase.LEAVING and self._held_grants.any_live() and self._connection:
@@ -439,7 +437,7 @@ def deregisters_while_serving(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(HostProtocol, "_finish", finish)
 
 
-@bug("Convergence", SERVED, origin="Dapr #10369: a host goes on with a stale table")
+@bug("Convergence", SERVED, origin="Dapr #10369: a host keeps using a stale table")
 def gone_is_not_heard(patched: pytest.MonkeyPatch) -> None:
     """A removed host does not notice that it was removed."""
     original = HostProtocol._leave
@@ -465,10 +463,7 @@ def hello_said_once(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Convergence")
 def removed_before_its_welcome_hears_nothing(patched: pytest.MonkeyPatch) -> None:
-    """A host whose welcome was lost, and that was removed, is not told so and is never welcomed again.
-
-    What the walks found, when its stream was not freed.
-    """
+    """A host that is removed after its welcome was lost is never notified or welcomed again."""
     original = LeaderProtocol._send_gone
 
     def send_gone(self: LeaderProtocol, stream_id: int, incarnation: int) -> None:
@@ -480,7 +475,7 @@ def removed_before_its_welcome_hears_nothing(patched: pytest.MonkeyPatch) -> Non
 
 @bug(SHUT, SINGLE, INSIDE, "DuplicateWindow")
 def leases_have_no_end(patched: pytest.MonkeyPatch) -> None:
-    """A host that was answered once goes on serving for ever, however long it is cut off."""
+    """A lease never expires, so a partitioned host serves forever."""
 
     def endless(policy: Policy, settings: HandoffSettings, base_ms: int | None) -> Deadlines:
         return compute_deadlines(policy, settings, base_ms) if base_ms is None else UNLIMITED
@@ -490,7 +485,7 @@ def leases_have_no_end(patched: pytest.MonkeyPatch) -> None:
 
 @bug(needs=Scope.PROCESSES)
 def hosts_end_when_removed(patched: pytest.MonkeyPatch) -> None:
-    """A host that learns of its removal ends its process, in order and without a log line."""
+    """A host exits silently when it learns of its removal."""
     original = HostProtocol._on_event
 
     def on_event(self: HostProtocol, event: Any, now_ms: int) -> None:

@@ -40,7 +40,7 @@ def pool_stays_on_former_primary(patched: pytest.MonkeyPatch) -> None:
 
 @bug("FenceMonotonic")
 def forgotten_name_leaves_no_floor(patched: pytest.MonkeyPatch) -> None:
-    """The log frees the name of a deleted namespace without merging its fence into the shared floor."""
+    """A deleted namespace is forgotten without raising the shared minimum fencing token."""
 
     def record_deletion(state: ReplicatedState, name: str, mark: HighWaterMark) -> ReplicatedState:
         state = deleted_namespaces.record_deletion(state, name, mark)

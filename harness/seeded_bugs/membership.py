@@ -1,4 +1,4 @@
-"""Bugs of the log's state, but for those of slots: sessions, members, versions, epochs, snapshots."""
+"""Seeded bugs in the replicated state: sessions, members, versions, epochs and snapshots."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from callboard.core.state.records import CommandResult, ReplicatedState, ResultC
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 REPLAYED_S = 4.0
-"""Within so long a replica has applied what its journal holds."""
+"""Upper bound on journal replay time at startup."""
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
 @bug("ApplyOnce", origin="Akka.NET #3455: a replayed allocation is applied twice")
 def replies_are_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """A repeated command is carried out again."""
+    """A retried command is applied twice."""
     patch.setattr(membership, "_check_duplicate", lambda _state, _identity: None)
 
 
 @bug("ApplyOnce")
 def forgotten_requests_run_again(patch: pytest.MonkeyPatch) -> None:
-    """A repetition whose answer was forgotten is taken for a new request."""
+    """A retry whose cached reply was evicted is treated as a new request."""
     original = membership._check_duplicate
 
     def repetition(state: ReplicatedState, identity: Any) -> CommandResult | None:
@@ -41,7 +41,7 @@ def forgotten_requests_run_again(patch: pytest.MonkeyPatch) -> None:
 
 @bug("ApplyOnce")
 def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
-    """A command of an expired session opens it again instead of being refused."""
+    """A command reopens its expired session instead of being rejected."""
     original = membership.apply
 
     def apply(state: ReplicatedState, index: int, request: Any) -> tuple[ReplicatedState, CommandResult]:
@@ -55,13 +55,13 @@ def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
 
 @bug("ApplyOnce")
 def operators_are_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """An operator's request that is repeated at another leader is carried out again."""
+    """An operator request that is retried on a new leader is applied twice."""
     patch.setattr(membership, "find_operator_result", lambda _state, _request_id: None)
 
 
 @bug("ApplyOnce")
 def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
-    """Another request under the id of an earlier one gets that one's answer, although nothing was done for it."""
+    """A different request that reuses an id gets the earlier reply without being executed."""
     original = membership._execute_deduplicated
 
     def execute_asked(state: ReplicatedState, request: Any) -> tuple[ReplicatedState, CommandResult]:
@@ -101,7 +101,7 @@ def high_water_mark_is_lost(patch: pytest.MonkeyPatch) -> None:
 
 @bug("GenerationExact")
 def generation_keeps_counters(patch: pytest.MonkeyPatch) -> None:
-    """After a restore, versions go on in the old generation."""
+    """Versions stay in the old generation after a restore."""
 
     def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
         return evolve(state, generation=command.generation), CommandResult(ResultCode.OK, command.generation)
@@ -146,7 +146,7 @@ def incarnations_start_again(patch: pytest.MonkeyPatch) -> None:
 
 @bug("LinearizableMembership")
 def restored_epochs_start_again(patch: pytest.MonkeyPatch) -> None:
-    """After a restore, epochs of the former life are used again."""
+    """Epoch numbers are reused after a restore."""
     original = membership._begin_restore
 
     def mutant(state: ReplicatedState, command: Any) -> tuple[ReplicatedState, CommandResult]:
@@ -158,13 +158,13 @@ def restored_epochs_start_again(patch: pytest.MonkeyPatch) -> None:
 
 @bug("LinearizableMembership")
 def groups_continue_after_their_end(patch: pytest.MonkeyPatch) -> None:
-    """A group of replicas changes members although another group has gone on with its state."""
+    """A replica group accepts membership changes after the cluster has moved to another group."""
     patch.setattr(membership, "reject_during_move", lambda _state, _command: None)
 
 
 @bug("DurableMembership", "ReplicaAgreement", "ApplyOnce")
 def snapshot_loses_sessions(patch: pytest.MonkeyPatch) -> None:
-    """A replica that restarts from a snapshot has forgotten who asked for what."""
+    """Snapshots omit client sessions."""
     original = snapshot.encode_state
     patch.setattr(snapshot, "encode_state", lambda state: original(evolve(state, sessions={})))
 
@@ -189,7 +189,7 @@ def state_depends_on_the_replica(patch: pytest.MonkeyPatch) -> None:
 
 @bug("ReplicaAgreement", "ApplyOnce", needs=Scope.PROCESSES)
 def restarted_replicas_forget_replies(patch: pytest.MonkeyPatch) -> None:
-    """A replica that starts again forgets the answers of sessions that its log holds."""
+    """A restarted replica does not cache session replies while replaying its log."""
     original, begun = membership._remember, time.monotonic()
     again = any((Path(argument) / "journal").exists() for argument in sys.argv)
 

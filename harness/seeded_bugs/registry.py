@@ -1,4 +1,4 @@
-"""A seeded bug: what it is, whose it was first, which properties it breaks, and how it is put in."""
+"""Declares and injects seeded bugs."""
 
 from __future__ import annotations
 
@@ -17,22 +17,29 @@ Prepare = Callable[[pytest.MonkeyPatch], None]
 
 
 class Scope(Enum):
-    """The least that has to run for a bug to show."""
+    """The smallest setup that can expose a bug."""
 
     PART = "part"
-    """The part alone, or beside its model."""
+    """The component alone, or compared with its model."""
     CLUSTER = "cluster"
     """Replicas, hosts and callers, real or simulated."""
     PROCESSES = "processes"
-    """Processes of the operating system: the bug is about what ends them, or differs between them."""
+    """Real processes, because the bug involves process exit, real I/O or per-process state."""
 
 
 @frozen
 class Bug:
-    """One way to break callboard, and what a run needs to show it.
+    """A seeded bug.
 
-    `properties`: a finder must name one of these. Empty: the bug leaves errors, an ended process or refusals without a
-    reason, which no property is about. `origin`: the report of a real system that had the bug; empty if nobody did.
+    Attributes:
+        name: The unique name used on command lines.
+        what: A one-line description.
+        properties: A detector must report one of these. Empty if the symptoms, such as logged errors or a process exit,
+            correspond to no property.
+        prepare: Applies the patches.
+        origin: The real-world bug report that inspired it, if any.
+        policy: The namespace policy under which it occurs.
+        needs: The smallest setup that exposes it.
     """
 
     name: str
@@ -41,22 +48,21 @@ class Bug:
     prepare: Prepare
     origin: str = ""
     policy: Policy = Policy.EXCLUSIVE
-    """Of the namespace."""
     needs: Scope = Scope.PART
 
     @property
     def part(self) -> str:
-        """The part of the product that has the bug: the module that defines it."""
+        """The affected component: the name of the module that defines the bug."""
         return self.prepare.__module__.rpartition(".")[2]
 
 
 IMPORTED = {"apply": membership, "decode_state": snapshot, "encode_state": snapshot}
-"""Functions of core that the server's state machine has imported by name."""
+"""Core functions that the server's state machine imports by name, and that must be patched there too."""
 
 
 @contextmanager
 def inject_bug(bug: Bug) -> Iterator[None]:
-    """Let this process have the bug meanwhile."""
+    """Apply the bug to this process for the duration of the block."""
     with pytest.MonkeyPatch.context() as patched:
         bug.prepare(patched)
         for name, home in IMPORTED.items():

@@ -1,4 +1,4 @@
-"""Bugs of a replica around the core: watches and operators' requests."""
+"""Seeded bugs in the replica's I/O layer, such as watches and admin requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ bug = Registrar(BUGS)
 
 @bug("Convergence")
 def only_the_newest_watch_is_told(patched: pytest.MonkeyPatch) -> None:
-    """A replica tells only the newest watch of a namespace of changes."""
+    """A replica sends updates only to a namespace's newest watch."""
     opened, original = Watches.open, Watch.changes
     newest: dict[str, Watch] = {}
 
@@ -57,7 +57,7 @@ def only_the_newest_watch_is_told(patched: pytest.MonkeyPatch) -> None:
 
 @bug("NothingTwice", origin="callboard 44aa615c: hosts used up their leases when leaders changed often")
 def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
-    """The pause before a host's stream goes to the next leader doubles, also if the last leader had answered."""
+    """The relay's reconnect backoff is not reset after a successful connection."""
     patched.setattr(HostSender, "used", property(lambda _: False, lambda _, __: None), raising=False)
 
 
@@ -75,7 +75,7 @@ def leaders_serve_after_the_end_of_their_group(patched: pytest.MonkeyPatch) -> N
 
 @bug()
 def new_leaders_reject_changes(patched: pytest.MonkeyPatch) -> None:
-    """A new leader changes no marks of hosts for its first 25 s."""
+    """A new leader rejects host marks for 25 s."""
     original, asked_first = AdminChanges._change, dict[int, float]()
 
     async def change(self: AdminChanges, request: Any, command_of: Any) -> Any:
@@ -91,13 +91,13 @@ def new_leaders_reject_changes(patched: pytest.MonkeyPatch) -> None:
 
 @bug("DefiniteOrUnknown")
 def unknown_changes_are_said_not_to_be_made(patched: pytest.MonkeyPatch) -> None:
-    """An operator hears that nothing was changed, though the outcome of the leader's proposal is unknown."""
+    """An admin change with an unknown outcome is reported as not executed."""
     patched.setattr(changes, "NotApplied", ProposalError)
 
 
-@bug("LinearizableMembership", origin="etcd #20418: a paused leader answers reads by itself")
+@bug("LinearizableMembership", origin="etcd #20418: a paused leader serves stale reads")
 def reads_ask_no_quorum(patched: pytest.MonkeyPatch) -> None:
-    """A replica answers linearizable reads of operators from what it has applied."""
+    """A replica serves linearizable admin reads from local state."""
 
     async def confirm(_service: AdminService, _linearizable: bool) -> None:
         return
@@ -134,17 +134,17 @@ def minority_acknowledges_removals(patched: pytest.MonkeyPatch) -> None:
 
 @bug("OwnerAgreement")
 def lookups_count_slots_wrongly(patched: pytest.MonkeyPatch) -> None:
-    """A replica that is asked for an actor's owner takes each namespace for one with the default number of slots."""
+    """An owner lookup hashes the actor id with the wrong number of slots."""
     patched.setattr(views, "slot_of", lambda kind, name, bits: slot_of(kind, name, bits - 1))
 
 
 @bug("NoUnexpectedErrors")
 def a_replica_stops_without_its_watch(patched: pytest.MonkeyPatch) -> None:
-    """A task goes on when its replica has stopped."""
+    """A stopped replica leaks a task."""
     original = Replica.stop
 
     async def stop(self: Replica) -> None:
-        task = self._watching.pop(1)  # the watch of the leader, which never ends by itself
+        task = self._watching.pop(1)  # the leader watch, which runs until cancelled
         await original(self)
         self._watching.append(task)
 
@@ -166,7 +166,7 @@ def only_the_first_leader_starts_an_epoch(patched: pytest.MonkeyPatch) -> None:
 
 @bug("ApplyOnce")
 def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
-    """A command of unknown outcome is proposed again without its number."""
+    """A command of unknown outcome is retried without its deduplication id."""
     original = Proposer._propose_with_retries
 
     async def attempts(self: Proposer, request: Request) -> tuple[CommandResult, int]:
@@ -182,7 +182,7 @@ def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
 
 @bug("GoneImpliesLeaseExpired", "SingleActivation")
 def an_earlier_entry_confirms_the_leader(patched: pytest.MonkeyPatch) -> None:
-    """Who asks whether the leader still leads is answered by the entry that is on its way already."""
+    """A quorum check reuses a log entry that was proposed before the check was requested."""
     original = QuorumChecks._confirm
 
     async def confirm(self: QuorumChecks) -> bool:
@@ -197,5 +197,5 @@ def an_earlier_entry_confirms_the_leader(patched: pytest.MonkeyPatch) -> None:
 
 @bug()
 def services_admit_everybody(patched: pytest.MonkeyPatch) -> None:
-    """Services take calls from everybody who shows a certificate of the authority."""
+    """Services accept any certificate signed by the CA, whatever its identity."""
     patched.setattr(Service, "admit", lambda _service, _peer: None)

@@ -1,4 +1,4 @@
-"""Bugs of slots in the log's state: who owns which slot, since when, under which fence, and who is waited for."""
+"""Seeded bugs in replicated slot state: owners, versions, fencing tokens and pending releases."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _assign_with(patched: pytest.MonkeyPatch, **changed: Any) -> None:
 
 @bug("MinimalMovement")
 def leaves_reshuffle(patched: pytest.MonkeyPatch) -> None:
-    """When somebody leaves, slots move between hosts that stay."""
+    """When a host leaves, slots also move between the remaining hosts."""
     original = slot_assignment.assign
 
     def assign(
@@ -50,7 +50,7 @@ def leaves_reshuffle(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Balance")
 def joins_get_only_what_is_free(patched: pytest.MonkeyPatch) -> None:
-    """A newcomer takes nothing from the loaded."""
+    """A new host takes no slots from existing hosts."""
     _assign_with(patched, joined=False)
 
 
@@ -96,7 +96,7 @@ def who_is_removed_has_no_successor(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Balance")
 def draining_hosts_keep_everything(patched: pytest.MonkeyPatch) -> None:
-    """A host that is to give up its slots keeps them."""
+    """A draining host keeps its slots."""
     original = slot_assignment._compute_caps
 
     def caps(candidates: Any, receivers: Any, counts: Mapping[int, int], slots: int) -> dict[int, int]:
@@ -108,7 +108,7 @@ def draining_hosts_keep_everything(patched: pytest.MonkeyPatch) -> None:
 
 @bug("TableAgreement", "SingleActivation")
 def since_is_not_touched(patched: pytest.MonkeyPatch) -> None:
-    """The version of the last change of owner stays the first one."""
+    """A slot's `since` version is not updated when its owner changes."""
     original = slot_assignment._build_table
 
     def table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
@@ -121,7 +121,7 @@ def since_is_not_touched(patched: pytest.MonkeyPatch) -> None:
 
 @bug("GenerationExact", "TableAgreement")
 def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
-    """A member whose record changed does not raise the version."""
+    """Changing a member's record does not raise the table version."""
     original = slot_membership.commit_batch
 
     def commit_batch(state: Any, command: Any) -> Any:
@@ -142,13 +142,13 @@ def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
 
 @bug("OneStore")
 def any_store_may_join(patched: pytest.MonkeyPatch) -> None:
-    """A host that keeps state in another store becomes a member all the same."""
+    """A host with a different state store is allowed to join."""
     patched.setattr(slot_membership, "find_store_problem", lambda *_: None)
 
 
 @bug("OneStore")
 def stores_of_the_removed_count(patched: pytest.MonkeyPatch) -> None:
-    """A batch is refused for the store of a member that it removes."""
+    """A batch is rejected for a store mismatch with a member that it removes."""
     original = slot_membership.commit_batch
 
     def commit_batch(state: Any, command: Any) -> Any:
@@ -164,7 +164,7 @@ def stores_of_the_removed_count(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Balance")
 def weights_are_ignored(patched: pytest.MonkeyPatch) -> None:
-    """Every host gets as much as every other."""
+    """Slot assignment ignores host weights."""
     original = slot_assignment.assign
 
     def assign(before: SlotTable, candidates: Sequence[Candidate], *rest: Any, **named: Any) -> SlotTable:
@@ -175,7 +175,7 @@ def weights_are_ignored(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Balance")
 def shares_are_rounded_down(patched: pytest.MonkeyPatch) -> None:
-    """Some slots belong to nobody, since no host may take more than its share rounded down."""
+    """Shares are rounded down, leaving some slots unassigned."""
     original = slot_assignment._compute_caps
 
     def caps(candidates: Any, receivers: Sequence[Candidate], counts: Any, slots: int) -> dict[int, int]:
@@ -187,13 +187,13 @@ def shares_are_rounded_down(patched: pytest.MonkeyPatch) -> None:
 
 @bug("OwnerAgreement", "GenerationExact", "Balance")
 def cordoned_hosts_receive(patched: pytest.MonkeyPatch) -> None:
-    """Hosts that are to get no more slots get some."""
+    """Cordoned hosts receive new slots."""
     patched.setattr(Candidate, "receives", property(lambda self: not self.draining))
 
 
 @bug("ReplicaAgreement", needs=Scope.CLUSTER)
 def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
-    """Free slots are dealt in an order of which no other replica knows."""
+    """Each replica assigns free slots in a different order."""
     calls = count(hash("callboard"))  # another number in each process
     original = slot_assignment._assign_free_slots
 
@@ -204,7 +204,7 @@ def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(slot_assignment, "_assign_free_slots", hand_out)
 
 
-# -- rights ----------------------------------------------------------------------------------------------
+# -- grants ----------------------------------------------------------------------------------------------
 
 
 @bug("MinimalMovement")
@@ -262,13 +262,13 @@ def the_last_owner_is_not_waited_for(patched: pytest.MonkeyPatch) -> None:
 
 @bug("FenceMonotonic", "OwnerAgreement")
 def fences_do_not_rise(patched: pytest.MonkeyPatch) -> None:
-    """A slot that changes its owner keeps its fence."""
+    """A slot keeps its fencing token when its owner changes."""
     patched.setattr(slot_membership, "_next_fence", lambda namespace: max(1, namespace.fence))
 
 
 @bug("OwnerAgreement", "FenceMonotonic")
 def fences_rise_for_whoever_asks(patched: pytest.MonkeyPatch) -> None:
-    """A request to raise fences counts although they have risen since."""
+    """An outdated request to raise fencing tokens is still applied."""
     original = slot_membership.raise_fences
 
     def raise_fences(namespace: HostNamespace, command: RaiseFences) -> tuple[HostNamespace, CommandResult]:
@@ -300,7 +300,7 @@ def incarnations_used_again(patched: pytest.MonkeyPatch) -> None:
 
 @bug("LinearizableMembership", "SingleActivation")
 def the_removed_are_forgotten(patched: pytest.MonkeyPatch) -> None:
-    """Nobody waits for the last lease of a removed host, since the log does not keep its incarnation."""
+    """A removed host gets no tombstone, so its lease is not waited for."""
     patched.setattr(slot_membership, "_add_tombstones", lambda namespace, removed, reason: namespace.tombstones)
 
 
@@ -338,12 +338,12 @@ def members_taken_for_tombstones(patched: pytest.MonkeyPatch) -> None:
 
 @bug("ReplicaAgreement")
 def snapshots_forget_who_is_waited_for(patched: pytest.MonkeyPatch) -> None:
-    """A replica that restarts from a snapshot takes all slots for released."""
+    """Snapshots omit pending releases, so all slots appear released."""
     original = snapshot._to_stored_table
     patched.setattr(snapshot, "_to_stored_table", lambda table, grants: evolve(original(table, grants), pending={}))
 
 
 @bug("FenceMonotonic", "OwnerAgreement")
 def fences_fall(patched: pytest.MonkeyPatch) -> None:
-    """A slot that changes its owner gets a lower fence."""
+    """A slot's fencing token decreases when its owner changes."""
     patched.setattr(slot_membership, "_next_fence", lambda namespace: (1 << 31) - namespace.version.wire)

@@ -1,4 +1,4 @@
-"""Bugs of who owns a state store: in the log, and in the store itself."""
+"""Seeded bugs in state stores and store ownership."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ bug = Registrar(BUGS)
 
 @bug("StoreHasOneCluster", origin="etcd #16028: after a restore revisions begin below those that clients remember")
 def fences_restart(patched: pytest.MonkeyPatch) -> None:
-    """A cluster does not look at the floor of the store that it takes."""
+    """A cluster ignores the minimum fencing token of a store that it takes over."""
     original = store_owners._claim_store
 
     def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
@@ -36,7 +36,7 @@ def fences_restart(patched: pytest.MonkeyPatch) -> None:
 
 @bug("StoreHasOneCluster")
 def a_store_that_was_left_is_anothers(patched: pytest.MonkeyPatch) -> None:
-    """A cluster that comes back to a store, which nobody else took, waits for the leases of another cluster."""
+    """A cluster that returns to its own store needlessly waits for another cluster's leases."""
     original = store_owners._claim_store
 
     def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
@@ -47,7 +47,7 @@ def a_store_that_was_left_is_anothers(patched: pytest.MonkeyPatch) -> None:
 
 @bug("StoreHasOneCluster")
 def a_store_that_was_left_keeps_its_ownership(patched: pytest.MonkeyPatch) -> None:
-    """A cluster that comes back to a store in a later generation does not raise the floor there."""
+    """A cluster that returns to a store in a later generation does not raise its minimum fencing token."""
     original = store_owners._claim_store
 
     def taking(namespace: HostNamespace, store_id: str, found: StoreOwnership, *rest: Any) -> HostNamespace:
@@ -60,7 +60,7 @@ def a_store_that_was_left_keeps_its_ownership(patched: pytest.MonkeyPatch) -> No
 
 @bug("StoreHasOneCluster")
 def generations_end(patched: pytest.MonkeyPatch) -> None:
-    """A cluster that takes a store from the last generation goes on in that one."""
+    """A cluster that takes over a store at the maximum generation reuses that generation."""
     original = store_owners.generation_after
     patched.setattr(
         store_owners,
@@ -71,7 +71,7 @@ def generations_end(patched: pytest.MonkeyPatch) -> None:
 
 @bug("StoreHasOneCluster", "FenceMonotonic")
 def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
-    """A store lets reads of former owners pass, and remembers the fence of no read."""
+    """A store neither checks nor records the fencing tokens of reads."""
     memory, sqlite = MemoryStore.load, SqliteStore.load
     patched.setattr(MemoryStore, "load", lambda store, key, fence: memory(store, key, 0))
     patched.setattr(SqliteStore, "load", lambda store, key, fence: sqlite(store, key, 0))
@@ -79,7 +79,7 @@ def reads_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
 
 @bug("FenceMonotonic", needs=Scope.CLUSTER)
 def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
-    """A store lets the older fences of its cluster pass. Version conflicts still stop most late writes."""
+    """A store accepts stale fencing tokens from its own cluster. Version conflicts still stop most late writes."""
     original = base.find_fence_error
     for module in ("base", "sqlite"):
         patched.setattr(
@@ -90,8 +90,7 @@ def stores_compare_only_versions(patched: pytest.MonkeyPatch) -> None:
 
 @bug("FenceMonotonic", "StoreHasOneCluster")
 def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
-    """A store takes writes of any fence and version."""
-
+    """A store accepts writes with any fencing token and version."""
     in_memory, in_file = MemoryStore.commit, SqliteStore._apply_commit
 
     async def commit_in_memory(store: MemoryStore, commit: Commit) -> int:
@@ -111,7 +110,7 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
 
 @bug("StoreHasOneCluster")
 def clusters_take_stores_in_turns(patched: pytest.MonkeyPatch) -> None:
-    """A cluster that lost its store goes on as if it still had it."""
+    """A cluster ignores that it has lost its store."""
     patched.setattr(store_owners, "find_store_owner_problem", lambda *_: None)
 
 
@@ -123,13 +122,13 @@ def stores_are_taken_unasked(patched: pytest.MonkeyPatch) -> None:
 
 @bug("StoreHasOneCluster", needs=Scope.CLUSTER)
 def hosts_ignore_the_store_owner(patched: pytest.MonkeyPatch) -> None:
-    """A host goes on answering reads from memory after another cluster has taken its store."""
+    """A host keeps serving reads from memory after another cluster has taken its store."""
     patched.setattr("callboard.host.runtime.driver.HostRunner._schedule_poll", lambda *_: None)
 
 
 @bug("SingleActivation")
 def leases_of_the_other_cluster_are_forgotten(patched: pytest.MonkeyPatch) -> None:
-    """A cluster that takes a store over grants its slots at once."""
+    """A cluster that takes over a store does not wait for the previous cluster's leases."""
     original = slot_membership._record_moves
 
     def moved(namespace: HostNamespace, *rest: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Bugs of tables on the wire: deltas, snapshots and digests, and who installs them."""
+"""Seeded bugs in table distribution: deltas, snapshots and digests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ bug = Registrar(BUGS)
 
 @bug("TableAgreement", "Convergence")
 def hosts_that_left_stay_in_the_table(patched: pytest.MonkeyPatch) -> None:
-    """A delta does not say who is gone, and its digest is that of what it leads to."""
+    """A delta omits departed hosts, and its digest matches the wrong result."""
     original = tables.diff
 
     def diff(before: TableView | None, after: TableView) -> TableDelta:
@@ -30,7 +30,7 @@ def hosts_that_left_stay_in_the_table(patched: pytest.MonkeyPatch) -> None:
 
 @bug("TableMonotonic", origin="etcd #15271: a watcher travels back in time")
 def older_snapshots_are_installed(patched: pytest.MonkeyPatch) -> None:
-    """A snapshot that was overtaken replaces a newer table."""
+    """A stale snapshot replaces a newer table."""
     original = tables.patch
 
     def patch(view: TableView, delta: TableDelta) -> TableView:
@@ -42,7 +42,7 @@ def older_snapshots_are_installed(patched: pytest.MonkeyPatch) -> None:
 
 @bug("TableAgreement")
 def digests_are_not_compared(patched: pytest.MonkeyPatch) -> None:
-    """A damaged delta is applied all the same."""
+    """A delta is applied despite a digest mismatch."""
     original = tables.patch
 
     def patch(view: TableView, delta: TableDelta) -> TableView:
@@ -87,7 +87,7 @@ def _result_digest(view: TableView, delta: TableDelta) -> bytes:
 
 @bug("Convergence", origin="etcd #17529: events are lost on a slow stream")
 def gaps_are_skipped(patched: pytest.MonkeyPatch) -> None:
-    """Who missed more changes than are kept gets only those that are."""
+    """A receiver that is too far behind gets the retained deltas instead of a snapshot."""
     original = TableFeed.find_deltas
 
     def path(self: TableFeed, version: int, digest: bytes | None = None) -> list[TableDelta]:

@@ -1,1 +1,1 @@
-"""The simulator: the real servers, hosts and clients on virtual time, under plans of faults that follow from a seed."""
+"""Deterministic simulator: runs real servers, hosts and clients on virtual time under seeded fault plans."""

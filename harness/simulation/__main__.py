@@ -1,12 +1,12 @@
-"""Simulate whole clusters of the product on virtual time; every run follows from its seed.
+"""Simulate clusters on virtual time. Each run is determined by its seed.
 
 \b
 python -m harness.simulation --seeds 1-1000 --jobs 2
 python -m harness.simulation --seed 17 --log
 
-Replicas share one log in memory, which is fast. With --embedded they have the embedded engine, on disks that fail.
-The exit code is 1 if a property broke, or the effort of a kind of fault is far from the baseline.
-"""
+Replicas share an in-memory log for speed. With --embedded they run the real Raft engine on faulty disks.
+Exits with 1 if a property is violated, or if the recovery cost of a fault kind deviates from the baseline.
+"""  # noqa: D301 - click needs the backspace character
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ BASELINE = Path(__file__).with_name("effort_baseline.json")
 
 @click.command(help=__doc__)
 @click.option("--seeds", default="1-100", show_default=True, help="First and last seed.")
-@click.option("--seed", type=int, help="One seed only.")
-@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
+@click.option("--seed", type=int, help="Run a single seed.")
+@click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Number of worker processes.")
 @click.option(
     "--bug",
     type=click.Choice([name for name, each in BUGS.items() if each.needs is not Scope.PROCESSES]),
     metavar="NAME",
-    help="Seed this bug of harness/seeded_bugs into callboard; stop at the first violation.",
+    help="Inject this seeded bug and stop at the first violation.",
 )
-@click.option("--embedded", is_flag=True, help="Replicas have the embedded engine, on disks that fail.")
-@click.option("--log", is_flag=True, help="With --seed: print everything that happens.")
-@click.option("--shrink", "shrinks", is_flag=True, help="With --seed: make a failing plan smaller first.")
-@click.option("--faults", help="With --seed: keep only the faults of these numbers, as in 0,3,4 (- for none).")
+@click.option("--embedded", is_flag=True, help="Use the embedded Raft engine on faulty disks.")
+@click.option("--log", is_flag=True, help="With --seed: print every event.")
+@click.option("--shrink", "shrinks", is_flag=True, help="With --seed: minimize a failing plan first.")
+@click.option("--faults", help="With --seed: keep only the faults with these numbers, as in 0,3,4 (- for none).")
 @click.option("--update-baseline", is_flag=True, help="Store the effort of this campaign as the new baseline.")
 def main(  # noqa: PLR0917 - one parameter per option
     seeds: str,
@@ -56,7 +56,7 @@ def main(  # noqa: PLR0917 - one parameter per option
     faults: str | None,
     update_baseline: bool,
 ) -> None:
-    """Run the seeds that the command line names. Returns the exit code."""
+    """Run the selected seeds."""
     if bug and BUGS[bug].part == "engine" and not embedded:
         raise click.UsageError(f"{bug} is a bug of the embedded engine, which runs only with --embedded")
     if update_baseline and (bug or seed is not None):
@@ -94,11 +94,11 @@ def _write_baseline(effort: Medians, *, embedded: bool) -> None:
 
 
 def _show_effort(effort: Medians, *, embedded: bool) -> bool:
-    """Print the medians of effort beside the baseline. Returns False if one is far from it."""
+    """Print median effort and its baseline. Return False if any median deviates too much."""
     baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if embedded else "simulated"]
     recorded = baseline["medians"]
     click.echo("effort of a fault, median (baseline):")
-    for kind, *cells in [["", "calls again", "connections", "bytes", "ms for a table"], *effort_rows(effort, recorded)]:
+    for kind, *cells in [["", "retries", "connections", "bytes", "table delay (ms)"], *effort_rows(effort, recorded)]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
     count, far = compare(effort, recorded)
     click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")
@@ -127,7 +127,7 @@ def _run_one(plan: Plan, *, log: bool, shrinks: bool) -> Result:
             click.echo("no smaller plan was found that breaks a property")
         elif len(numbers) == len(smaller.faults):
             click.echo(
-                f"nearly this plan, with your other options: --seed {plan.seed} --faults {','.join(numbers) or '-'}"
+                f"approximate replay (keep your other options): --seed {plan.seed} --faults {','.join(numbers) or '-'}"
             )
         plan = smaller
     for name, value in asdict(plan, recurse=False).items():
@@ -160,7 +160,7 @@ def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Total
 
 
 def _format_table(summary: dict[str, Any]) -> str:
-    """`summary` with one line a figure. Faults and perturbations are followed by how many of them had an effect."""
+    """Format the summary with one statistic per line."""
     lines = []
     for name, value in summary.items():
         if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""The actors that run in simulated clusters. They use what applications use, and record each of their turns."""
+"""Workload actors for simulated clusters. They use the application API and record their turns."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROLLED_BACK = "rolled back"
 
 
 class PlannedError(Exception):
-    """An actor raises it because a caller asked for that."""
+    """Raised by an actor at the caller's request."""
 
 
 def _get_process() -> HostProcess:
@@ -29,9 +29,13 @@ def _get_process() -> HostProcess:
 
 
 class RecordedTurn:
-    """Records the part of a turn in which its host surely had the right to the actor.
+    """Context manager that records the part of a turn covered by a valid grant.
 
-    `token`: of the operation that the turn is for. `chain`: turns of one chain of calls may overlap.
+    Args:
+        actor: The running actor.
+        what: The method or hook name.
+        token: Identifies the client operation.
+        chain: Identifies a reentrant call chain, whose turns may overlap.
     """
 
     def __init__(self, actor: Actor, what: str, *, token: str = "", chain: str = "") -> None:
@@ -65,13 +69,13 @@ class RecordedTurn:
         )
 
     def mark_running(self) -> None:
-        """The turn still runs. If its right has ended, the turn counts up to the last time at which it had not."""
+        """Extend the recorded turn to now, if the grant is still valid."""
         if self._process.grant_holds(self._grant):
             self._ended_ns = self._process.recorder.now_ns()
 
 
 async def _work(turn: RecordedTurn, hold_ms: int, resists: bool) -> None:
-    """Take a while. `resists`: do not end when the host cancels the turn."""
+    """Sleep for `hold_ms`, ignoring cancellation if `resists` is set."""
     loop = asyncio.get_running_loop()
     until_s = loop.time() + hold_ms / 1000
     while (left_s := until_s - loop.time()) > 0:
@@ -95,13 +99,13 @@ class Ledger(Actor):
             self.values = json.loads(await self.context.load() or b"[]")
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
-        """Take a moment, as applications that write a last line do."""
+        """Simulate a brief cleanup."""
         with RecordedTurn(self, f"on_deactivate: {reason}") as turn:
             await _work(turn, 5, resists=False)
 
     @method
     async def append(self, value: int, token: str, hold_ms: int, ending: str) -> list[int]:
-        """Returns the list after it. `ending`: "raises" after the list is saved, or "resists" a cancellation."""
+        """Append and return the list. `ending` can be "raises" (after the save) or "resists" (cancellation)."""
         with RecordedTurn(self, "append", token=token) as turn:
             await _work(turn, hold_ms, ending == "resists")
             values = [*self.values, value]
@@ -120,15 +124,15 @@ class Ledger(Actor):
 
 
 class Notebook(Actor):
-    """Remembers more than it has saved, as applications do that write seldom; saves when its activation ends."""
+    """Buffers changes in memory, and saves them occasionally and on deactivation."""
 
     idle_timeout_ms: ClassVar[int] = 2000
     mailbox_max: ClassVar[int] = 3
     pages: dict[str, int]
-    """A counter for each activation that has written something: no activation writes another one's."""
+    """One write counter per activation."""
 
     async def on_activate(self) -> None:
-        """Load the pages. Fails now and then."""
+        """Load the pages, failing at random 10% of the time."""
         with RecordedTurn(self, "on_activate"):
             process = _get_process()
             if process.host.process.random.random() < 0.1:
@@ -137,14 +141,14 @@ class Notebook(Actor):
             self.name = f"{process.name} {process.recorder.new_process()}"
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
-        """Save what was written since the last time."""
+        """Save the buffered changes."""
         with RecordedTurn(self, f"on_deactivate: {reason}"):
             if reason is not DeactivationReason.STORE:
                 await self._save()
 
     @method
     async def write(self, token: str, saves: bool) -> int:
-        """Count one more. Returns how often this activation has counted."""
+        """Increment and return this activation's counter."""
         with RecordedTurn(self, "write", token=token):
             self.pages[self.name] = self.pages.get(self.name, 0) + 1
             if saves:
@@ -153,7 +157,7 @@ class Notebook(Actor):
 
     @method(interleave=True)
     async def look(self, _token: str) -> None:
-        """Load the pages a few times, beside the saves of turns."""
+        """Load the pages a few times, concurrently with other turns' saves."""
         for _ in range(3):
             await self.context.load()
 
@@ -182,7 +186,7 @@ class Tickets(Actor):
 
     @method
     async def issue(self, count: int, hold_ms: int, raises: bool, token: str) -> AsyncIterator[str]:
-        """Stream new tickets. `raises`: before the last one is sent, so that the host takes that one back."""
+        """Stream new tickets. With `raises`, fail before sending the last one, so that it is rolled back."""
         with RecordedTurn(self, "issue", token=token) as turn:
             for number in range(count):
                 self.issued.append(ticket(token, number))
@@ -198,7 +202,7 @@ class Tickets(Actor):
 
     @method(interleave=True)
     async def watch(self, count: int, pause_ms: int, token: str) -> AsyncIterator[str]:
-        """Stream the newest ticket again and again."""
+        """Yield the newest ticket `count` times."""
         for _ in range(count):
             yield await self.newest(token)
             await asyncio.sleep(pause_ms / 1000)
@@ -227,7 +231,7 @@ class Turnstile(Actor):
 
 
 def ticket(token: str, number: int) -> str:
-    """Return the text of a ticket, which is no part of any other ticket's text."""
+    """Return a ticket string that is not a substring of any other ticket."""
     return f"<{token}.{number}>"
 
 
@@ -238,7 +242,7 @@ class Relay(Actor):
 
     @method
     async def pass_on(self, path: list[str], token: str) -> int:
-        """Call the next actor of the path within this turn. Returns how many turns the chain had from here on."""
+        """Call the next actor in `path`. Return the number of turns in the rest of the chain, including this one."""
         with RecordedTurn(self, "pass_on", token=token, chain=token if self.reentrant else "") as turn:
             await _work(turn, 2, resists=False)
             if not path:
@@ -252,7 +256,7 @@ class Relay(Actor):
 
 
 class StrictRelay(Relay):
-    """A `Relay` that refuses chains of calls that come back to it."""
+    """A non-reentrant `Relay`, which rejects call cycles."""
 
     reentrant: ClassVar[bool] = False
 
@@ -261,7 +265,7 @@ RELAYS: dict[str, type[Relay]] = {"Relay": Relay, "StrictRelay": StrictRelay}
 
 
 class Alarm(Actor):
-    """Has reminders and timers."""
+    """Exercises reminders and timers."""
 
     @method
     async def remind(self, name: str, due_ms: int, token: str) -> None:
@@ -271,7 +275,7 @@ class Alarm(Actor):
 
     @method(interleave=True)
     async def replace(self, name: str, due_ms: int, token: str) -> None:
-        """Set a reminder anew, perhaps beside the turn that delivers it."""
+        """Replace a reminder, possibly during its delivery."""
         await self.context.remind(name, due_ms=due_ms, payload=token.encode())
 
     @method
@@ -282,7 +286,7 @@ class Alarm(Actor):
 
     @method(interleave=True)
     async def forget(self, name: str, token: str) -> bool:  # noqa: ARG002  # callers pass one to each method
-        """Cancel a reminder, perhaps beside the turn that delivers it. Returns whether there was one."""
+        """Cancel a reminder, possibly during its delivery. Return whether it existed."""
         return await self.context.cancel_reminder(name)
 
     async def on_reminder(self, name: str, payload: bytes) -> None:

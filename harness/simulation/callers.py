@@ -1,4 +1,4 @@
-"""Clients that call actors again and again, and record each call's begin, end and outcome."""
+"""Simulated clients that call actors in a loop and record each operation."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from harness.simulation.world import World
 
 CALL_TIMEOUTS_MS = (2, 5, 50, 500, 4000)
-"""How long callers of notebooks wait. The shortest times end about when the answer comes."""
+"""Timeouts for `Notebook` calls. The shortest ones race with the response."""
 GIVES_UP_PERCENT = 3
-"""Of the calls: for their end the caller does not wait."""
+"""Percentage of calls that get a random client-side timeout of up to a second."""
 PLANNED_ERRORS = re.compile(rf"PlannedError|ReentrancyError|changes were undone|{CLOSED}")
-"""Errors that actors make themselves or cause for others, and that of a caller whose process has ended."""
+"""Errors caused by the workload itself, or by the caller's process shutting down."""
 
 
 @define(eq=False)
 class Caller:
-    """One caller, with one call at a time. `patient`: the caller never gives a call up, nor does any in quiet runs."""
+    """A client that makes one call at a time. If `patient` (always in quiet runs), it never abandons a call."""
 
     world: World
     client: Client
@@ -46,7 +46,7 @@ class Caller:
         self.patient |= self.world.plan.quiet is not None
 
     async def call_while(self, wanted: Callable[[], bool]) -> None:
-        """Think, call, and so on."""
+        """Make random calls, separated by think time, while `wanted()` is true."""
         work: dict[Callable[[str], Awaitable[object]], int] = {self.append: 42, self.read: 8, self._write: 14}
         work |= {self._pass_on: 10, self._remind: 8, self._tick: 4, self._issue: 8, self._watch: 6, self._enter: 5}
         while wanted():
@@ -57,13 +57,13 @@ class Caller:
                 await call(str(self.random.randrange(self.world.plan.actors)))
 
     def _is_long(self) -> bool:
-        """Draw whether a turn lasts long."""
+        """Decide at random whether to request a long turn."""
         return self.world.long_turns and self.random.randrange(100) < self.world.plan.long_percent
 
     # -- lists ---------------------------------------------------------------------------------------------------------
 
     async def append(self, actor_id: str, *, padding: int = 0) -> Outcome:
-        """Append a value that nobody else appends. `padding`: bytes that the call carries beside it."""
+        """Append a unique value, adding `padding` bytes to the request."""
         random, plan = self.random, self.world.plan
         hold_ms, ending = random.choice([0, 0, 1, 5, 20]), ""
         if self._is_long():
@@ -193,7 +193,7 @@ class Caller:
                 calls.create_task(enter(ending))
 
     def _check_seen_is_stored(self, actor_id: str, seen: str, actor_type: str = "Tickets") -> None:
-        """`SeenIsStored`, at the moment at which this caller gets a ticket."""
+        """Check `SeenIsStored` at the moment the caller receives a ticket."""
         key, store = ActorKey(self.world.plan.namespace, actor_type, actor_id), self.world.store
         store.seen[seen] = key
         if not store.has(key, seen):
@@ -204,7 +204,7 @@ class Caller:
     async def _call_concurrently(
         self, own: Coroutine[Any, Any, Any], other: Callable[[Caller], Coroutine[Any, Any, Any]]
     ) -> None:
-        """Make an own call while another caller of the same process makes one."""
+        """Run `own` concurrently with a call from a second caller in this process."""
         async with asyncio.TaskGroup() as calls:
             calls.create_task(own)
             calls.create_task(other(Caller(self.world, self.client, self.random)))
@@ -217,7 +217,7 @@ class Caller:
         call: Callable[[str], Awaitable[Any]],
         cancelled_as: Perturbation = Perturbation.CALLER,
     ) -> tuple[Outcome, Any]:
-        """Record one operation around `call`, which is given its token."""
+        """Run `call` with the operation's unique token, then record and return its outcome and result."""
         world, recorder = self.world, self.world.recorder
         number = recorder.invoke(self._process, function, key, argument)
         gives_up = not self.patient and self.random.randrange(100) < GIVES_UP_PERCENT

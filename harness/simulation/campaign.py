@@ -1,4 +1,4 @@
-"""Runs many seeds and adds up what happened in them."""
+"""Runs many seeds and aggregates the results."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def parse_seeds(text: str) -> range:
 
 
 def run_seed(seed: int, bug: str = "", *, embedded: bool = False) -> Result:
-    """Run the plan of a seed, with a seeded bug if one is named, and with the embedded engine if so wished.
+    """Return the result of simulating a seed, optionally with a seeded bug or the embedded engine.
 
     Raises:
-        RuntimeError: the simulator itself failed.
+        RuntimeError: The simulator itself failed.
     """
     with inject_bug(BUGS[bug]) if bug else nullcontext():
         try:
@@ -59,13 +59,13 @@ def run_seeds(seeds: range, *, jobs: int = 1, bug: str = "", embedded: bool = Fa
 
 @define
 class Totals:
-    """Sums over all runs so far. `embedded`: the runs use the embedded engine."""
+    """The accumulated results of a campaign."""
 
     embedded: bool = False
     results: list[Result] = field(factory=list)
 
     def summary(self) -> dict[str, Any]:
-        """Return the sums as a dictionary for JSON and for `print`."""
+        """Return the totals as a JSON-serializable dictionary."""
         results = self.results
         faults, effective = _sum(each.faults for each in results), _sum(each.effective for each in results)
         perturbed = _sum(each.perturbations for each in results)

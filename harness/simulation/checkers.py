@@ -1,4 +1,4 @@
-"""Has the checkers of harness/faults judge the history of a simulated run."""
+"""Checks the history of a simulated run."""
 
 from __future__ import annotations
 
@@ -18,39 +18,41 @@ from harness.simulation.callers import PLANNED_ERRORS
 from harness.simulation.plan import Plan, are_all_planned
 
 SEARCH_S = 2.0
-"""A search that takes longer is given up, and its run counts as undecided."""
+"""Time limit for a linearizability search, after which the run counts as undecided."""
 PROPERTIES = {
     "turn_based": "TurnBased",
     "linearizability_mark": "LinearizableMembership",
     "linearizability_list": "DefiniteOrUnknown",
     "acknowledged_once": "DefiniteOrUnknown",
 }
-"""By checkers of the calls."""
+"""The property that each call checker verifies."""
 
 
 def run_checkers(history: History, plan: Plan) -> Iterator[tuple[str, CheckResult]]:
-    """Yield one verdict after another, each with the name of its property."""
+    """Yield a (property name, result) pair for each applicable checker."""
     yield "DefiniteOrUnknown", activations.check_definite(history)
     yield "RemindersFire", check_reminders(history)
-    if all(fault.kind != "set_clock" for fault in plan.faults):  # else hosts may compute the times anew
+    if all(fault.kind != "set_clock" for fault in plan.faults):  # a clock jump may make hosts recompute due times
         yield "RemindersFire", check_periods(history)
     if plan.policy is Policy.EXCLUSIVE:
         yield "RemindersFire", check_cancelled_reminders(history)
         yield "FenceMonotonic", check_fences(history)
-    functions = ["append", "read"] if plan.policy is Policy.EXCLUSIVE else ["append"]  # else reads may be old
+    functions = ["append", "read"] if plan.policy is Policy.EXCLUSIVE else ["append"]  # reads may be stale
     for result in check_calls(_drop_unseen_appends(history), functions, SEARCH_S):
         yield PROPERTIES[result.checker], result
     if plan.policy is Policy.EXCLUSIVE:
         planned = are_all_planned(plan.faults) and not plan.cancel_percent
         phases = {Phase.DURING, Phase.AFTER} if planned else {Phase.AFTER}
-        # A host goes on admitting calls for so long without a leader, even if its last renewal was nearly due again.
+        # Minimum time for which a host keeps admitting calls without a leader, even if a renewal was nearly due.
         serves_ms = (plan.handoff.lease_ms - plan.handoff.leave_ms) // 3
         yield "PlannedChanges", check_planned(history, phases, serves_ms, plan.handoff.failure_timeout_ms)
 
 
 def _drop_unseen_appends(history: History) -> History:
-    """Leave out the appends of unknown outcome whose values no list ever had. They fit every order of the others, as
-    its end, but each doubles the search for one."""
+    """Return the history without appends of unknown outcome whose values were never observed.
+
+    They can always be linearized last, but each one doubles the search.
+    """
     lists = [each.result for each in history.operations if each.key.startswith("list/") and each.result]
     seen = set().union(*lists, *(note.fields["value"] for note in history.iter_notes("final")))
     kept = (
@@ -62,30 +64,34 @@ def _drop_unseen_appends(history: History) -> History:
 
 
 def check_fences(history: History) -> CheckResult:
-    """`FenceMonotonic` at the store, whose notes name all accesses here, reads too.
+    """Return the `FenceMonotonic` verdict based on store accesses alone, including reads.
 
-    Turns do not count: an `on_activate` that fails before it reads the state leaves the store's fence as it was, and
-    then a write of the former owner that is late may still be accepted.
+    Turns are ignored: an `on_activate` that fails before loading leaves the stored token unchanged, so a late write
+    from the previous owner may still be accepted.
     """
     return effects.check_fences(evolve(history, notes=tuple(history.iter_notes(effects.STORE))))
 
 
 EXPECTED = re.compile(rf"{PLANNED_ERRORS.pattern}|BusyError|TimeoutError: $|^$")
-"""Errors that actors or callers make themselves; the last: the caller's process has ended."""
+"""Errors caused by the workload itself. An empty error means that the caller's process exited."""
 
 
 RECOVERY_NS = 3_000_000_000
-"""How long after most replicas run again, or a host can take slots again, a call may still fail: until there is a
-leader, and hosts have reached it and been granted slots."""
+"""Grace period for an election and new grants, after a quorum or an eligible host becomes available again."""
 
 
 def check_planned(history: History, phases: set[Phase], serves_ms: int, failure_timeout_ms: int) -> CheckResult:
-    """`PlannedChanges`: while nothing but planned changes happens, and while hosts join after the last fault, callers
-    notice no error, if turns are short, and a host that is asked to leave gives its actors away.
+    """Check `PlannedChanges`: planned changes do not fail short calls, and leaving hosts hand off in time.
 
-    (Turns that wait for other actors may be cancelled.) A call may fail, and surely did not run, if its deadline comes
-    while no host can take slots, when for `serves_ms` or longer fewer than most replicas have run, or before a leader
-    has removed a host that stopped unheard while most replicas were down.
+    Only list calls count, because turns that wait for other actors may be cancelled. A call may be rejected (not
+    executed) in these cases:
+
+    * No host can take slots.
+    * A majority of replicas has been down for at least `serves_ms`.
+    * A host stopped while there was no quorum, and has not been evicted yet.
+
+    Returns:
+        The verdict for the calls in `phases`.
     """
     calls = [
         each for each in history.operations if each.function in {"append", "read"} and each.key.startswith("list/")
@@ -98,19 +104,19 @@ def check_planned(history: History, phases: set[Phase], serves_ms: int, failure_
     for operation in calls:
         if operation.phase not in phases or EXPECTED.search(operation.error):
             continue
-        failed_ns = operation.returned_ns  # None unless the call surely did not run
+        failed_ns = operation.returned_ns  # None unless the call was definitely not executed
         if failed_ns is not None and any(first <= failed_ns <= last for first, last in excused):
             continue
         text = linearizability.describe(operation)
         return CheckResult("planned_changes", Verdict.INVALID, (text, operation.error), {"calls": len(calls)})
     if Phase.DURING in phases and (late := next(history.iter_notes("cut_turns_off"), None)):
-        text = f"{late.fields['host']} was asked to leave, and could not give its actors away in time"
+        text = f"{late.fields['host']} was asked to leave, and could not hand off its actors in time"
         return CheckResult("planned_changes", Verdict.INVALID, (text,), {"calls": len(calls)})
     return CheckResult("planned_changes", Verdict.VALID, (), {"calls": len(calls)})
 
 
 def _find_outage_spans(history: History, condition: str, least_ms: int) -> list[tuple[float, float]]:
-    """From when to when calls may fail because a condition did not hold for `least_ms` or longer."""
+    """Return the intervals in which calls may fail because `condition` was false for at least `least_ms`."""
     notes = list(history.iter_notes(condition))
     ends = [*(note.at_ns for note in notes[1:]), math.inf]
     spans = [
@@ -122,8 +128,10 @@ def _find_outage_spans(history: History, condition: str, least_ms: int) -> list[
 
 
 def _find_lost_deregistration_spans(history: History, failure_timeout_ms: int) -> list[tuple[float, float]]:
-    """Return the spans, in ns, in which calls may fail because a host stopped while most replicas were down. No
-    leader got the host's farewell, so the next leader waits for the failure timeout."""
+    """Return the intervals (ns) in which calls may fail because a host stopped while there was no quorum.
+
+    Its deregistration was lost, so the next leader waits for the failure timeout.
+    """
     return [
         (note.at_ns, last + failure_timeout_ms * 1_000_000)
         for first, last in _find_outage_spans(history, "most_replicas_run", 0)
@@ -133,8 +141,7 @@ def _find_lost_deregistration_spans(history: History, failure_timeout_ms: int) -
 
 
 def check_reminders(history: History) -> CheckResult:
-    """`RemindersFire`: each reminder that was acknowledged, and that nobody may have cancelled or replaced, was
-    delivered with its payload. (Asked at the end, when the store has no reminder left that is due.)"""
+    """Check `RemindersFire`: every acknowledged reminder was delivered, cancelled, replaced, or is not yet due."""
     delivered = {note.fields["set_by"] for note in history.iter_notes("reminded")}
     cancelled = {each.argument for each in history.operations if each.function == "forget"}
     waiting = {name for note in history.iter_notes("reminders_left") for name in note.fields["names"]}
@@ -160,13 +167,13 @@ def check_periods(history: History) -> CheckResult:
     for note in history.iter_notes("reminded"):
         due_ms = note.fields["due_ms"]
         if (due_ms - first_ms.setdefault(note.fields["set_by"], due_ms)) % BEAT_MS and note.fields["name"] == "beat":
-            text = f"the periodic reminder of {note.fields['actor']} has left its times"
+            text = f"the periodic reminder of {note.fields['actor']} drifted from its schedule"
             return CheckResult("RemindersFire", Verdict.INVALID, (text,), {"reminders": len(first_ms)})
     return CheckResult("RemindersFire", Verdict.VALID, (), {"reminders": len(first_ms)})
 
 
 def check_cancelled_reminders(history: History) -> CheckResult:
-    """`RemindersFire`: no delivery of a reminder begins after the turn that cancelled the reminder has answered."""
+    """Check `RemindersFire`: no delivery starts after the reminder's cancellation was acknowledged."""
     cancelled_ns = {
         each.argument: each.returned_ns or 0
         for each in history.operations

@@ -1,5 +1,4 @@
-"""Checks that a cluster recovers after its last fault, each part within its bound: Convergence, EventuallyServed and
-SlowHostIsolation."""
+"""Checks `Convergence`, `EventuallyServed` and `SlowHostIsolation` after the last fault."""
 
 from __future__ import annotations
 
@@ -25,20 +24,23 @@ if TYPE_CHECKING:
 
 STEP_S = 0.05
 CALM_S = 0.5
-"""So long everything has to be right at a stretch."""
+"""How long the cluster must stay healthy to count as recovered."""
 
 
 @define
 class Problem:
-    """Something that is not right yet, and the property that breaks if it stays so."""
+    """An unmet recovery condition, and the property that it violates if it persists."""
 
     name: str
     text: str
 
 
 def bound_ms(world: World) -> int:
-    """After the last fault: somebody starts its epoch; then twice what a silent host costs, as those who return as new
-    incarnations are removed and waited for once more; then the rounds of a handoff."""
+    """Return the time allowed for recovery after the last fault.
+
+    It covers starting a leader epoch, then failure detection and handoff twice, because a host that rejoins as a new
+    incarnation may be evicted and waited for again.
+    """
     plan = world.plan
     times = plan.handoff
     election_ms = plan.log.election_ms[1] if plan.embedded is None else plan.embedded.election_max_ms
@@ -58,17 +60,20 @@ def bound_ms(world: World) -> int:
 
 
 def isolation_ms(world: World) -> int:
-    """The bound until a slot is served whose present and former owners are all well: silent hosts must not delay it."""
+    """Return the time allowed to serve a slot whose current and previous owners are all healthy."""
     times = world.plan.handoff
     clock_ms = times.drain_ms + 2 * times.margin_ms + 13 * times.tick_ms
     return -(-clock_ms * PARTS_PER_MILLION // (PARTS_PER_MILLION - world.plan.clock_error_ppm))
 
 
 async def settle(world: World) -> int:
-    """Wait until everything has been right for a while. Returns how long that took, in milliseconds.
+    """Wait until the cluster has been healthy for `CALM_S`.
+
+    Returns:
+        The recovery time in milliseconds.
 
     Raises:
-        PropertyViolation: something was not right in time.
+        PropertyViolation: Recovery exceeded its bound.
     """
     begun_s = world.loop.time()
     correct_since_s: float | None = None
@@ -92,37 +97,39 @@ async def settle(world: World) -> int:
 
 
 def find_problem(world: World) -> Problem | None:
-    """Return the first expectation that does not hold yet in an undisturbed cluster."""
+    """Return the first unmet recovery condition, if any."""
     namespace = world.namespace()
     if world.leader() is None:
         return Problem("Convergence", "no replica serves as leader")
     if namespace is None:
-        return Problem("Convergence", "nobody has joined")
+        return Problem("Convergence", "no host has joined")
     members = {member.incarnation for member in namespace.members.values()}
     hosts: dict[int, HostProcess] = {}
     living = world.living_hosts()
     served = {host.name for host in living if host.incarnation in members}
     for host in living:
         if host.name not in served:
-            return Problem("Convergence", f"{host.name} is no member")
+            return Problem("Convergence", f"{host.name} is not a member")
         if host.incarnation in members:
             hosts[host.incarnation] = host  # otherwise another process has its name
             if not _is_welcomed(host, world.checker.state.epoch):
-                return Problem("Convergence", f"{host.name} has no stream to the present leader")
+                return Problem("Convergence", f"{host.name} has no stream to the current leader")
         view = None if host.protocol is None else host.host.view
         if view is None or view.version != namespace.version.wire:
-            return Problem("Convergence", f"{host.name} has not the newest table, {namespace.version.wire}")
+            return Problem("Convergence", f"{host.name} lacks the newest table, {namespace.version.wire}")
     if members != hosts.keys():
-        return Problem("Convergence", f"members {sorted(members - hosts.keys())} do not live")
+        return Problem("Convergence", f"members {sorted(members - hosts.keys())} are not running")
     for router in world.routers:
         if router.router.view is None or router.router.view.version != namespace.version.wire:
-            return Problem("Convergence", f"{router.name} has not the newest table, {namespace.version.wire}")
+            return Problem("Convergence", f"{router.name} lacks the newest table, {namespace.version.wire}")
     return _find_slot_problem(namespace, hosts) or _find_sidecar_problem(world)
 
 
 def _is_welcomed(host: HostProcess, epoch: int) -> bool:
-    """Return whether the leader of this epoch has welcomed the host on the host's present stream. Under policy
-    `eventual` a host serves even without a stream, so serving does not show that the host will stay a member."""
+    """Return whether this epoch's leader has welcomed the host on its current stream.
+
+    Under policy `eventual` a host serves even without a stream, so serving does not prove that it will stay a member.
+    """
     return host.protocol is not None and host.protocol.epoch == epoch and host.protocol._welcomed  # noqa: SLF001
 
 
@@ -147,8 +154,7 @@ class SlotOwner:
 
 
 def _find_stuck_slots(world: World) -> list[SlotOwner]:
-    """Slots that are not served although their owners, and all hosts that have to give them up, are well: each of these
-    has the newest table, and a lease of the present leader."""
+    """Return unserved slots whose new and previous owners all have the newest table and a current lease."""
     namespace, leader = world.namespace(), world.leader()
     if namespace is None or leader is None or world.plan.policy is not Policy.EXCLUSIVE:
         return []

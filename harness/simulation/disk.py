@@ -19,7 +19,7 @@ SECTOR_BYTES = 512
 
 
 class SimulatedCrash(BaseException):
-    """The process ends here. Not an Exception, because code under test must not be able to survive it."""
+    """Terminates the simulated process. Not an `Exception`, so that the code under test does not catch it."""
 
 
 @define(eq=False)
@@ -74,7 +74,7 @@ def _tear_write(offset: int, data: bytes, choice: random.Random) -> bytes:
 
 
 def no_fault(_operation: str, _name: str) -> int | None:
-    """See `SimDisk.fault`."""
+    """Inject no error. This is the default for `SimDisk.fault`."""
     return None
 
 
@@ -82,7 +82,7 @@ class SimDisk:
     """The data directory of one replica: a `callboard.consensus.disk.Disk`."""
 
     def __init__(self, files: Mapping[str, bytes] | None = None) -> None:
-        """`files`: what is there at first, durably."""
+        """Create a disk on which `files` are already durable."""
         self._names = {name: _File(name, bytearray(data), data) for name, data in (files or {}).items()}
         self._durable_names = dict(self._names)
         self._unsynced_names: list[tuple[str, _File | None]] = []
@@ -91,14 +91,14 @@ class SimDisk:
         self.writes = 0
         """Changes so far: writes, syncs, and changes of names."""
         self.fault: Callable[[str, str], int | None] = no_fault
-        """Tells of an operation (the name of its method) on a file with which error number it fails, if it does."""
+        """Maps (method name, file name) to the errno to inject, or None."""
         self.failed = False
         """Whether an operation failed since the process started."""
 
     # -- faults
 
     def crash_after(self, writes: int) -> None:
-        """End the process at the change number `writes` from now (0: the next one), in the middle of it."""
+        """Crash the process partway through a change, after `writes` more have completed."""
         self._crash_at = self.writes + writes
 
     def disarm(self) -> None:
@@ -106,7 +106,7 @@ class SimDisk:
         self._crash_at = None
 
     def fail_next(self, operation: str, number: int) -> None:
-        """Let the next operation of this kind fail, and no other."""
+        """Fail the next `operation` with errno `number`."""
 
         def fault(name: str, _file: str) -> int | None:
             if name != operation:
@@ -117,12 +117,12 @@ class SimDisk:
         self.fault = fault
 
     def kill(self) -> None:
-        """Refuse everything until `revive`, as for a process that is gone."""
+        """Raise `SimulatedCrash` on all I/O until `revive`."""
         self.dead = True
         self._crash_at = None
 
     def revive(self, *, power_lost: bool, choice: random.Random) -> None:
-        """Make the disk usable for the next life of the process."""
+        """Make the disk usable for the restarted process."""
         if power_lost:
             self._lose_power(choice)
         self.dead = self.failed = False
@@ -219,7 +219,7 @@ class SimDisk:
         return SimHandle(self, self._get_file(name))
 
     def write(self, file: _File, data: bytes) -> None:
-        """Append to an open file. If that fails, or if the process dies in the middle, a part is there."""
+        """Append to an open file. An error or crash leaves a partial write."""
         try:
             dies = self._change("write", file.name)
         except OSError:
@@ -231,7 +231,7 @@ class SimDisk:
         file.append(bytes(data))
 
     def sync(self, file: _File) -> None:
-        """Make durable what an open file holds."""
+        """Make an open file's contents durable."""
         try:
             dies = self._change("sync", file.name)
         except OSError:

@@ -1,4 +1,4 @@
-"""Faults of replicas' disks and of their power, for replicas with the embedded engine."""
+"""Disk and power faults for replicas that use the embedded engine."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from harness.simulation.world import ReplicaProcess
 
 PAUSE_S = 0.1
-"""Between attempts to get hold of a replica that another fault has ended or frozen."""
+"""Retry interval while another fault has killed or paused the replica."""
 
 
 class DiskFaults(Faults):
-    """See `Faults`."""
+    """Adds disk and power faults to `Faults`."""
 
     @property
     def _group(self) -> EmbeddedGroup:
@@ -36,20 +36,20 @@ class DiskFaults(Faults):
         return self._kill_replica(running, replica)
 
     def power_replica(self, running: ActiveFault) -> Undo | None:
-        """A replica loses its power, and what its disk had not synced."""
+        """Cut a replica's power, losing unsynced writes."""
         return self._cut_power(running, self._pick_replica(running.fault))
 
     def power_leader(self, running: ActiveFault) -> Undo | None:
-        """The leader loses its power."""
+        """Cut the leader's power."""
         return self._cut_power(running, self._pick_leader(running))
 
     def power_all(self, running: ActiveFault) -> Undo:
-        """All replicas lose their power at once."""
+        """Cut the power of all replicas simultaneously."""
         undone = [self._cut_power(running, replica) for replica in list(self.world.replicas.values())]
         return lambda: [undo() for undo in undone if undo is not None]
 
     def die_writing(self, running: ActiveFault) -> Undo:
-        """A replica ends in the middle of a coming write: by itself, with its power, or with the power of all."""
+        """Crash a replica during an upcoming write, possibly with a local or cluster-wide power failure."""
         replica = (self.world.leader() if running.fault.other % 2 else None) or self._pick_replica(running.fault)
         disk, before = self._group.disks[replica.name], self.world.rare[DiskGoal.DIED_WRITING]
         disk.power_lost, disk.all_lose_power = running.fault.other % 3 > 0, running.fault.other % 3 > 1
@@ -65,14 +65,14 @@ class DiskFaults(Faults):
     # -- disks ---------------------------------------------------------------------------------------------------------
 
     async def break_disk(self, running: ActiveFault) -> None:
-        """A write or a sync of a replica's disk fails: the replica gives up, and is started again."""
+        """Fail one write or sync, then restart the replica."""
         replica = self._pick_replica(running.fault)
         disk = self._group.disks[replica.name]
         self.world.excused[replica.name] += 1
         disk.fail_next(*(("write", errno.ENOSPC) if running.fault.other % 2 else ("sync", errno.EIO)))
         await asyncio.sleep(running.fault.for_ms / 1000)
         disk.fault = no_fault
-        # Perhaps another fault has started the replica anew meanwhile, and its process could not read the disk.
+        # Loop, because another fault may have restarted the replica while its disk was still failing.
         while self._group.disks[replica.name].failed and self.world.replicas[replica.name].alive:
             running.effects += 1
             await self._restart_replica(running, self.world.replicas[replica.name])
@@ -80,7 +80,7 @@ class DiskFaults(Faults):
         self.world.excused[replica.name] -= 1
 
     async def replace_disk(self, running: ActiveFault) -> None:
-        """A replica loses its disk, and operators replace the replica as `callboard replica --help` tells."""
+        """Destroy a replica's disk, then replace the replica as described in `callboard replica --help`."""
         if self._replica_lost:
             return
         self._replica_lost = True
@@ -102,7 +102,7 @@ class DiskFaults(Faults):
         running.effects += 1
 
     async def _stop(self, name: str) -> None:
-        """Stop a replica in good order, as soon as no other fault has ended or frozen it."""
+        """Stop a replica gracefully, once it is running and not paused."""
         while True:
             replica = self.world.replicas[name]
             if replica.alive and not replica.frozen and await self.world.stop_replica(name):

@@ -1,7 +1,6 @@
-"""Measures what each fault costs a cluster, and compares the medians of a campaign with a baseline.
+"""Measures the recovery cost (effort) of each fault, and compares a campaign's medians with a baseline.
 
-Hosts, routers and replicas repair by themselves most of what a bug loses, so that no property breaks. Then only the
-effort shows the bug.
+Retries and reconnects mask many bugs, which then violate no property and show up only as extra effort.
 """
 
 from __future__ import annotations
@@ -25,18 +24,20 @@ RETRIED, CONNECTIONS, BYTES, TABLE = (
     "ms until a table is everywhere",
 )
 SLACK = {RETRIED: 20, CONNECTIONS: 10, BYTES: 5000, TABLE: 1000}
-"""The measures. Two medians of `FAULTS_MIN` faults are far from each other if they differ by more than the lower one
-plus this. For more faults this margin shrinks as the error of a median does: by the root of their number."""
+"""Fixed tolerance per measure.
+
+With `FAULTS_MIN` samples, two medians may differ by the lower one plus this tolerance. Like a median's standard error,
+the margin shrinks with the square root of the sample size.
+"""
 AFTER_MS = 2000
-"""So long after its end a fault's effort is still counted."""
+"""How long measurement continues after a fault ends."""
 FAULTS_MIN = 20
-"""The median of fewer faults is not compared: it depends too much on the other faults of their runs."""
+"""Minimum sample size for a comparison. Smaller samples depend too much on overlapping faults."""
 
 Effort: TypeAlias = dict[str, int]
-"""What a cluster did from the beginning of one fault until `AFTER_MS` after its end, by measure. It has no `TABLE` if
-no table was committed meanwhile."""
+"""Cost by measure, from a fault's start until `AFTER_MS` after its end. Lacks `TABLE` if no table was committed."""
 Medians: TypeAlias = Mapping[str, Mapping[str, tuple[int, int]]]
-"""By kind of fault and by measure: the median, and of how many faults."""
+"""(median, sample size) by fault kind and measure."""
 
 
 @define(eq=False)
@@ -45,7 +46,7 @@ class Meter:
 
     world: World
     _measured: list[tuple[str, Effort, float, float]] = field(init=False, factory=list)
-    """The kind of each fault, its counts, and from when to when they were taken."""
+    """The kind, counts, start and end of each measurement."""
 
     def begin(self, fault: Fault) -> None:
         """Measure the effort of a fault that begins now."""
@@ -71,7 +72,7 @@ class Meter:
 
 
 def compute_medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
-    """Return the medians of the efforts of faults."""
+    """Return the median effort by fault kind and measure."""
     values: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for kind, effort in efforts:
         for measure, value in effort.items():
@@ -83,8 +84,7 @@ def compute_medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
 
 
 def effort_rows(effort: Medians, beside: Medians) -> Iterator[list[str]]:
-    """Yield a row for each kind of fault: its name, and its medians in the order of `SLACK`, each with that of another
-    campaign in brackets."""
+    """Yield a row of medians for each fault kind, with the values from `beside` in parentheses."""
     for kind, own in effort.items():
         other = beside.get(kind, {})
         cells = (
@@ -95,7 +95,7 @@ def effort_rows(effort: Medians, beside: Medians) -> Iterator[list[str]]:
 
 
 def compare(present: Medians, recorded: Medians) -> tuple[int, list[str]]:
-    """Return how many medians could be compared with the recorded ones, and a line for each that is far from it."""
+    """Return the number of medians compared with the baseline, and a line for each that deviates too much."""
     count, far = 0, []
     for kind, measures in present.items():
         for measure, (now, faults) in measures.items():
@@ -104,5 +104,5 @@ def compare(present: Medians, recorded: Medians) -> tuple[int, list[str]]:
                 count += 1
                 margin = (min(now, then) + SLACK[measure]) * sqrt(FAULTS_MIN / min(faults, faults_then))
                 if abs(now - then) > margin:
-                    far.append(f"{kind}: {now} {measure}, recorded were {then}")
+                    far.append(f"{kind}: {now} {measure}, baseline {then}")
     return count, far

@@ -27,7 +27,7 @@ from harness.simulation.tcp import Tcp, TcpListener
 
 Result = TypeVar("Result")
 PORT = 8201
-"""Of the links between replicas."""
+"""The Raft peer port."""
 
 
 class Owner(Protocol):
@@ -46,29 +46,28 @@ class Owner(Protocol):
         """The newest process of each replica, by name."""
 
     def random(self, what: str) -> Random:
-        """A generator for one purpose."""
+        """Return a seeded random generator for the given purpose."""
 
     def record_goal(self, situation: DiskGoal) -> None:
         """Count a coverage goal that the run has met."""
 
     def report_violation(self, name: str, text: str) -> None:
-        """Learn that a property does not hold."""
+        """Report a property violation."""
 
     def kill_replica(self, name: str) -> None:
-        """End the process of a replica as SIGKILL does."""
+        """Kill a replica, like SIGKILL."""
 
     def start_replica(self, name: str) -> None:
-        """Start a replica that does not run."""
+        """Start a stopped replica."""
 
 
 class ReplicaDisk(SimDisk):
-    """The disk of one replica. `died`: told when the process ends in the middle of a change that `crash_after` chose.
-    `synced`: told after each sync of a file."""
+    """A replica's disk, which calls `died` on an injected crash and `synced` after each file sync."""
 
     def __init__(self, died: Callable[[], None], synced: Callable[[], None]) -> None:
         super().__init__()
         self.power_lost = False
-        """Whether the replica's end, or the next one that `crash_after` chooses, takes what was not synced."""
+        """Whether unsynced writes are lost when the replica next restarts."""
         self.all_lose_power = False
         """Whether all other replicas lose their power when `crash_after` ends this one."""
         self._died = died
@@ -76,7 +75,7 @@ class ReplicaDisk(SimDisk):
 
     def _die(self) -> None:
         task = asyncio.current_task()
-        if task is not None:  # nobody else looks at the exception of a task of a dead process, and asyncio would log it
+        if task is not None:  # retrieve the dead task's exception, or asyncio would log it
             call_outside(task.add_done_callback, asyncio.Task.exception)
         call_outside(self._died)
         super()._die()
@@ -88,9 +87,9 @@ class ReplicaDisk(SimDisk):
 
 
 class EmbeddedGroup:
-    """The engines of all replicas of a world, with the faults that `callboard.testing.shared_log.SharedLog` has too.
+    """The embedded engines of all replicas, with the same fault interface as `SharedLog`.
 
-    `options`: of `PysyncobjOptions`, but for names and addresses.
+    Keyword arguments are passed to `PysyncobjOptions`.
     """
 
     def __init__(self, world: Owner, tcp: Tcp, **options: Any) -> None:
@@ -100,7 +99,7 @@ class EmbeddedGroup:
         self._random = world.random("disks")
         self._tcp = tcp
         self._engines: dict[str, PysyncobjEngine] = {}
-        """Of the replicas that run."""
+        """Engines of the running replicas."""
         self._slow_ms: dict[str, float] = {}
         self._checkers = Checkers()
         self.trace: Callable[[str], TraceSink | None] = lambda _process: None
@@ -108,7 +107,7 @@ class EmbeddedGroup:
 
     @property
     def leader(self) -> str | None:
-        """The replica that was elected last, of those that run and believe that they lead."""
+        """The running replica that claims leadership in the highest term."""
         leaderships = {name: engine.leadership() for name, engine in self._engines.items()}
         leaders = [(leadership.term, name) for name, leadership in leaderships.items() if leadership.is_local]
         return max(leaders)[1] if leaders else None
@@ -153,7 +152,7 @@ class EmbeddedGroup:
             raise EngineStartError(f"the data directory {path} cannot be used: {error}") from error
 
     def _on_died(self, name: str) -> None:
-        """A replica ends in the middle of a write. Whatever supervises replicas starts them again."""
+        """Kill the replicas affected by a mid-write crash, and schedule their restart."""
         world = self._world
         world.record_goal(DiskGoal.DIED_WRITING)
         for other, disk in self.disks.items():
@@ -163,7 +162,7 @@ class EmbeddedGroup:
                 world.loop.call_later(RESTART_MS / 1000, world.start_replica, other)
 
     def _on_synced(self, name: str) -> None:
-        """Check a replica's log after each sync: a replica syncs before it tells others anything."""
+        """Check the Raft invariants. Checking at syncs suffices, because a replica syncs before it sends."""
         engine, process = self._engines.get(name), self._world.replicas[name]
         view = None if engine is None else engine.inspect()
         if view is not None:
@@ -181,25 +180,25 @@ class EmbeddedGroup:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def elect(self, name: str) -> bool:
-        """Break the leader's links, so that its followers may elect one of them. False if the replica leads itself."""
+        """Reset the leader's connections to provoke an election, unless `name` leads. Return whether any were reset."""
         leader = self.leader
         return leader is not None and leader != name and sum(self._tcp.reset(leader, each) for each in self.disks) > 0
 
     def on_crash(self, name: str) -> None:
-        """Learn that the process of a replica ended."""
+        """Handle a replica's exit."""
         self.disks[name].kill()
         self._engines.pop(name, None)
 
     def slow_down(self, name: str, more_ms: float) -> None:
-        """Let a replica stand still for so long after each sync of its disk."""
+        """Pause a replica for `more_ms` after each sync."""
         self._slow_ms[name] = more_ms
 
     def lose_disk(self, name: str) -> None:
-        """Give a replica that does not run an empty disk."""
+        """Replace a stopped replica's disk with an empty one."""
         self.disks[name] = self._new_disk(name)
 
     def operate(self, name: str, command: Callable[[Path], Result]) -> Result:
-        """Run an operator's command on the directory of a replica that does not run. Its disk works meanwhile."""
+        """Run an operator command on a stopped replica's data directory, with disk faults disabled."""
         disk = self.disks[name]
         disk.fault = no_fault
         self._revive(disk)

@@ -1,4 +1,4 @@
-"""Carries out the faults of a plan, and counts what each of them did: a fault without an effect proves nothing."""
+"""Injects a plan's faults and counts their effects, since a fault without an effect proves nothing."""
 
 from __future__ import annotations
 
@@ -41,38 +41,38 @@ Undo = Callable[[], object]
 SLOW_MS = (60.0, 150.0)
 SLOW_DISK_MS = 80
 LIE_S = 2.0
-"""So long a liar waits for an answer."""
+"""How long an impostor waits for a response."""
 STOP_S = 11.0
-"""So long a sidecar may wait for the end of its stream."""
+"""Time allowed for a sidecar to close its stream."""
 NORMAL_MS = (0.1, 1.0)
 ARGUMENTS_BYTES = 1000
-"""More than the other arguments of the largest call take."""
+"""Upper bound on the size of a large call's arguments, excluding padding."""
 
 
 @define(eq=False)
 class ActiveFault:
-    """A fault that has begun. `effects`: how often it changed something."""
+    """An injected fault. `effects` counts how often it changed something."""
 
     fault: Fault
     effects: int = 0
     no_leader: bool = False
-    """Whether this fault of the leader hit a drawn replica, since none led: it then counts as without an effect."""
+    """Whether a leader fault hit a random replica because there was no leader. It then counts as ineffective."""
     undo: Undo | None = None
 
 
 @define(eq=False)
 class Faults:
-    """Each kind of fault is a method of this class, which returns how to end the fault, if that has to be done."""
+    """Fault injector with one method per fault kind. A method returns an undo callback if it needs one."""
 
     world: World
     begun: list[ActiveFault] = field(init=False, factory=list)
     _cuts: dict[ActiveFault, frozenset[Pair]] = field(init=False, factory=dict)
     _tasks: set[asyncio.Task[None]] = field(init=False, factory=set)
     _replica_lost: bool = field(init=False, default=False)
-    """Whether a replica, or its disk, was lost already: the log bears the loss of a minority."""
+    """Whether a replica or its disk is already lost. The log only tolerates losing a minority."""
 
     def schedule(self) -> None:
-        """Let the faults of the plan happen in their time, and let cancellations begin."""
+        """Schedule the plan's faults and enable random cancellations."""
         self.world.perturbations.cancel_percent = self.world.plan.cancel_percent
         for fault in self.world.plan.faults:
             self.world.loop.call_later(fault.at_ms / 1000, self._begin, fault)
@@ -108,11 +108,11 @@ class Faults:
             await asyncio.wait(self._tasks)
 
     def counts(self) -> tuple[Counter[str], Counter[str]]:
-        """Count the faults of each kind, and those of them that had an effect."""
+        """Return the number of injected faults and of effective faults, by kind."""
         had_effect = (running.fault.kind for running in self.begun if running.effects and not running.no_leader)
         return Counter(running.fault.kind for running in self.begun), Counter(had_effect)
 
-    # -- whom a fault concerns -----------------------------------------------------------------------------------------
+    # -- target selection ----------------------------------------------------------------------------------------------
 
     def _pick_replica(self, fault: Fault) -> ReplicaProcess:
         names = self.world.replica_names
@@ -130,7 +130,7 @@ class Faults:
     # -- the network ---------------------------------------------------------------------------------------------------
 
     def _cut(self, running: ActiveFault, pairs: Iterable[Pair]) -> Undo:
-        """Hold back what the first of each pair sends to the second."""
+        """Hold back messages for each (sender, receiver) pair."""
         network = self.world.network
         cut = frozenset((sender, receiver) for sender, receiver in pairs if sender != receiver)
         before = sum(network.stopped[pair] for pair in cut)
@@ -158,24 +158,24 @@ class Faults:
         return [node for node in nodes if node in chosen], [node for node in nodes if node not in chosen]
 
     def isolate_replica(self, running: ActiveFault) -> Undo:
-        """One replica is cut off from everybody."""
+        """Partition a replica from all other nodes."""
         return self._cut(running, self._list_links(self._pick_replica(running.fault).name, self.world.nodes()))
 
     def isolate_leader(self, running: ActiveFault) -> Undo:
-        """The leader is cut off from everybody."""
+        """Partition the leader from all other nodes."""
         return self._cut(running, self._list_links(self._pick_leader(running).name, self.world.nodes()))
 
     def cut_peers(self, running: ActiveFault) -> Undo:
-        """The leader is cut off from the other replicas, but hosts reach it."""
+        """Partition the leader from the other replicas, but not from hosts."""
         return self._cut(running, self._list_links(self._pick_leader(running).name, self.world.replica_names))
 
     def halves(self, running: ActiveFault) -> Undo:
-        """Two halves of all processes do not reach each other."""
+        """Partition all nodes into two random groups."""
         one, other = self._pick_halves(running.fault)
         return self._cut(running, [pair for node in one for pair in self._list_links(node, other)])
 
     def ring(self, running: ActiveFault) -> Undo:
-        """Two replicas do not reach each other, though both reach the third."""
+        """Cut the link between two replicas, which both still reach the others."""
         names = self.world.replica_names
         first = running.fault.target % len(names)
         return self._cut(running, self._list_links(names[first], [names[(first + 1) % len(names)]]))
@@ -186,17 +186,17 @@ class Faults:
         return self._cut(running, [(sender, receiver) for sender in one for receiver in other])
 
     def deaf_leader(self, running: ActiveFault) -> Undo:
-        """The leader hears nobody, but the others hear the leader."""
+        """Block the leader's inbound traffic only."""
         leader = self._pick_leader(running).name
         return self._cut(running, [(node, leader) for node in self.world.nodes()])
 
     def cut_host(self, running: ActiveFault) -> Undo | None:
-        """A host reaches no replica, but callers reach the host."""
+        """Partition a host from the replicas, but not from callers."""
         host = self._pick_host(running.fault)
         return None if host is None else self._cut(running, self._list_links(host.node, self.world.replica_names))
 
     def one_replica(self, running: ActiveFault) -> Undo | None:
-        """A host reaches one replica only."""
+        """Partition a host from all replicas but one."""
         host, kept = self._pick_host(running.fault), running.fault.other % self.world.plan.replicas
         if host is None:
             return None
@@ -204,13 +204,13 @@ class Faults:
         return self._cut(running, self._list_links(host.node, others))
 
     def unreachable_host(self, running: ActiveFault) -> Undo | None:
-        """Nobody but the replicas reaches a host."""
+        """Partition a host from every node except the replicas."""
         host = self._pick_host(running.fault)
         others = [node for node in self.world.nodes() if node not in self.world.replicas]
         return None if host is None else self._cut(running, self._list_links(host.node, others))
 
     def slow_node(self, running: ActiveFault) -> Undo:
-        """Messages of one node take long."""
+        """Add latency to all of a node's links."""
         nodes, network = self.world.nodes(), self.world.network
         node = nodes[running.fault.target % len(nodes)]
         for other in nodes:
@@ -224,12 +224,12 @@ class Faults:
         return mend
 
     def reset_node(self, running: ActiveFault) -> None:
-        """All connections of one node break."""
+        """Reset all of a node's connections."""
         nodes = self.world.nodes()
         self._reset(running, [nodes[running.fault.target % len(nodes)]])
 
     def reset_all(self, running: ActiveFault) -> None:
-        """All connections break."""
+        """Reset every connection."""
         self._reset(running, self.world.nodes())
 
     def _reset(self, running: ActiveFault, nodes: Iterable[str]) -> None:
@@ -240,7 +240,7 @@ class Faults:
     # -- the store -----------------------------------------------------------------------------------------------------
 
     def _inject_store_fault(self, running: ActiveFault, **wrong: object) -> Undo | None:
-        """Something is wrong between the store and one host, or all hosts."""
+        """Set the given `StoreFaults` attributes for one host or all hosts."""
         host = self._pick_host(running.fault)
         nodes = list(self.world.store_faults) if running.fault.other % 2 else [host.node] if host is not None else []
         faults = [self.world.store_faults[node] for node in nodes if node in self.world.store_faults]
@@ -258,19 +258,19 @@ class Faults:
         return mend
 
     def slow_store(self, running: ActiveFault) -> Undo | None:
-        """Accesses to the store take long, often longer than a drain."""
+        """Delay store accesses, often beyond the drain timeout."""
         return self._inject_store_fault(running, slow_ms=100 + running.fault.other % 900)
 
     def store_away(self, running: ActiveFault) -> Undo | None:
-        """The store does not answer."""
+        """Make the store unreachable."""
         return self._inject_store_fault(running, away=True)
 
     def store_rejects(self, running: ActiveFault) -> Undo | None:
-        """The store answers every access with an error."""
+        """Fail every store access with an error."""
         return self._inject_store_fault(running, rejects=True)
 
     def store_loses_replies(self, running: ActiveFault) -> Undo | None:
-        """The store does what it is asked, and many answers are lost."""
+        """Apply store accesses but drop 40% of the replies."""
         return self._inject_store_fault(running, loses_replies_percent=40)
 
     # -- processes -----------------------------------------------------------------------------------------------------
@@ -288,19 +288,19 @@ class Faults:
         return thaw
 
     def freeze_host(self, running: ActiveFault) -> Undo | None:
-        """A host's process stands still, for less or more than its lease."""
+        """Pause a host, possibly for longer than its lease."""
         return self._freeze(running, self._pick_host(running.fault))
 
     def freeze_replica(self, running: ActiveFault) -> Undo | None:
-        """A replica's process stands still."""
+        """Pause a replica."""
         return self._freeze(running, self._pick_replica(running.fault))
 
     def freeze_leader(self, running: ActiveFault) -> Undo | None:
-        """The leader's process stands still."""
+        """Pause the leader."""
         return self._freeze(running, self._pick_leader(running))
 
     def kill_host(self, running: ActiveFault) -> Undo | None:
-        """A host dies; a new process takes its name and address later."""
+        """Kill a host, and later restart it with the same name and address."""
         host = self._pick_host(running.fault)
         if host is None:
             return None
@@ -314,7 +314,7 @@ class Faults:
         return restart
 
     async def reuse_address(self, running: ActiveFault) -> None:
-        """A host dies, and a host of another cluster has its address until it is restarted."""
+        """Kill a host, and give its address to another cluster's host until it restarts."""
         host = self._pick_host(running.fault)
         if host is not None:
             self.world.kill_host(host)
@@ -323,7 +323,7 @@ class Faults:
                 self.world.start_host(host.name)
 
     def twin(self, running: ActiveFault) -> None:
-        """A second process starts under the name of a host that still runs."""
+        """Start a second process with the name of a running host."""
         host = self._pick_host(running.fault)
         if host is not None:
             running.effects += 1
@@ -331,7 +331,7 @@ class Faults:
             self.world.start_host(host.name, elsewhere=True)
 
     def replace_host(self, running: ActiveFault) -> Undo | None:
-        """A host is cut off from the replicas, and another process takes its name meanwhile."""
+        """Partition a host from the replicas and start another process with its name."""
         host = self._pick_host(running.fault)
         if host is None:
             return None
@@ -346,15 +346,15 @@ class Faults:
         return lambda: self.world.start_replica(process.name)
 
     def kill_replica(self, running: ActiveFault) -> Undo | None:
-        """A replica dies and comes back."""
+        """Kill a replica and restart it later."""
         return self._kill_replica(running, self._pick_replica(running.fault))
 
     def kill_leader(self, running: ActiveFault) -> Undo | None:
-        """The leader dies and comes back."""
+        """Kill the leader and restart it later."""
         return self._kill_replica(running, self._pick_leader(running))
 
     def kill_all(self, running: ActiveFault) -> Undo | None:
-        """All replicas and all hosts die at once, and come back."""
+        """Kill all replicas and hosts simultaneously, and restart them later."""
         undone = [self._kill_replica(running, replica) for replica in self.world.replicas.values()]
         hosts = self.world.living_hosts()
         for host in hosts:
@@ -371,7 +371,7 @@ class Faults:
         return restart
 
     async def stop_replica(self, running: ActiveFault) -> None:
-        """A replica stops in good order, and is started again."""
+        """Stop a replica gracefully and restart it."""
         leader = self.world.leader() if running.fault.other % 2 else None
         await self._restart_replica(running, leader or self._pick_replica(running.fault))
 
@@ -382,7 +382,7 @@ class Faults:
             self.world.start_replica(replica.name)
 
     async def rolling_restart(self, running: ActiveFault) -> None:
-        """All replicas, or all hosts, are stopped in good order and started again, one after another."""
+        """Gracefully restart all replicas or all hosts, one at a time."""
         if running.fault.other % 2:
             for replica in list(self.world.replicas.values()):
                 await self._restart_replica(running, replica)
@@ -395,20 +395,20 @@ class Faults:
                 await asyncio.sleep(1)
 
     def slow_disk(self, running: ActiveFault) -> Undo:
-        """A replica's disk takes long to sync."""
+        """Slow down a replica's syncs."""
         name = self._pick_replica(running.fault).name
         self.world.log_of(name).slow_down(name, SLOW_DISK_MS)
         running.effects += 1
         return lambda: self.world.log_of(name).slow_down(name, 0)
 
     def elect(self, running: ActiveFault) -> None:
-        """A replica stands for election at once."""
+        """Trigger an election."""
         name = self._pick_replica(running.fault).name
         self.world.quiet.exempt(ELECTION)
         running.effects += self.world.log_of(name).elect(name)
 
     def set_clock(self, running: ActiveFault) -> Undo | None:
-        """The wall clock of a host jumps, by minutes, back or forth, and later it is right again."""
+        """Shift a host's wall clock by up to several minutes in either direction, and correct it later."""
         host = self._pick_host(running.fault)
         if host is None:
             return None
@@ -427,12 +427,12 @@ class Faults:
         return sidecars[fault.target % len(sidecars)] if sidecars else None
 
     def start_sidecar(self, running: ActiveFault) -> None:
-        """A new sidecar."""
+        """Start a new sidecar."""
         running.effects += 1
         self.world.start_sidecar(f"s{self.world.plan.sidecars + len(self.begun)}")  # no other has this name
 
     async def stop_sidecar(self, running: ActiveFault) -> None:
-        """A sidecar stops in good order."""
+        """Stop a sidecar gracefully."""
         sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None and not sidecar.frozen:
             running.effects += 1
@@ -441,7 +441,7 @@ class Faults:
             self.world.kill_sidecar(sidecar)
 
     def kill_sidecar(self, running: ActiveFault) -> Undo | None:
-        """A sidecar dies and comes back."""
+        """Kill a sidecar and restart it later."""
         sidecar = self._pick_sidecar(running.fault)
         if sidecar is None:
             return None
@@ -450,11 +450,11 @@ class Faults:
         return lambda: self.world.start_sidecar(sidecar.name)
 
     def freeze_sidecar(self, running: ActiveFault) -> Undo | None:
-        """A sidecar stands still."""
+        """Pause a sidecar."""
         return self._freeze(running, self._pick_sidecar(running.fault))
 
     def change_types(self, running: ActiveFault) -> None:
-        """The application of a sidecar hosts other actor types."""
+        """Change the actor types that a sidecar reports."""
         sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None:
             types = TYPE_SETS[running.fault.other % len(TYPE_SETS)]
@@ -462,7 +462,7 @@ class Faults:
             self.world.sidecars.change_types(sidecar, types)
 
     def reset_sidecar(self, running: ActiveFault) -> None:
-        """The streams of a sidecar break."""
+        """Reset a sidecar's connections."""
         sidecar = self._pick_sidecar(running.fault)
         if sidecar is not None:
             self._reset(running, [sidecar.name])
@@ -470,20 +470,20 @@ class Faults:
     # -- members -------------------------------------------------------------------------------------------------------
 
     def join(self, running: ActiveFault) -> None:
-        """A new host joins."""
+        """Start a new host."""
         if len(self.world.hosts) < self.world.plan.hosts + 3:
             running.effects += 1
             self.world.start_host(f"n{len(self.world.lives)}")
 
     def leave(self, running: ActiveFault) -> None:
-        """A host leaves in good order."""
+        """Stop a host gracefully."""
         host = self._pick_host(running.fault)
         if host is not None and host.waits_for_signals and not host.frozen and len(self.world.hosts) > 2:
             running.effects += 1
             self.world.stop_host(host)
 
     def storm(self, running: ActiveFault) -> None:
-        """Hosts come and die at once."""
+        """Kill and start several hosts simultaneously."""
         random = Random(running.fault.other)
         for host in list(self.world.hosts.values()):
             if random.random() < 0.4 and host.alive and len(self.world.hosts) > 2:
@@ -494,7 +494,7 @@ class Faults:
             self.join(running)
 
     async def mark(self, running: ActiveFault) -> None:
-        """An operator cordons, drains or weighs a host, and takes that back later."""
+        """Cordon, drain or reweight a host, and revert that later."""
         host, other = self._pick_host(running.fault), running.fault.other
         if host is None:
             return
@@ -505,7 +505,7 @@ class Faults:
         await operator.mark(host.name, what, 0)
 
     async def lie(self, running: ActiveFault) -> None:
-        """A process that is no member keeps saying that a host which serves has left."""
+        """Send forged deregistrations for a serving host from a non-member."""
         host, world, random = self._pick_host(running.fault), self.world, Random(running.fault.other)
         until_s = world.loop.time() + running.fault.for_ms / 1000
         while host is not None and host.incarnation and world.loop.time() < until_s:
@@ -522,13 +522,13 @@ class Faults:
             await asyncio.sleep(0.2)
 
     async def remove(self, running: ActiveFault) -> None:
-        """An operator removes a host that lives, which joins again."""
+        """Remove a running host, which then rejoins."""
         host = self._pick_host(running.fault)
         if host is not None and await change(self.world, "RemoveHost", host=host.name):
             running.effects += 1
 
     async def restore_backup(self, running: ActiveFault) -> None:
-        """All replicas lose their disks. Operators restore a backup into new ones, while the hosts keep dialling."""
+        """Destroy all replica disks and restore a backup while the hosts keep dialing."""
         world = self.world
         content = None if world.store_taken or self._replica_lost else await back_up(world)
         if content is None or world.store_taken or self._replica_lost or not isinstance(world.log, SharedLog):
@@ -539,7 +539,7 @@ class Faults:
         running.effects += await restore(world, content)
 
     async def large_call(self, running: ActiveFault) -> None:
-        """A router sends a call of the largest size, or of a larger one, which its client has to refuse."""
+        """Send a call near the size limit, or an oversized one that the client must reject."""
         world, fault = self.world, running.fault
         router = world.routers[fault.target % len(world.routers)]
         caller = Caller(world, router.router.client, world.random(f"large call {world.now_ns()}"))
@@ -555,7 +555,7 @@ class Faults:
             world.report_violation("DefiniteOrUnknown", f"a call that is too large has the outcome {called.result()}")
 
     async def other_namespace(self, running: ActiveFault) -> None:
-        """A host of another namespace joins for a while: the leader renews its lease with those of the others."""
+        """Run a host in another namespace for a while, so that the leader renews leases for both."""
         world = self.world
         process = Process(f"other{len(world.others)}")
         world.others.append(process)
@@ -563,7 +563,7 @@ class Faults:
         running.effects += visit is not None and visit.result()
 
     async def _visit(self, process: Process, for_ms: int) -> bool:
-        """The program of a host of another namespace. Returns whether it has joined."""
+        """Run a host in another namespace. Return whether it joined."""
         world, node = self.world, process.name
         system = System(world.network.transport(node), world.loop, world.random(node), process_id=int)
         host = Host(
@@ -575,34 +575,34 @@ class Faults:
             system=system,
         )
         try:
-            async with asyncio.timeout(120), host:  # a refused host goes on trying while a replica is lost
+            async with asyncio.timeout(120), host:  # a rejected host keeps retrying while a replica is lost
                 await asyncio.sleep(for_ms / 1000)
         except (HostRefusedError, TimeoutError):
             return False
         return True
 
     async def move_cluster(self, running: ActiveFault) -> None:
-        """An operator moves the cluster into another group of replicas. The former ones run until the end."""
+        """Move the cluster to a new replica group, leaving the old replicas running."""
         world = self.world
         if self._replica_lost or world.store_taken or world.plan.sidecars or not isinstance(world.log, SharedLog):
-            return  # Dapr's sidecars do not follow by themselves
+            return  # Dapr sidecars do not follow a move automatically
         self._replica_lost = True
         former = world.cluster
         await move(world, former, world.start_new_group())
         running.effects += 1
 
     async def lose_store(self, running: ActiveFault) -> None:
-        """Another placement cluster takes the state store for a while. Then an operator gives the store back."""
+        """Let another cluster take over the state store for a while, then take it back."""
         world = self.world
         if world.plan.policy is Policy.EXCLUSIVE and not world.store_taken and not self._replica_lost:
             world.store_taken = True
             await take_store(world, running.fault.for_ms)
             running.effects += await change(world, "TakeStore") is not None
 
-    # -- what never comes right ----------------------------------------------------------------------------------------
+    # -- permanent faults ----------------------------------------------------------------------------------------------
 
     def lose_replica(self, running: ActiveFault) -> None:
-        """A replica dies or is cut off, and never comes back. The others are a majority."""
+        """Permanently kill or partition one replica."""
         replica, world = self._pick_replica(running.fault), self.world
         if self._replica_lost:
             return
@@ -615,7 +615,7 @@ class Faults:
             self._cut(running, self._list_links(replica.name, world.nodes()))
 
     def lose_host(self, running: ActiveFault) -> None:
-        """A host hangs, or is cut off from all replicas, and never comes back."""
+        """Permanently pause a host, or partition it from the replicas."""
         host, world = self._pick_host(running.fault), self.world
         if host is None or len(world.living_hosts()) < 3 or world.hosts.keys() <= {host.name}:  # the others leave
             return
@@ -629,7 +629,7 @@ class Faults:
             self._cut(running, self._list_links(host.node, world.replica_names))
 
     def lose_link(self, running: ActiveFault) -> None:
-        """One replica never hears a host again, or is never heard by the host."""
+        """Permanently cut one direction of a link between a host and a replica."""
         host, replica = self._pick_host(running.fault), self._pick_replica(running.fault).name
         # To follow a restore, a host has to reach a majority of its replicas.
         restores = any(fault.kind == "restore_backup" for fault in self.world.plan.faults)

@@ -1,4 +1,4 @@
-"""A host of the product as a simulated process, which records what the host is granted and checks how it is used."""
+"""Runs a real host as a simulated process, recording its grants and checking their use."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 
 
 class SimulatedHost(Host):
-    """Checks each answer that the host's state machine gives to the runtime of actors: `TurnsInsideGrants`,
-    `DrainIsGiven`, and `DuplicateWindow` for hosts that are cut off."""
+    """A host that checks admission decisions against `TurnsInsideGrants`, `DrainIsGiven` and `DuplicateWindow`."""
 
     process: HostProcess
 
@@ -37,10 +36,10 @@ class SimulatedHost(Host):
         self._installed = (0, 0)
         """Incarnation and version of the newest table."""
 
-    # -- what the cluster tells the host -------------------------------------------------------------------------------
+    # -- protocol effects --
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
-        """Record what the host's protocol decides about tables and slots, and carry it out."""
+        """Record and apply a protocol effect."""
         if isinstance(effect, Granted):
             self._on_granted(effect)
         super().apply_effect(effect)
@@ -76,11 +75,11 @@ class SimulatedHost(Host):
             slots = {"actor_type": span.actor_type, "first": span.first, "count": span.count}
             self.process.note("ended", **slots, reason=effect.reason.value)
 
-    # -- what the runner and its state machine are to the runtime ------------------------------------------------------
+    # -- the runtime's view of the protocol --
 
     @property
     def protocol(self) -> SimulatedHost:
-        """Checks what the state machine answers."""
+        """This object, which stands in for the protocol to check its decisions."""
         return self
 
     def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str | None = None) -> HeldGrant | NotAdmitted:
@@ -110,7 +109,7 @@ class SimulatedHost(Host):
             self.process.world.record_goal(Goal.LEASE_CHECK_FAILED)
             return False
         if self._held.get((grant.actor_type, grant.slot)) != grant.fence and not protocol.retains(grant):
-            self._report_violation("TurnsInsideGrants", f"lets an effect pass under a right that has ended: {grant}")
+            self._report_violation("TurnsInsideGrants", f"lets an effect pass under a grant that has ended: {grant}")
         self._check_lease(protocol, now_ms, "TurnsInsideGrants")
         return True
 
@@ -127,8 +126,8 @@ class SimulatedHost(Host):
         return self.runner.protocol.lease_remaining_ms(now_ms)
 
     def _check_lease(self, protocol: HostProtocol, until_ms: int, name: str) -> None:
-        """The host may act up to this time of its clock, because a replica answered a renewal that is new enough."""
-        times, base_ms = protocol.settings, protocol._base_ms  # noqa: SLF001 - what no application needs to know
+        """Check that an acknowledged renewal covers the host until `until_ms` on its own clock."""
+        times, base_ms = protocol.settings, protocol._base_ms  # noqa: SLF001 - not public
         limit_ms = times.lease_ms if self.policy is Policy.EXCLUSIVE else times.max_isolation_ms
         if limit_ms and (base_ms is None or until_ms >= base_ms + limit_ms):
             text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last renewal that was answered"
@@ -145,7 +144,7 @@ def _list_slots(span: HeldSpan | SlotRun) -> list[tuple[str, int]]:
 
 
 class HostProcess(Process):
-    """One life of a host."""
+    """A host process, from start to exit."""
 
     node: str
     """Where the process runs."""
@@ -158,9 +157,9 @@ class HostProcess(Process):
     running_keys: dict[str, int]
     """For each owned key whose function runs, the incarnation that started it."""
     waits_for_signals = False
-    """Whether the host has joined, so that SIGTERM makes it leave. Before, the signal kills its process."""
+    """Whether the host has joined and handles SIGTERM. Until then, the signal kills it."""
     leaving = False
-    """Whether the host leaves in good order."""
+    """Whether a graceful shutdown has started."""
 
     @property
     def recorder(self) -> Recorder:
@@ -175,40 +174,40 @@ class HostProcess(Process):
 
     @property
     def incarnation(self) -> int:
-        """The present incarnation; 0 if the host is no member."""
+        """The current incarnation, or 0 if the host is not a member."""
         return 0 if self.protocol is None else self.protocol.incarnation
 
     @property
     def token(self) -> str:
-        """The token of the present incarnation; empty before the host begins to join."""
+        """The current incarnation's process token; empty until the host starts joining."""
         return "" if self.protocol is None else self.protocol.record.process
 
     def now_ms(self) -> int:
-        """The clock of this process, whoever asks."""
+        """Read this process's clock, from any process."""
         return self.call(self._loop.now_ms)
 
     def note(self, kind: str, **fields: Any) -> None:
-        """Record something of this host."""
+        """Record a note tagged with this host's identity."""
         self.recorder.note(
             kind, namespace=self.host.namespace, host=self.host.name, incarnation=self.incarnation, **fields
         )
 
     def grant_holds(self, grant: HeldGrant) -> bool:
-        """Return whether effects of a turn under this right may leave the host now."""
+        """Return whether the grant currently passes the lease check."""
         return self.protocol is not None and self.protocol.passes_lease_check(grant, self.now_ms())
 
     def holds(self, actor_type: str, slot: int) -> bool:
         """Return whether turns of this slot may have effects now."""
         if self.protocol is None:
             return False
-        grant = self.protocol._held_grants.live.get(actor_type, {}).get(slot)  # noqa: SLF001 - what no application needs to know
+        grant = self.protocol._held_grants.live.get(actor_type, {}).get(slot)  # noqa: SLF001 - not public
         return grant is not None and self.grant_holds(grant)
 
     def retained(self, actor_type: str, slot: int) -> frozenset[str]:
-        """Actors of a slot that this host has let go of, whose turns may still have effects."""
+        """Return the actors in a released slot whose turns may still have effects on this host."""
         if self.protocol is None or self.lease_is_over():
             return frozenset()
-        found = self.protocol._held_grants.retained.items()  # noqa: SLF001 - what no application needs to know
+        found = self.protocol._held_grants.retained.items()  # noqa: SLF001 - not public
         ids = (ids for grant, ids in found if (grant.actor_type, grant.slot) == (actor_type, slot))
         return frozenset().union(*ids)
 
@@ -221,5 +220,5 @@ class HostProcess(Process):
         return self.lease_remaining_ms() == 0
 
     def lease_remaining_ms(self) -> int | None:
-        """How long the lease lasts by the host's clock; None if the host is no member."""
+        """Return the remaining lease on the host's clock, or None if it is not a member."""
         return None if self.protocol is None else self.protocol.lease_remaining_ms(self.now_ms())

@@ -1,5 +1,7 @@
-"""A process that is no member speaks for one: it sends a hello, a renewal, a table request and a farewell that name the
-incarnation of a host that serves. Every table has these numbers, so any process can know them."""
+"""Impersonates a serving host with a forged hello, renewal, table request and deregistration.
+
+The messages use the victim's incarnation number, which any process can read from the table.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,12 @@ from callboard.transport import OK, Channel, StatusError
 
 HOST_STREAM = "/callboard.host.v1.Placement/Session"
 HIGH = 1_000_000
-"""Number of the liar's connection and renewal: above all that the victim itself has used."""
+"""Forged connection and renewal number, higher than any that the victim has used."""
 
 
 @frozen
 class Victim:
-    """A member as any table names it, and the newest version of the tables."""
+    """A member's public identity and the newest table version."""
 
     namespace: str
     policy: str
@@ -26,11 +28,13 @@ class Victim:
 
 
 async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
-    """Speak for the victim on a stream of a host `name`, which may be the victim's. Returns the status and text with
-    which the leader ends the stream; a leader that believes the farewell does not end it.
+    """Send the forged messages on a stream opened as host `name`, which may be the victim's name.
+
+    Returns:
+        The status with which the leader closes the stream. A leader that accepts the forgery leaves it open.
 
     Raises:
-        StatusError: the stream ended before the leader answered the hello.
+        StatusError: The stream ended before the leader responded to the hello.
     """
     hello = host_pb2.Hello(
         protocol_version=convert.PROTOCOL_VERSION,

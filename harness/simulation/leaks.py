@@ -1,7 +1,7 @@
-"""Checks that processes have given back all that they took for calls, once no call is open any more: `NothingLeft`.
+"""Checks `NothingLeft`: processes release all per-call resources once no call is in flight.
 
-The check follows the references from each host, router and replica, so that it finds a turn, a lock or room for bytes
-in whichever attribute keeps it.
+The check walks the object graph of each host, router and replica, so it finds a leaked turn, lock or permit in any
+attribute.
 """
 # ruff: noqa: SLF001 - no application needs to know what is taken
 
@@ -32,24 +32,24 @@ if TYPE_CHECKING:
     from harness.simulation.world import World
 
 LOOKS, PAUSE_S = 100, 0.037
-"""Timers, reminders and renewals go on without calls. What one of them has taken is given back at some later look."""
+"""Timers, reminders and renewals hold resources briefly, so only what is held in every sample is a leak."""
 IDLE_CHECK_MS = 1000
-"""Of simulated hosts: see `RuntimeLimits`."""
+"""`RuntimeLimits.idle_check_ms` for simulated hosts."""
 FOLLOWED = ("callboard.host.", "callboard.server.")
-"""The modules whose objects' references the check follows."""
+"""Module prefixes that the object graph walk descends into."""
 HELD_WHILE_CONNECTED = ("watches", "unsent relay bytes")
 """Permits that an idle cluster uses. The check compares their number with their users."""
 
 
 async def check_nothing_left(world: World) -> None:
-    """Raise PropertyViolation if a process keeps something taken, or two connections to another one, at each look."""
+    """Raise `PropertyViolation` if a held resource or duplicate connection persists across all samples."""
     roots: dict[Process, object] = {
         **{each: each.host for each in world.living_hosts()},
         **{each: each.router for each in world.routers},
         **{each: each.replica for each in world.replicas.values() if each.alive and each.name not in world.lost},
     }
     left = {process: process.call(_find_leaks, world, root) for process, root in roots.items()}
-    out = {each.node for each in world.living_hosts() if not each.may_serve()}  # these watch the tables besides
+    out = {each.node for each in world.living_hosts() if not each.may_serve()}  # these also watch the tables
     out |= {each.node for each in world.lives if each.frozen}  # a process that hangs for good closes nothing
     twice = [nodes for nodes in world.network.find_duplicate_connections() if nodes[0] not in out]
     for _ in range(LOOKS):
@@ -69,7 +69,7 @@ async def check_nothing_left(world: World) -> None:
 
 
 def _find_leaks(world: World, root: object) -> dict[int, tuple[object, str]]:
-    """Return, by their ids, the objects of a process that keep something taken now, each with a text that says what."""
+    """Return (object, description) for each resource that a process currently holds, by object id."""
     now_ms = world.loop.now_ms()
     return {id(each): (each, what) for each in _iter_reachable(root) if (what := _describe_leak(each, now_ms))}
 

@@ -1,5 +1,7 @@
-"""Checks the entries of the replicated log when replicas apply them: ReplicaAgreement, DurableMembership,
-LinearizableMembership, ApplyOnce, GenerationExact, FenceMonotonic, MinimalMovement and Balance.
+"""Checks log entries as replicas apply them.
+
+Covers `ReplicaAgreement`, `DurableMembership`, `LinearizableMembership`, `ApplyOnce`, `GenerationExact`,
+`FenceMonotonic`, `MinimalMovement` and `Balance`.
 """
 
 from __future__ import annotations
@@ -34,14 +36,14 @@ from harness.simulation.goals import Goal
 from spec.model.drains import DrainsWithinLimits
 
 COMPARED_EVERY = 8
-"""Entries of which replicas' whole states are compared; answers, versions and namespaces always are."""
+"""Full states are compared at every nth entry; commands and replies at every entry."""
 REPEATABLE = OpenSession, StartEpoch, ConfirmEpoch, CreateNamespace, RaiseGeneration
 """Commands that may be applied twice without harm."""
 
 
 @frozen
 class AppliedEntry:
-    """One position of the log, as it was applied first."""
+    """A log entry and its result on the first replica that applied it."""
 
     command: bytes
     reply: object
@@ -50,13 +52,13 @@ class AppliedEntry:
 
 @define(eq=False)
 class LogChecker:
-    """The entries of the log in their order, whichever replica applied them first."""
+    """Checks each entry when it is first applied, and compares the other replicas with that result."""
 
     saw: Callable[[Goal], None]
     entries: dict[int, AppliedEntry] = field(init=False, factory=dict)
     last: int = field(init=False, default=0)
     views: dict[tuple[str, int], TableView] = field(init=False, factory=dict)
-    """Tables of native namespaces by version."""
+    """Tables of Python host namespaces, by name and version."""
     members: dict[tuple[str, int], dict[str, SidecarRecord]] = field(init=False, factory=dict)
     """Members of barrier namespaces by version."""
     owner_changes: int = field(init=False, default=0)
@@ -64,16 +66,16 @@ class LogChecker:
     succeeded: set[str] = field(init=False, factory=set)
     """The ids of the operators' requests that have succeeded."""
     former: LogChecker | None = None
-    """Of the group of replicas from which the cluster moves here."""
+    """The previous replica group's checker, if the cluster is moving."""
     _issued: set[int] = field(init=False, factory=set)
     _done: dict[tuple[int, int], object] = field(init=False, factory=dict)
 
     def reset(self) -> None:
-        """Another log takes the place of this one. No version may be used again."""
+        """Start over with a new log. Table versions are remembered, since none may be reused."""
         self.entries, self.last, self._issued, self._done = {}, 0, set(), {}
 
     def for_successor(self) -> LogChecker:
-        """The book of another log, which goes on with the state of this one: with its versions and incarnations."""
+        """Return a checker for a successor log that inherits this one's versions and incarnations."""
         checker = LogChecker(self.saw, former=self)
         checker.views, checker.members, checker._issued, checker.succeeded = (
             self.views,
@@ -85,13 +87,13 @@ class LogChecker:
 
     @property
     def state(self) -> ReplicatedState:
-        """The newest that any replica applied."""
+        """The newest state that any replica has reached."""
         return self.entries[self.last].state if self.last else ReplicatedState()
 
     def on_applied(
         self, replica: str, command: bytes, before: ReplicatedState, after: ReplicatedState, reply: object
     ) -> None:
-        """A replica applied an entry."""
+        """Check an entry that a replica has applied."""
         index = after.applied_index
         known = self.entries.get(index)
         if known is None:
@@ -101,7 +103,7 @@ class LogChecker:
             return
         if known.command != command:
             raise PropertyViolation(
-                "DurableMembership", f"position {index} of {replica} has another command than before"
+                "DurableMembership", f"position {index} of {replica} has a different command than before"
             )
         if known.reply != reply:
             text = f"{replica} answers {reply} to position {index}, where another replica answered {known.reply}"
@@ -110,24 +112,26 @@ class LogChecker:
             self._compare(replica, index, after)
 
     def on_restored(self, replica: str, state: ReplicatedState) -> None:
-        """A replica installed a snapshot."""
+        """Check a snapshot that a replica has installed."""
         if state.applied_index:
             self._compare(replica, state.applied_index, state)
 
     def _compare(self, replica: str, index: int, state: ReplicatedState) -> None:
         if state != self.entries[index].state:
-            raise PropertyViolation("ReplicaAgreement", f"{replica} has another state at position {index} than others")
+            raise PropertyViolation(
+                "ReplicaAgreement", f"{replica} has a different state at position {index} than others"
+            )
 
     def compare_all(self, states: dict[str, ReplicatedState]) -> None:
-        """Whole states and their digests, at the end of a run."""
+        """Compare all replicas' full states and digests at the end of a run."""
         for replica, state in states.items():
             if state.applied_index:
                 self._compare(replica, state.applied_index, state)
         newest = [state for state in states.values() if state.applied_index == self.last]
         if len({digest(state) for state in newest}) > 1:
-            raise PropertyViolation("ReplicaAgreement", f"equal states at position {self.last} have other digests")
+            raise PropertyViolation("ReplicaAgreement", f"equal states at position {self.last} have different digests")
 
-    # ---- the first time
+    # ---- checks on first application
 
     def _check_first(self, command: bytes, before: ReplicatedState, after: ReplicatedState, reply: object) -> None:
         request = decode_request(command)
@@ -141,7 +145,7 @@ class LogChecker:
         if self.former is not None and isinstance(request.command, TakeState) and not before.restored_from:
             last = self.former.state
             if after.restored_from and (after.native, after.namespaces) != (last.native, last.namespaces):
-                raise PropertyViolation("DurableMembership", "the state is another one after the move than before")
+                raise PropertyViolation("DurableMembership", "the state changed during the move")
             return
         for name, namespace in after.native.items():
             earlier = before.native.get(name)
@@ -168,7 +172,7 @@ class LogChecker:
             raise PropertyViolation("ApplyOnce", f"request {key} has a second effect: {request.command}")
 
     def _check_epoch_fencing(self, command: Command, before: ReplicatedState, after: ReplicatedState) -> None:
-        """Check that deposed leaders change nothing, removals mean one incarnation, and none is issued twice."""
+        """Check that deposed leaders change nothing, removals match the incarnation, and incarnations are unique."""
         if not isinstance(command, (CommitHostBatch, CommitBatch)):
             return
         same = before.native.get(command.namespace) is after.native.get(command.namespace)
@@ -214,10 +218,7 @@ class LogChecker:
             raise PropertyViolation("DrainsWithinLimits", f"{name}: {drained} of {list(members)} are drained")
 
     def _check_fences(self, name: str, before: HostNamespace, after: HostNamespace) -> None:
-        """Each new right to a slot has a fence above all that the namespace gave before.
-
-        A slot that nobody owns has no right: its fence is 0 if the namespace began anew since it had an owner.
-        """
+        """Check that each new grant's fencing token exceeds all earlier ones. Unowned slots are exempt."""
         for kind, grants in after.grants.items():
             if grants is before.grants.get(kind):
                 continue
@@ -278,8 +279,7 @@ class LogChecker:
                     raise PropertyViolation("MinimalMovement", text)
 
     def _check_restarts(self, name: str, kind: str, before: HostNamespace, after: HostNamespace) -> None:
-        """Processes took the place of others of their names, and nobody else came or left: each has the slots that its
-        predecessor had."""
+        """Check that restarted hosts inherit their predecessors' slots when membership is otherwise unchanged."""
         was = {member.name: member for member in _list_staying(before) if kind in member.host.actor_types}
         now = {member.name: member for member in _list_staying(after) if kind in member.host.actor_types}
         if was.keys() != now.keys() or kind not in before.tables:
@@ -291,7 +291,7 @@ class LogChecker:
                 raise PropertyViolation("MinimalMovement", text)
 
     def _check_high_water_marks(self, name: str, kind: str, namespace: HostNamespace, came: set[int]) -> None:
-        """Without marks: who came has at least its share rounded down."""
+        """Check that each new host gets at least its share, rounded down. Assumes that no host is marked."""
         owners = namespace.tables[kind].owners
         weights = {
             member.incarnation: member.host.weight
@@ -301,7 +301,7 @@ class LogChecker:
         for incarnation in came:
             share = len(owners) * weights[incarnation] // sum(weights.values())
             if owners.count(incarnation) < share:
-                text = f"{incarnation} came and owns {owners.count(incarnation)} slots of {name}/{kind}, not {share}"
+                text = f"{incarnation} joined and owns {owners.count(incarnation)} slots of {name}/{kind}, not {share}"
                 raise PropertyViolation("Balance", text)
 
     def _check_balance(self, name: str, kind: str, namespace: HostNamespace) -> None:
@@ -328,13 +328,13 @@ class LogChecker:
 
 
 def _has_weight_changed(before: HostNamespace, after: HostNamespace) -> bool:
-    """Return whether a host that stays has another weight."""
+    """Return whether any remaining host's weight changed."""
     was, now = _map_weights(before), _map_weights(after)
     return any(now.get(name, weight) != weight for name, weight in was.items())
 
 
 def _list_staying(namespace: HostNamespace) -> list[HostMember]:
-    """The members that get slots: a host that leaves gives its slots away while it is a member."""
+    """Return the members that are not leaving."""
     return [member for member in namespace.members.values() if not member.host.leaving]
 
 
@@ -344,7 +344,7 @@ def _map_incarnations(state: ReplicatedState, namespace: str) -> dict[str, int]:
 
 
 def _strip_counters(state: ReplicatedState) -> ReplicatedState:
-    """Without what every entry changes."""
+    """Return the state without the bookkeeping that every entry changes."""
     return evolve(state, applied_index=0, entries_applied=0, sessions={})
 
 

@@ -1,4 +1,4 @@
-"""Takes everything that simulated processes log, and says which lines are no part of any plan."""
+"""Captures the logs of simulated processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import structlog
 from callboard.testing.virtual_time import current_process
 
 Listener = Callable[[str, str, str], None]
-"""Gets the name of the process, the level and the line."""
+"""Called with the process name, level and log line."""
 LIBRARIES = ("callboard", "asyncio")
 
 
@@ -33,7 +33,7 @@ def _get_process_name() -> str:
 
 @contextmanager
 def capture_logs(listener: Listener, *, everything: bool) -> Iterator[None]:
-    """Send the logs of all processes to the listener meanwhile. `everything`: also lines below WARNING."""
+    """Send all processes' warnings and errors to `listener`, and also INFO lines if `everything` is set."""
 
     def take(_logger: Any, level: str, entry: structlog.typing.EventDict) -> structlog.typing.EventDict:
         event, traceback = entry.pop("event"), entry.pop("exception", "")

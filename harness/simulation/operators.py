@@ -1,4 +1,4 @@
-"""Operators, who call the admin service of the replicas."""
+"""Simulated operators that call the admin service."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ OPERATOR = "operator"
 """The node of all operators. No fault cuts it off."""
 ATTEMPTS = 40
 STREAM_S = 10.0
-"""So long a backup or a restore may take."""
+"""Timeout for a backup or restore."""
 WEIGHED = ("ghost-1", "ghost-2")
-"""Host names that operators weigh, and that no host has."""
+"""Unused host names whose weights serve as registers."""
 
 
 async def ask(world: World, replica: str, method: str, request: Any, *, timeout_ms: int = 3000) -> bytes:
@@ -42,8 +42,11 @@ async def ask(world: World, replica: str, method: str, request: Any, *, timeout_
 
 
 async def change(world: World, method: str, **fields: Any) -> bool | None:
-    """Make a change at whichever replica leads, repeating one request until it is answered. Returns whether it changed
-    something; None if nobody answered, so that the request may have an effect or not."""
+    """Send an admin change to the replicas in rotation until one acknowledges it.
+
+    Returns:
+        Whether it changed anything, or None if no attempt was acknowledged and the outcome is unknown.
+    """
     addresses, may_be_done, request_id = itertools.cycle(world.cluster.split(",")), False, ""
     for _ in range(ATTEMPTS):
         if not may_be_done:  # a new id, so that the log shows if a replica was wrong when it said "nothing was changed"
@@ -84,8 +87,7 @@ async def restore(world: World, content: bytes, successor: str = "", cluster: st
 
 
 async def move(world: World, former: str, new: str) -> None:
-    """Move the cluster to the replicas at other addresses, as `callboard resize` does. Each step is repeated until an
-    answer comes."""
+    """Move the cluster to new replicas like `callboard resize`, retrying each step until it succeeds."""
     group, content = "", b""
     while not group:
         for replica in new.split(","):
@@ -119,8 +121,10 @@ async def _stream(world: World, replica: str, method: str, request: Any) -> list
 
 @define(eq=False)
 class Operator:
-    """Marks host names and reads the marks, and records that: `LinearizableMembership`, and `DurableMembership` as
-    operators see it. Looks owners of actors up: `OwnerAgreement`."""
+    """Admin workload that writes and reads host marks and looks up actor owners.
+
+    Exercises `LinearizableMembership`, `DurableMembership` and `OwnerAgreement`.
+    """
 
     world: World
     random: Random
@@ -130,7 +134,7 @@ class Operator:
         self._process = self.world.recorder.new_process()
 
     async def work(self) -> None:
-        """Write and read until no more calls are wanted."""
+        """Run random operations until the workload stops."""
         while self.world.calls_wanted:
             await asyncio.sleep(self.random.uniform(0.05, 1.0))
             name = f"{self.random.choice(WEIGHED)}{self.world.restores or ''}"
@@ -145,7 +149,7 @@ class Operator:
                     )
 
     async def mark(self, host: str, what: str, value: int) -> bool:
-        """Mark a host, or take the mark back by the value 0. Returns whether a leader has answered."""
+        """Set a host mark, or clear it with 0. Return whether the write was acknowledged."""
         recorder = self.world.recorder
         number = recorder.invoke(self._process, "write", self.world.mark_key(host, what), value or None)
         if await change(self.world, "MarkHost", host=host, **{what: value}) is None:
@@ -156,7 +160,7 @@ class Operator:
         return True
 
     async def read(self, key: str) -> bool:
-        """Read a mark from any replica, linearizably. Returns whether the replica has answered."""
+        """Do a linearizable read of a mark on a random replica. Return whether it succeeded."""
         world, recorder = self.world, self.world.recorder
         _, _, host, what = key.split("/")
         request = admin_pb2.ListMembersRequest(namespace=world.plan.namespace, linearizable=True)

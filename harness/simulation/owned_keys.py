@@ -59,9 +59,12 @@ def _check_start(process: HostProcess, key: OwnedKey) -> None:
 
 
 async def check_keys_run(world: World) -> None:
-    """Raise PropertyViolation unless every key runs within `RESTART_S`.
+    """Wait up to `RESTART_S` for every key to run.
 
     Repeated crashes delay a key for minutes by design, so after unplanned faults a reported backoff is accepted.
+
+    Raises:
+        PropertyViolation: A key is not running.
     """
     until_s = world.loop.time() + RESTART_S
     while idle := {name for name in KEYS if not _list_holders(world, name)}:

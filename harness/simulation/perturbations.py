@@ -1,7 +1,7 @@
-"""Perturbations: the simulator lets seams take their time, wakes the event loop late, and cancels at the worst moment.
+"""Scheduling perturbations: delayed I/O, late event loop wake-ups and badly timed cancellations.
 
-None of these is a fault: each can happen to any program on asyncio. The loop keeps what asyncio promises: callbacks run
-in the order of their registration, and timers in the order of their times, never early.
+These are not faults; any asyncio program can encounter them. The loop preserves asyncio's guarantees: callbacks run in
+registration order, and timers in deadline order and never early.
 """
 
 from __future__ import annotations
@@ -25,30 +25,30 @@ from callboard.testing.virtual_time import Process, VirtualLoop, current_process
 Result = TypeVar("Result")
 
 PAUSED_PERCENT = 20
-"""Of the accesses to a seam."""
+"""Percentage of transport, store and log accesses that return late."""
 ITERATIONS_MAX = 4
 DELAYED_PERCENT = 40
-"""Of the pauses: these take virtual time too."""
+"""Percentage of those pauses that also take virtual time."""
 LATE_WAKE_UP_PERCENT = 20
 TIMEOUTS = frozenset({"_on_timeout", "_release_waiter"})
 """The names of the callbacks by which `asyncio.timeout` and `asyncio.wait` end a wait."""
 
 
 class Perturbation(StrEnum):
-    """What the simulator does beside faults. The docstring of each says when it counts as having had an effect."""
+    """Kinds of perturbation. The notes below say when each counts as effective."""
 
-    TRANSPORT = "a read or write on the wire returns late"
-    STORE = "an access to the store returns late"
-    LOG = "a proposal or confirmed read returns late"
-    """These three: an access of the same process to any seam ended meanwhile."""
+    TRANSPORT = "a transport read or write returns late"
+    STORE = "a store access returns late"
+    LOG = "a proposal or linearizable read returns late"
+    """The three above: another I/O operation in the same process completed during the delay."""
     WAKE_UP = "the event loop wakes up late"
     """Timers of one process that were due at different times ran in one iteration."""
-    LATE_ACCESS = "an access to the store, or its answer, is long on its way"
-    """The host had stopped waiting for the answer."""
+    LATE_ACCESS = "a store access or its response is delayed"
+    """The host had already timed out."""
     CALLER = "a caller is cancelled at the worst moment"
     READER = "a reader is cancelled at the worst moment"
     TURN = "a turn is cancelled at the worst moment"
-    """These three: the call or turn had not ended yet."""
+    """The three above: the call or turn was still running."""
     STREAM = "a stream breaks just after a message has arrived"
     """The stream had not ended yet."""
 
@@ -68,11 +68,12 @@ _call: ContextVar[_Call | None] = ContextVar("cancellable_call", default=None)
 
 @define(eq=False)
 class Perturbations:
-    """Draws and counts the perturbations of one run.
+    """Generates and counts a run's perturbations.
 
-    `delay_ms`: the longest delay at a seam, and twice the longest delay of a wake-up; 0 for no pauses and delays.
-    `cancel_percent`: of the waits of callers, readers and turns, and of the tasks that they start.
-    May be changed at any time.
+    Attributes:
+        delay_ms: Maximum I/O delay, and twice the maximum wake-up delay. 0 disables both.
+        cancel_percent: Chance of cancelling a caller, reader or turn at each wait or task start. May be changed at any
+            time.
     """
 
     random: Random
@@ -81,10 +82,10 @@ class Perturbations:
     made: Counter[Perturbation] = field(init=False, factory=Counter)
     effective: Counter[Perturbation] = field(init=False, factory=Counter)
     _accesses: Counter[Process | None] = field(init=False, factory=Counter)
-    """How many accesses to seams have ended in each process."""
+    """Completed I/O operations per process."""
 
     def roll(self, percent: float) -> bool:
-        """Draw whether something happens."""
+        """Return True with the given probability in percent."""
         return percent > 0 and 100 * self.random.random() < percent
 
     def count(self, perturbation: Perturbation, *, had_effect: bool) -> None:
@@ -93,7 +94,7 @@ class Perturbations:
         self.effective[perturbation] += had_effect
 
     async def maybe_delay(self, seam: Perturbation, access: Awaitable[Result]) -> Result:
-        """Await an access to a seam. Now and then its result or error comes some iterations of the loop later."""
+        """Await an I/O operation, sometimes delaying its result or error."""
         try:
             result = await access
         except Exception:
@@ -115,8 +116,12 @@ class Perturbations:
 
     @contextmanager
     def cancellable(self, kind: Perturbation) -> Iterator[None]:
-        """Let the present task be cancelled just after one of its waits in this block has ended, or a wait of a task
-        that it starts there. The block then raises TimeoutError, as `asyncio.timeout` does."""
+        """Allow the current task to be cancelled just after a wait completes in this block or in its child tasks.
+
+        Raises:
+            TimeoutError: A cancellation was injected, as with `asyncio.timeout`.
+            asyncio.CancelledError: The task was cancelled for another reason.
+        """
         task = asyncio.current_task()
         assert task is not None
         call = _Call(kind, task)
@@ -131,7 +136,7 @@ class Perturbations:
             call.over = True
 
     def draw_cancellation(self, turn: Turn | None) -> Callable[..., None] | None:
-        """Draw whether to cancel the present caller, or else this turn. Returns the callback that does so."""
+        """Randomly return a callback that cancels the current caller or `turn`; otherwise None."""
         call = _call.get()
         if call is not None and not call.over and self.roll(self.cancel_percent):
             return partial(self._cancel_call, call)
@@ -153,7 +158,7 @@ class Perturbations:
 
 
 class PerturbedLoop(VirtualLoop):
-    """Carries out the perturbations that need the event loop's help, and reports waits that end by their timeout."""
+    """An event loop that injects late wake-ups and cancellations, and reports waits that time out."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -162,16 +167,14 @@ class PerturbedLoop(VirtualLoop):
         """Gets the qualified name of each function whose `TimeLimit` or `asyncio.wait` runs out."""
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a future. If a cancellation is to follow its end, that is its first callback: so it runs before the
-        task that waits for the future."""
+        """Create a future, sometimes with a first callback that cancels the waiter before it resumes."""
         future: asyncio.Future[Any] = asyncio.Future(loop=self)
         if self.perturbations.cancel_percent and (cancel := self.perturbations.draw_cancellation(get_current_turn())):
             future.add_done_callback(cancel)
         return future
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Return a task. A cancellation of the caller, or of the turn that the task is to run, may come before the
-        task's first step."""
+        """Create a task, sometimes cancelling its caller or turn before its first step."""
         if self.perturbations.cancel_percent:
             arguments = getcoroutinelocals(coro).values()
             turn = next((each for each in arguments if isinstance(each, Turn)), None)
@@ -180,7 +183,7 @@ class PerturbedLoop(VirtualLoop):
         return super().create_task(coro, **options)
 
     def _advance_time(self) -> None:
-        """Wake up late now and then, as a busy computer does: all timers that are due by then run in one iteration."""
+        """Occasionally wake up late, like a busy machine, so that several timers fire in one iteration."""
         before_s, perturbations = self._now_s, self.perturbations
         super()._advance_time()
         if self._now_s == before_s or not perturbations.delay_ms or not perturbations.roll(LATE_WAKE_UP_PERCENT):
@@ -205,7 +208,7 @@ class PerturbedLoop(VirtualLoop):
 
 
 def _waiting_function() -> str:
-    """Name the function that asks asyncio for a timer now."""
+    """Return the name of the function that is creating an asyncio timer."""
     frame = currentframe()
     while frame is not None and not frame.f_globals["__name__"].startswith("asyncio"):
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""Describes a run as data, which `draw` makes from a seed and `shrink` makes smaller."""
+"""Simulation plans, generated from a seed by `draw` and minimized by `shrink`."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from callboard.core.state.versions import Policy
 from callboard.testing.shared_log import LogTimes
 
 RESTART_MS = 300
-"""So long after its end a program is started again by whatever supervises it."""
+"""Delay before the simulated supervisor restarts a process."""
 
 
 @frozen
 class Fault:
-    """Something that happens `at_ms` after the start, for `for_ms`. `target` and `other` are numbers that choose whom
-    the fault concerns, among those that there are by then."""
+    """A fault that starts `at_ms` into the fault phase and lasts `for_ms`.
+
+    `target` and `other` are random numbers that select the victim and the variant when the fault starts.
+    """
 
     at_ms: int
     kind: str
@@ -43,12 +45,12 @@ class QuietKind(StrEnum):
 
 @frozen
 class Plan:
-    """Everything that is not drawn while the run goes on."""
+    """The parameters of a run that are fixed before it starts."""
 
     seed: int
     faults: tuple[Fault, ...] = field(default=(), converter=_sort_faults)
     duration_ms: int = 15_000
-    """Of the part with faults."""
+    """Length of the fault phase."""
     replicas: int = 3
     namespace: str = "shop"
     policy: Policy = Policy.EXCLUSIVE
@@ -57,22 +59,22 @@ class Plan:
     handoff: HandoffSettings = field(factory=HandoffSettings)
     slot_bits: int = 4
     clock_error_ppm: int = 10_000
-    """Clocks run up to so much too fast or too slow."""
+    """Maximum clock drift in either direction."""
     log: LogTimes = field(factory=LogTimes)
     embedded: CoreSettings | None = None
-    """Settings of the embedded engine, if replicas have that one; else they have the fast one, with the times `log`."""
+    """Embedded engine settings. If None, replicas use the in-memory shared log, configured by `log`."""
     callers: int = 4
     actors: int = 8
-    """Of each type."""
+    """Number of actors per type."""
     think_ms: tuple[int, int] = (20, 400)
     long_percent: int = 10
-    """Of turns that last up to `long_ms`."""
+    """Percentage of turns that last up to `long_ms`."""
     long_ms: int = 500
     resist_percent: int = 10
-    """Of long turns that do not end when they are cancelled."""
+    """Percentage of long turns that ignore cancellation."""
     delay_ms: int = 0
     cancel_percent: float = 0
-    """Both: see `Perturbations`. Nothing is cancelled before the part with faults, or after it."""
+    """See `Perturbations` for this and `delay_ms`. Cancellations occur only in the fault phase."""
     quiet: QuietKind | None = None
     """Set if `NothingTwice` has to hold."""
 
@@ -91,7 +93,7 @@ DEFAULT = HandoffSettings()
 
 
 Kinds = dict[str, tuple[int, int, int]]
-"""Kinds of faults with their weights, and their shortest and longest duration in milliseconds."""
+"""(weight, minimum ms, maximum ms) by fault kind."""
 KINDS: Kinds = {
     "isolate_replica": (3, 500, 6000),
     "isolate_leader": (4, 500, 6000),
@@ -146,7 +148,7 @@ PLANNED: Kinds = {
     "elect": (2, 0, 0),
     "stop_replica": (3, 50, 2000),
 }
-"""What operators do every day. Of these alone callers notice no error."""
+"""Routine operations, which on their own must not cause caller errors."""
 SIDECAR_KINDS: Kinds = {
     "start_sidecar": (3, 0, 0),
     "stop_sidecar": (2, 0, 0),
@@ -164,11 +166,11 @@ DISK_KINDS: Kinds = {
     "break_disk": (3, 500, 3000),
     "replace_disk": (2, 50, 2000),
 }
-"""Only for the embedded engine: the fast one has no disks."""
+"""Only for the embedded engine, since the shared log has no disks."""
 MOVING_SHARE = 0.15
-"""Of seeds without sidecars, that have a move into another group of replicas beside their other faults."""
+"""Fraction of seeds without sidecars that also move the cluster to a new replica group."""
 REUSING_SHARE = 0.4
-"""Of seeds with unplanned faults, in which another cluster also gets the addresses of dead hosts."""
+"""Fraction of seeds with unplanned faults in which another cluster reuses dead hosts' addresses."""
 THEMES: dict[str, tuple[str, ...]] = {
     "anything": (),
     "leaders": (
@@ -181,11 +183,11 @@ THEMES: dict[str, tuple[str, ...]] = {
     "planned": (),
     "stores": ("slow_store", "store_away", "store_rejects", "store_loses_replies", "freeze_host", "join", "leave"),
 }  # fmt: skip
-"""What a seed is about: these kinds are drawn more often there."""
+"""Each seed picks a theme, whose fault kinds get a higher weight."""
 
 
 def draw(seed: int, *, embedded: bool = False) -> Plan:
-    """The plan of a seed. `embedded`: for replicas with the embedded engine; of the others each fifth is quiet."""
+    """Generate the plan for a seed. Without `embedded`, every fifth seed is a quiet run."""
     if not embedded and seed % 5 == 0:
         return _generate_quiet(seed)
     plan = _draw(seed)
@@ -195,7 +197,7 @@ def draw(seed: int, *, embedded: bool = False) -> Plan:
     if not are_all_planned(plan.faults) and random.random() < REUSING_SHARE:
         reuses = generate_faults(random, {"reuse_address": (1, 500, 6000)}, (1, 3), plan.duration_ms)
         plan = evolve(plan, faults=(*plan.faults, *reuses))
-    random = Random(f"move {seed}")  # of its own, so that the other seeds keep their plans
+    random = Random(f"move {seed}")  # a separate generator, so that other seeds keep their plans
     if plan.sidecars or random.random() > MOVING_SHARE:
         return plan
     return evolve(plan, faults=(*plan.faults, Fault(random.randrange(plan.duration_ms), "move_cluster")))
@@ -225,8 +227,11 @@ def _generate_quiet(seed: int) -> Plan:
 
 
 def _generate_member_changes(random: Random, duration_ms: int) -> list[Fault]:
-    """Hosts join and get other weights, two at nearly the same time. Besides all hosts restart, or one leaves and one
-    is drained: so some host can always take slots."""
+    """Return planned membership changes that always leave some host able to take slots.
+
+    One host joins, and weights change in near-simultaneous pairs. In addition, either all hosts restart, or one leaves
+    and one is drained.
+    """
 
     def change(kind: str, at_ms: int, other: int = 0) -> Fault:
         return Fault(at_ms, kind, random.randrange(1000), other, random.randrange(500, 3000))
@@ -248,7 +253,7 @@ def _draw(seed: int) -> Plan:
     kinds = _choose_swarm(random, theme, KINDS | SIDECAR_KINDS if sidecars else KINDS)
     if theme == "planned":
         kinds = PLANNED
-    elif theme == "sidecars":  # rounds are short: faults meet in them only if there are many, and of few kinds
+    elif theme == "sidecars":  # rounds are short, so it takes many related faults to overlap within one
         kinds = {kind: kinds[kind] for kind in THEMES[theme]}
     faults = generate_faults(random, kinds, (4, 24 if theme == "sidecars" else 12), duration_ms)
     if random.random() < 0.5:
@@ -290,7 +295,7 @@ def are_all_planned(faults: Iterable[Fault]) -> bool:
 
 
 def _with_embedded_engine(plan: Plan) -> Plan:
-    """The same plan for replicas with the embedded engine, and faults of their disks."""
+    """Adapt a plan to the embedded engine, adding disk faults."""
     random = Random(f"disks {plan.seed}")
     keep_entries, snapshot_entries = random.choice([0, 5]), random.choice([12, 40, 200])
     settings = CoreSettings(
@@ -304,7 +309,7 @@ def _with_embedded_engine(plan: Plan) -> Plan:
         keep_entries=keep_entries,
     )
     faults = list(plan.faults)
-    if random.random() < 0.5:  # nothing but elections and disks, and few others who cost time
+    if random.random() < 0.5:  # only leader and disk faults, with a small workload to save CPU
         kinds = {kind: KINDS[kind] for kind in THEMES["leaders"]} | _choose_swarm(random, "anything", DISK_KINDS)
         faults = generate_faults(random, kinds, (6, 20), plan.duration_ms)
         plan = evolve(plan, hosts=2, callers=2, sidecars=0)
@@ -316,8 +321,10 @@ def _with_embedded_engine(plan: Plan) -> Plan:
 
 
 def _choose_swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
-    """Choose how often each kind of fault occurs: half of all seeds leave half of the kinds out, so that others come
-    together (swarm testing), and the kinds of the theme come more often."""
+    """Return fault weights that favor the theme.
+
+    Half of the seeds omit half of the fault kinds, so that the rest coincide more often (swarm testing).
+    """
     left_out = set(random.sample(sorted(kinds), len(kinds) // 2)) if random.random() < 0.5 else set()
     found = {}
     for kind, (weight, shortest, longest) in kinds.items():
@@ -329,7 +336,7 @@ def _choose_swarm(random: Random, theme: str, kinds: Kinds) -> Kinds:
 
 
 def generate_faults(random: Random, kinds: Kinds, counts: tuple[int, int], duration_ms: int) -> list[Fault]:
-    """Draw faults that begin within `duration_ms` after the start: `counts[0]` or more, and fewer than `counts[1]`."""
+    """Generate `randrange(*counts)` faults that start within `duration_ms`."""
     return [_generate_fault(random, kinds, duration_ms) for _ in range(random.randrange(*counts))]
 
 
@@ -341,6 +348,6 @@ def _generate_fault(random: Random, kinds: Kinds, duration_ms: int) -> Fault:
 
 
 def _cluster_faults(random: Random, faults: list[Fault], duration_ms: int) -> list[Fault]:
-    """The same faults around a few moments: what is rare is what comes together."""
+    """Cluster the start times around a few instants, since rare bugs need overlapping faults."""
     moments = [random.randrange(duration_ms - 1000) for _ in range(random.randrange(1, 4))]
     return [evolve(fault, at_ms=random.choice(moments) + random.randrange(1000)) for fault in faults]

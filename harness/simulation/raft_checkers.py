@@ -24,7 +24,7 @@ class ElectionSafety:
     leaders: dict[int, str] = field(factory=dict)
 
     def observe(self, replica: str, view: CoreView) -> None:
-        """See who leads now."""
+        """Check that no other replica has led in this leader's term."""
         if view.role == LEADER:
             other = self.leaders.setdefault(view.term, replica)
             if other != replica:
@@ -33,7 +33,7 @@ class ElectionSafety:
 
 @define(eq=False)
 class LeaderAppendOnly:
-    """A leader never changes or removes entries of its own log (it may replace a beginning by a snapshot)."""
+    """Checks that a leader never changes or removes its log entries, except by compaction."""
 
     def observe(self, replica: str, before: CoreView | None, view: CoreView) -> None:
         """Compare the logs of the same leader, in the same term, at two moments."""
@@ -53,10 +53,10 @@ class LogMatching:
     known: dict[tuple[int, int], tuple[bytes, int]] = field(factory=dict)
     """(index, term) to (command, term of the entry before)."""
     cuts: int = 0
-    """How often entries disappeared from the end of a log."""
+    """Number of log truncations observed."""
 
     def observe(self, replica: str, before: CoreView | None, view: CoreView) -> None:
-        """See the entries that this step put into a log."""
+        """Check the entries that this step added."""
         log = view.log
         first = 1
         if before is not None and before.log[0][1] == log[0][1]:
@@ -71,7 +71,7 @@ class LogMatching:
                 raise PropertyViolation("LogMatching", f"the log of {replica} jumps to index {index}")
             if self.known.setdefault((index, term), found) != found:
                 raise PropertyViolation(
-                    "LogMatching", f"{replica} has another entry {index} of term {term} than others had"
+                    "LogMatching", f"{replica} has a different entry {index} of term {term} than others had"
                 )
 
 
@@ -84,7 +84,7 @@ class LeaderCompleteness:
     checked: set[tuple[int, str]] = field(factory=set)
 
     def observe(self, replica: str, before: CoreView | None, view: CoreView) -> None:
-        """Check a new leader against what is committed, then learn what this replica takes for committed."""
+        """Check that a new leader has all committed entries, then record newly committed ones."""
         if view.role == LEADER and (view.term, replica) not in self.checked:
             self.checked.add((view.term, replica))
             for index, (term, command, when) in self.committed.items():
@@ -103,7 +103,7 @@ class LeaderCompleteness:
             elif known[:2] != (term, command):
                 raise PropertyViolation(
                     "StateMachineSafety",
-                    f"{replica} takes entry {index} of term {term} for committed, but that of term {known[0]} was",
+                    f"{replica} commits entry {index} of term {term}, already committed with term {known[0]}",
                 )
 
 
@@ -124,11 +124,11 @@ class Checkers:
     views: dict[str, CoreView] = field(factory=dict)
 
     def on_started(self, replica: str) -> None:
-        """A new incarnation of this replica."""
+        """Forget a replica's previous view after a restart."""
         self.views.pop(replica, None)
 
     def observe(self, replica: str, view: CoreView) -> None:
-        """Look at a replica after a step."""
+        """Run all checkers on a replica's current state."""
         if not view.log:
             raise PropertyViolation("LogMatching", f"the log of {replica} has become empty")
         before = self.views.get(replica)

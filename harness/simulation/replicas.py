@@ -1,4 +1,4 @@
-"""Replicas of the product on nodes of a simulated network."""
+"""Builds real replicas on a simulated network."""
 
 from __future__ import annotations
 
@@ -18,8 +18,15 @@ PORT = 50005
 def make_replica(
     node: str, group: Iterable[str], system: System, build: Callable[[ReplicatedStateMachine], Engine], **settings: Any
 ) -> Replica:
-    """Return a replica that has not started, without HTTP. `group`: the nodes of all replicas. `build`: makes its
-    engine. `settings`: more of `ServerSettings`."""
+    """Return an unstarted replica without HTTP endpoints.
+
+    Args:
+        node: The replica's id and network node.
+        group: The nodes of all replicas.
+        system: The simulated transport, clock and random generator.
+        build: The engine factory.
+        **settings: Additional `ServerSettings` fields.
+    """
     common = ServerSettings(
         replica_id=node,
         listen_address=node,

@@ -1,7 +1,7 @@
-"""Checks that in a cluster without faults nobody tries anything twice: `NothingTwice`.
+"""Checks `NothingTwice`: a fault-free cluster needs no retries.
 
-In a quiet run nothing happens, or replicas stand for election, or operators change the members. An election, a host's
-start or a move of slots excuses some kinds of waste for a fixed time; all other waste is a violation.
+A quiet run has no faults, at most elections or planned membership changes. An election, host start or slot move allows
+certain kinds of wasted work for a fixed time. Any other waste is a violation.
 """
 
 from __future__ import annotations
@@ -21,27 +21,26 @@ if TYPE_CHECKING:
     from harness.simulation.world import World
 
 TABLE_MS = 20
-"""A new table is everywhere so long after its commit."""
+"""Deadline for a committed table to reach every process."""
 POLL_INTERVAL_S = 0.05
-"""Between two looks at leases and at the counts of clients."""
+"""Sampling interval for leases and client retry counts."""
 REGULAR_TIMEOUTS = frozenset({Watch.wait.__qualname__, ChangeNotifier.wait.__qualname__})
-"""Functions whose timeout is no waste of its own: the time until a replica's next sign of life to a router, and the
-pause before a call's next attempt, which counts as `Waste.RETRIED`."""
+"""Functions that time out by design: the watch heartbeat, and the retry backoff (counted as `Waste.RETRIED`)."""
 
 
 class Waste(StrEnum):
-    """Work and waits for which a cluster without faults has no reason."""
+    """Work and waits that a fault-free cluster should not need."""
 
     DIALLED = "a process connects to another one again"
     REOPENED = "a process opens a stream again"
     REJECTED = "a stream between two processes fails"
-    SAID_AGAIN = "a host repeats its hello, its farewell or its full report, or requests the whole table"
-    PROPOSAL = "a proposal or a confirmed read fails"
-    MISDIRECTED = "a call comes to a host that cannot serve it yet, or no more"
-    RETRIED = "a client tries a call again"
-    FAILED = "a call fails, and its actor has not planned that"
+    SAID_AGAIN = "a host repeats its hello, deregistration or full report, or requests the whole table"
+    PROPOSAL = "a proposal or a linearizable read fails"
+    MISDIRECTED = "a call reaches a host that does not serve its actor"
+    RETRIED = "a client retries a call"
+    FAILED = "a call fails unexpectedly"
     CUT_SHORT = "a host ends a stream of results early"
-    TIMEOUT = "a wait ends by its timeout"
+    TIMEOUT = "a wait times out"
     WARNED = "a process warns"
     LATE_TABLE = f"a host or router gets a table more than {TABLE_MS} ms after its commit"
     OLD_LEASE = "a host has used up more than half of its lease"
@@ -60,12 +59,12 @@ ELECTION = Exemption(frozenset({Waste.REOPENED, Waste.REJECTED, Waste.SAID_AGAIN
 START = Exemption(frozenset({Waste.REOPENED}), 50)
 """A replica that has relayed no host for a while opens its stream to the leader again."""
 MOVE = Exemption(frozenset({Waste.MISDIRECTED, Waste.RETRIED, Waste.CUT_SHORT}), 600)
-"""Calls meet the former owner of a slot, or wait at the new one, until the last turns there are over."""
+"""Calls reach a slot's previous owner, or wait at the new one, until the handoff completes."""
 
 
 @define(eq=False)
 class RetryChecker:
-    """Collects the waste of a quiet run, from `watch` on."""
+    """Records wasted work while `watch` runs."""
 
     world: World
     _watches: bool = field(init=False, default=False)
@@ -73,17 +72,17 @@ class RetryChecker:
     _found: defaultdict[Waste, list[str]] = field(init=False, factory=lambda: defaultdict(list))
 
     def exempt(self, excuse: Exemption) -> None:
-        """Note that an event begins now that excuses waste."""
+        """Start an exemption period."""
         for waste in excuse.wastes:
             self._excused_until_s[waste] = self.world.now_s() + excuse.for_ms / 1000
 
     def record_waste(self, waste: Waste, what: str) -> None:
-        """Note waste, unless it is excused now."""
+        """Record waste unless it is currently exempt."""
         if self._watches and self.world.now_s() > self._excused_until_s[waste]:
             self._found[waste].append(f"{what} after {self.world.now_s():.3f} s")
 
     async def watch(self, for_ms: int) -> None:
-        """Watch the cluster for so long. Raises PropertyViolation if anything was wasted meanwhile."""
+        """Watch the cluster for `for_ms`, then raise `PropertyViolation` if any work was wasted."""
         world = self.world
         self._watches, world.loop.timed_out = True, self._on_timeout
         until_s, retried = world.now_s() + for_ms / 1000, world.count_retries()

@@ -23,15 +23,15 @@ if TYPE_CHECKING:
 
 REPLICA, HOST = "x1", "x2"
 TOUCH_MS = 30_000
-"""So long a call to the other cluster may take: it waits for the leases of the first one."""
+"""Call timeout in the rival cluster, which must first wait out the original cluster's leases."""
 
 
 class Ledger(Actor):
-    """Has the state of the first cluster's actors of this type."""
+    """Shares its stored state with the original cluster's `Ledger` actors."""
 
     @method
     async def touch(self) -> None:
-        """Write what is stored once more."""
+        """Rewrite the stored state unchanged."""
         await self.context.save(await self.context.load() or b"[]")
 
 
@@ -116,7 +116,7 @@ async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
     dispatch = host.runtime.dispatcher.call
 
     def report_call(call: Invocation) -> Awaitable[bytes]:
-        """This cluster has no callers of its own."""
+        """Report a violation: this cluster has no callers, so any call is misrouted."""
         text = f"another cluster's host at {host.address} accepts a call to {call.actor_type}/{call.actor_id}"
         world.report_violation("CallsStayInCluster", text)
         return dispatch(call)

@@ -1,4 +1,4 @@
-"""Checks the rounds that leaders hold with sidecars (BarrierOrder, SlowHostIsolation) by harness/checkers/rounds.py."""
+"""Attaches `RoundChecker` to simulated leaders to check `BarrierOrder` and `SlowHostIsolation`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SILENT = "DEADLINE_EXCEEDED"
 
 
 class CheckedRounds:
-    """Stands for the `BarrierNamespace` of one namespace at one leader, and checks what it does."""
+    """Wraps a `BarrierNamespace` and checks its events and effects."""
 
     def __init__(self, violate: Callable[[str, str], None], saw: Callable[[Goal], None], *options: Any) -> None:
         settings: BarrierSettings = options[0]
@@ -86,5 +86,5 @@ class CheckedRounds:
 
 
 def check_rounds(violate: Callable[[str, str], None], saw: Callable[[Goal], None]) -> AbstractContextManager[object]:
-    """Let all leaders have `CheckedRounds` meanwhile."""
+    """Return a context manager that makes all leaders use `CheckedRounds`."""
     return patch.object(namespace_runner, "BarrierNamespace", partial(CheckedRounds, violate, saw))

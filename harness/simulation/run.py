@@ -1,4 +1,4 @@
-"""Runs one plan from the start of its cluster to the end of the last process, and judges what was recorded."""
+"""Executes a simulation plan and checks the recorded history."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ from harness.simulation.rounds import check_rounds
 from harness.simulation.world import CALLS, REMINDERS, World
 
 START_S = 2.0
-"""So long before the first fault the cluster starts."""
+"""Warm-up time before the fault phase."""
 END_S = 60.0
-"""So long the processes may take to leave in good order."""
+"""Time allowed for a graceful shutdown."""
 HEALED_S = 900.0
-"""So long a run may take after its faults: only one that hangs does."""
+"""A run that lasts this long after its fault phase is considered hung."""
 PRINTED = Callable[[str], None]
 
 
@@ -62,13 +62,13 @@ class Result:
     quiet: str = ""
     """The kind of the run, if it is a quiet one."""
     efforts: list[tuple[str, Effort]] = field(factory=list)
-    """Of each fault, with its kind; none in a quiet run."""
+    """(kind, effort) for each fault. Empty in a quiet run."""
     rare: dict[str, int] = field(factory=dict)
     undecided: bool = False
     """Whether a search for a linearization gave up, so that the run may hide a violation."""
     settled_ms: int = 0
     owner_changes: int = 0
-    """Of slots."""
+    """Number of slot moves."""
     leader_changes: int = 0
     simulated_s: float = 0.0
     cpu_s: float = 0.0
@@ -86,8 +86,10 @@ def run_plan(plan: Plan, *, say: PRINTED | None = None) -> Result:
 
 @contextmanager
 def _disable_gc() -> Iterator[None]:
-    """Let Python collect cycles only when the run asks for that, and only those of the run. Else the moments at which
-    finalizers run, such as that of a task whose exception nobody took, would depend on what the process did before."""
+    """Disable automatic garbage collection and exclude existing objects from it.
+
+    Otherwise finalizer timing would depend on what the process did before, which would break determinism.
+    """
     gc.disable()
     gc.freeze()
     try:
@@ -112,7 +114,7 @@ class Run:
         self.undecided = False
 
     def on_log(self, process: str, level: str, line: str) -> None:
-        """A process has logged something."""
+        """Check a log line for unexpected warnings and errors."""
         if self.say is not None:
             self._print(f"{level}: {line if level in ERRORS else line.partition(NEWLINE)[0]}", process)
         if level == "warning" and not PLANNED_ERRORS.search(line):
@@ -175,17 +177,15 @@ class Run:
         await self._read_all()
         await self._deliver_reminders()
         await check_nothing_left(world)
-        gc.collect()  # asyncio reports exceptions that nobody took only now, if their tasks are part of a cycle
+        gc.collect()  # asyncio reports unretrieved exceptions of tasks in reference cycles only when they are collected
         for host, incarnation in there.items():
             if host.incarnation != incarnation and host.name not in world.short_of_a_link:
-                text = (
-                    f"{host.name} has done nothing wrong since all was right, but is not member {incarnation} any more"
-                )
+                text = f"{host.name} lost incarnation {incarnation} after recovery, without any fault"
                 raise PropertyViolation("Convergence", text)
         await self._end()
 
     async def _read_all(self) -> None:
-        """Every list can be read at once when the last call and the last turn are over. Then all marks can be read."""
+        """Stop the workload, then read every list and mark. Each list read must succeed on the first try."""
         self.world.calls_wanted = False
         await asyncio.sleep((CALLS.timeout_ms + self.plan.long_ms) / 1000 + 1)
         await asyncio.gather(*self.world.operators)
@@ -202,13 +202,13 @@ class Run:
         await Operator(self.world, self.world.random("last operator")).read_all()
 
     async def _deliver_reminders(self) -> None:
-        """All reminders that are due are delivered: `RemindersFire`."""
+        """Check `RemindersFire` by waiting for all due reminders to be delivered."""
         world = self.world
         drift_ms = 2 * (world.loop.time() - START_S) * self.plan.clock_error_ppm / 1000
         bound_ms = REMINDERS.scan_ms + CLOCK_CHECK_MS + REMINDERS.retry_max_ms + drift_ms + 1000
         bound_ms += (
             min(JUMP_DELAY_MS, (world.loop.time() - START_S) * 1000) + CLOCK_CHECK_MS
-        )  # for a clock that was set right
+        )  # in case a clock jump was corrected
         until_s = world.loop.time() + bound_ms / 1000
         since_ms = world.loop.wall_ms()
         while due := [each for each in world.store.reminders() if each.due_at_ms <= since_ms]:
@@ -219,8 +219,11 @@ class Run:
         world.recorder.note("reminders_left", names=[each.name for each in world.store.reminders()])
 
     async def _join_more_hosts(self) -> dict[HostProcess, int]:
-        """Hosts join, and no call fails. (Only a change of the tables shows that a leader does not know what a host has
-        installed.) Returns the incarnations of all that were there before."""
+        """Add two hosts under load. Only a table change exposes a leader that has lost track of a host's table.
+
+        Returns:
+            The incarnations of the existing hosts.
+        """
         world = self.world
         world.long_turns = False
         world.callers_continue.clear()  # calls in this wait would take a fifth of a run's time, and show nothing
@@ -234,7 +237,7 @@ class Run:
         return there
 
     async def _end(self) -> None:
-        """Everybody leaves in good order."""
+        """Stop all hosts and replicas gracefully."""
         world = self.world
         hosts = world.living_hosts()
         for host in hosts:
@@ -270,7 +273,7 @@ class Run:
         return PropertyViolation(found[0].name, found[0].text + others) if found else None
 
     def _check_against_store_and_log(self) -> Iterator[PropertyViolation]:
-        """Yield the contradictions between what callers, hosts and operators have heard, and store or log."""
+        """Yield a violation for each response that contradicts the store or the log."""
         world = self.world
         for ticket, key in world.store.seen_too_soon:
             yield PropertyViolation("SeenIsStored", f"a caller got ticket {ticket} of {key} before it was stored")
@@ -281,7 +284,7 @@ class Run:
             yield PropertyViolation("NoUnexpectedErrors", f"{key} has a version conflict with itself")
         for request_id in world.unchanged:
             if request_id in world.checker.succeeded:
-                text = f"an operator heard that nothing was changed, but the log has carried out {request_id}"
+                text = f"an operator was told that nothing was changed, but the log applied {request_id}"
                 yield PropertyViolation("DefiniteOrUnknown", text)
 
     def execute(self) -> Result:

@@ -1,4 +1,4 @@
-"""Makes a failing plan smaller: fewer and shorter faults, fewer hosts and callers, while the same property breaks."""
+"""Minimizes a failing plan while preserving the violated property."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ RUNS_MAX = 200
 
 
 def shrink(plan: Plan, check: Callable[[Plan], str] = lambda plan: run_plan(plan).violated) -> Plan:
-    """Return the smallest plan found that violates what `plan` violates, after at most `RUNS_MAX` calls of `check`. It
-    names the property that a plan violates (delta debugging)."""
+    """Return the smallest plan found by delta debugging that violates the same property.
+
+    Args:
+        plan: The failing plan.
+        check: Returns the name of the property that a plan violates. Called on at most `RUNS_MAX` candidates.
+    """
     wanted = check(plan)
     if not wanted:
         return plan

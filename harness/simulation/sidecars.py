@@ -1,4 +1,4 @@
-"""Simulated Dapr sidecars (harness/dapr) at the simulated cluster: namespaces of policy `barrier`."""
+"""Connects simulated Dapr sidecars (harness/dapr) to the simulated cluster, under policy `barrier`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SETTINGS = SidecarSettings(
 
 
 class SidecarProcess(Process):
-    """One life of a sidecar."""
+    """A sidecar process, from start to exit."""
 
     sidecar: Sidecar
 
@@ -49,7 +49,7 @@ class Sidecars:
 
     addresses: tuple[str, ...]
     processes: list[SidecarProcess] = field(init=False, factory=list)
-    """Those that are to live."""
+    """The sidecars that should be running."""
     checks: OrderChecker = field(init=False, factory=OrderChecker)
 
     def check(self) -> None:
@@ -80,14 +80,14 @@ class Sidecars:
         """Let a sidecar close its stream, as after SIGTERM."""
 
         async def close() -> None:
-            with suppress(TimeoutError):  # a fault keeps the server's answer away
+            with suppress(TimeoutError):  # a fault may block the server's response
                 await process.sidecar.stop()
 
         self.processes.remove(process)
         return process.start(close())
 
     def change_types(self, process: SidecarProcess, types: tuple[str, ...]) -> None:
-        """The application registers other actor types."""
+        """Make a sidecar report different actor types."""
 
         async def change() -> None:
             process.sidecar.change_types(*types)
@@ -95,9 +95,11 @@ class Sidecars:
         process.start(change())
 
     def find_problem(self, members: dict[str, tuple[str, ...]], version: int) -> str:
-        """Return the first expectation that does not hold in an undisturbed cluster; empty if all hold.
+        """Return the first unmet convergence condition, or an empty string.
 
-        `members`: actor types by name, as the log has them. `version`: of the tables there.
+        Args:
+            members: The committed actor types, by sidecar name.
+            version: The committed table version.
         """
         protocols = [process.sidecar.protocol for process in self.processes]
         specs = {protocol.spec.name: protocol.spec for protocol in protocols if protocol.spec.actor_types}
@@ -107,7 +109,7 @@ class Sidecars:
         digest = build_tables(hosts, VIRTUAL_NODES).digest
         for protocol in protocols:
             if isinstance(protocol, HeartbeatSidecar) and protocol.wedged:
-                continue  # a fault of 1.16 that no server can mend: its fail-safe came before a late unlock
+                continue  # a Dapr 1.16 bug that no server can fix: its fail-safe fired before a late unlock
             if not protocol.settled:
                 return f"{protocol.spec.name} is not connected, or locked"
             if specs and (protocol.digest != digest or protocol.table_version != version):

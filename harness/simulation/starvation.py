@@ -1,8 +1,7 @@
-"""Many native hosts and three replicas whose processor is too slow, on virtual time: does the cluster come back?
+"""Simulates recovery from CPU starvation, with three replicas and many hosts.
 
-All replicas share one processor, which takes time for each callback of their event loops. It is slower for a while, as
-on a computer that others use too. Replicas have the embedded engine, whose followers elect another leader if theirs is
-late.
+The replicas share one CPU, on which every event loop callback takes time. It slows down temporarily, as with a noisy
+neighbor. Replicas use the embedded engine, so a slow leader triggers elections.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ BEFORE_S, SLOW_S, RECOVERY_S = 20, 20, 20
 
 @define(eq=False)
 class StarvedCluster:
-    """The cluster. Made in the running `VirtualLoop`."""
+    """A cluster whose replicas share one CPU. Must be created in a running `VirtualLoop`."""
 
     handoff: HandoffSettings = field(factory=HandoffSettings)
     loop: VirtualLoop = field(init=False)
@@ -57,7 +56,7 @@ class StarvedCluster:
         self.network = CountingNetwork(self.random("network"), lambda *_: None)
         self.group = EmbeddedGroup(self, self.network.tcp)
 
-    # -- what an embedded group asks of its owner --------------------------------------------------------------------
+    # -- embedded.Owner interface --
 
     @property
     def replica_names(self) -> Sequence[str]:
@@ -65,18 +64,18 @@ class StarvedCluster:
         return REPLICAS
 
     def random(self, what: str) -> Random:
-        """A generator for one purpose."""
+        """Return a seeded random generator for the given purpose."""
         return Random(what)
 
     def record_goal(self, situation: DiskGoal) -> None:
-        """No faults of disks happen here."""
+        """Do nothing: this simulation has no coverage goals."""
 
     def report_violation(self, name: str, text: str) -> None:
         """End the run."""
         raise PropertyViolation(name, text)
 
     def kill_replica(self, name: str) -> None:
-        """Nobody dies here."""
+        """Do nothing: this simulation injects no crashes."""
 
     def start_replica(self, name: str) -> None:
         """Start a replica on the shared processor."""

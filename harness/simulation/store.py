@@ -1,7 +1,7 @@
-"""The state store of a simulated cluster, and what lies between a host and the store.
+"""The simulated state store: a `MemoryStore` behind faulty connections.
 
-What the store does is `MemoryStore`. An access that has left a host is carried out even if the host dies or gives up.
-Accesses pass through the `Batcher` of the real stores, so each fault hits a whole batch.
+Once sent, an access is applied even if the host dies or times out. Accesses pass through the real stores' `Batcher`, so
+each fault hits a whole batch.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ from harness.simulation.perturbations import Perturbation
 
 Result = TypeVar("Result")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, Result]]
-"""Begins an access at the store."""
+"""Starts a store access."""
 
 LATENCY_MS = (0.1, 1.5)
 GIVEN_UP_MS = 1_000
-"""After so long a host takes the store for unreachable."""
+"""Default store timeout."""
 CONNECTIONS = 4
 """Fewer than a real pool has, so that the few callers of a simulation fill batches."""
 LATE_SHARE = 0.05
-"""Accesses and answers are late so much less often than a caller is cancelled after a wait."""
+"""Probability of a very late access or response, relative to `cancel_percent`."""
 
 
 class SharedStore(MemoryStore):
-    """All hosts of a cluster use this store."""
+    """The store shared by all hosts, with bookkeeping for the checkers."""
 
     def __init__(self, store_id: str) -> None:
         super().__init__()
         self.store_id = store_id
         self.in_doubt: set[ActorKey] = set()
-        """Actors with a save whose answer the host did not get, now or earlier."""
+        """Actors that have ever had a save with an unknown outcome."""
         self.conflicts: list[ActorKey] = []
-        """Other actors whose saves were refused for their version: nobody else has written under their fence."""
+        """Actors with a version conflict that no unknown outcome explains."""
         self.seen: dict[str, ActorKey] = {}
         """The tickets that callers have seen, each with its actor."""
         self.seen_too_soon: list[tuple[str, ActorKey]] = []
-        """Those that were not stored at that moment."""
+        """Tickets that a caller saw before they were stored."""
 
     def has(self, key: ActorKey, ticket: str) -> bool:
         """Return whether the stored state of an actor has a ticket."""
@@ -64,22 +64,22 @@ class SharedStore(MemoryStore):
         return values
 
     def reminders(self) -> list[Reminder]:
-        """All that there are."""
+        """Return all stored reminders."""
         return [reminder for of_actor in self._reminders.values() for reminder in of_actor.values()]
 
 
 @define
 class StoreFaults:
-    """The faults between hosts and the store. Counts the effects of each."""
+    """The active faults between a host and the store, and a count of their effects."""
 
     timeout_ms: int = GIVEN_UP_MS
     latency_ms: int = 0
     """Added in each direction. Unlike the random `slow_ms`, it does not extend the timeout."""
     slow_ms: int = 0
     away: bool = False
-    """No access arrives."""
+    """Drop all accesses."""
     rejects: bool = False
-    """The store answers that it cannot, as if its disk were full."""
+    """Fail all accesses, as if the disk were full."""
     loses_replies_percent: int = 0
     effects: int = 0
 
@@ -234,13 +234,13 @@ class StoreClient:
 
 
 def _run_to_completion(work: Coroutine[Any, Any, Result]) -> Result | Exception:
-    """Run a coroutine of `MemoryStore`, none of which waits, and return its result."""
+    """Run a `MemoryStore` coroutine, which never suspends, and return its result or exception."""
     try:
         work.send(None)
     except StopIteration as end:
         result: Result = end.value
         return result
-    except Exception as error:  # noqa: BLE001 - the host that asked gets it
+    except Exception as error:  # noqa: BLE001 - forwarded to the host
         return error
     raise AssertionError("an access to MemoryStore waits")
 

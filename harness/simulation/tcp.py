@@ -1,7 +1,7 @@
-"""Simulated TCP: connects streams of asyncio between processes on virtual time.
+"""Simulated TCP for asyncio streams on virtual time.
 
-Bytes take the time of the simulated links, wait while a link is cut, and arrive in the context of their receiver, as
-messages of `callboard.testing.network` do.
+As in `callboard.testing.network`, data is subject to link latency, is held while a link is cut, and is delivered in the
+receiver's context.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class Tcp:
         self.listeners: dict[tuple[str, int], TcpListener] = {}
         """By node and port."""
         self.ends: dict[_End, None] = {}
-        """That are open."""
+        """Open endpoints, as an ordered set."""
 
     async def connect(
         self, node: str, host: str, port: int, **_tls: object
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Dial from a node. As `asyncio.open_connection`, without TLS."""
+        """Connect from `node`, like `asyncio.open_connection` without TLS."""
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         listener, context = self.listeners.get((host, port)), copy_context()
@@ -54,7 +54,7 @@ class Tcp:
         return len(broken) // 2
 
     def fail(self, node: str) -> None:
-        """Close the listeners and the connections of a process that ended, as its kernel does."""
+        """Close a dead process's listeners and connections, as the kernel would."""
         for address in [each for each in self.listeners if each[0] == node]:
             del self.listeners[address]
         for end in [each for each in self.ends if each.nodes[0] == node]:
@@ -91,13 +91,13 @@ class _End(asyncio.Transport):
 
     other: _End
     line: Line
-    """To the other end."""
+    """The outbound channel."""
 
     def __init__(self, tcp: Tcp, node: str, peer: str) -> None:
         super().__init__({"peername": peer})
         self.nodes = node, peer
         self.answered: asyncio.Future[None] | None = None
-        """Of a client: done once the server has answered."""
+        """Client side only: resolves when the server accepts or refuses the connection."""
         self._loop = asyncio.get_running_loop()
         self._tcp = tcp
         self._protocol: Any = None
@@ -106,18 +106,18 @@ class _End(asyncio.Transport):
         tcp.ends[self] = None
 
     def attach(self, other: _End, context: Context) -> None:
-        """Learn of the other end, whose process has this context."""
+        """Pair with the other endpoint, whose process runs in `context`."""
         self.other, self.line = other, Line(self._tcp.links, *self.nodes, context)
 
     def begin(self, protocol: asyncio.BaseProtocol) -> None:
-        """Hand over to a protocol what arrives."""
+        """Start delivering data to `protocol`."""
         self._protocol = protocol
         protocol.connection_made(self)
 
     # -- called by the other end -----------------------------------------------------------------------------------
 
     def on_dial(self, listener: TcpListener | None) -> None:
-        """A client dials."""
+        """Accept a connection, or refuse it if there is no listener."""
         if listener is None:
             self._close(None, ConnectionRefusedError("Connection refused"))
         else:
@@ -125,7 +125,7 @@ class _End(asyncio.Transport):
             self.line.send(self.other.on_accepted)
 
     def on_accepted(self) -> None:
-        """The server answers."""
+        """Complete the client's connection attempt."""
         if self.answered is not None and not self.answered.done():
             self.answered.set_result(None)
 
@@ -136,11 +136,11 @@ class _End(asyncio.Transport):
             self._protocol.data_received(data)
 
     def on_data(self, count: int) -> None:
-        """The other end has so many bytes more."""
+        """Record that the peer received `count` bytes."""
         self._under_way_bytes -= count
 
     def on_lost(self, error: OSError | None) -> None:
-        """The other end closed the connection, or it broke."""
+        """Handle a close or reset by the peer."""
         if not self._closed:
             self._close(error)
 
@@ -168,7 +168,7 @@ class _End(asyncio.Transport):
     close = abort
 
     def die(self) -> None:
-        """The process has ended."""
+        """Reset the connection because this process has died."""
         self._closed = True
         del self._tcp.ends[self]
         self.line.close(self.other.on_lost, ConnectionResetError(RESET))

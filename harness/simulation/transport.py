@@ -1,4 +1,4 @@
-"""The network of a simulated cluster: counts what processes send and try again, and lets reads and writes take time."""
+"""The simulated cluster's network, with traffic and retry counters and I/O perturbations."""
 
 from __future__ import annotations
 
@@ -24,27 +24,26 @@ if TYPE_CHECKING:
     from harness.simulation.world import World
 
 BROKEN_SHARE = 0.02
-"""Streams break so much less often after a read than a caller is cancelled after a wait: most reads are renewals."""
+"""Probability of a stream reset after a read, relative to `cancel_percent`. Low, since most reads are renewals."""
 
 
 def _is_port_probe(connection: ClientEnd) -> bool:
-    """Probes of a host's port have their own connection, and redial on purpose. Their message limit identifies them."""
+    """Identify a port probe by its message limit. Probes use their own connection and redial on purpose."""
     return connection._channel.message_bytes == port_probe.REPLY_BYTES_MAX  # noqa: SLF001
 
 
 class CountingNetwork(Network):
-    """Counts connections, and the messages that a cut has held back. `tcp`: for the links between replicas; `wasted`:
-    gets what processes try again."""
+    """A network that counts connections and blocked messages, and reports retries to `wasted`."""
 
     def __init__(self, random: Random, wasted: Callable[[Waste, str], None]) -> None:
         super().__init__(random)
         self.stopped: Counter[tuple[str, str]] = Counter()
-        """By sender and receiver."""
+        """Blocked messages by (sender, receiver)."""
         self.dialled: Counter[tuple[object, object]] = Counter()
-        """Attempts to connect, by client and server; not those of operators, who connect anew for each request."""
+        """Connection attempts by (client, server). Excludes operators, which reconnect for each request."""
         self.replica_names: Sequence[str] = ()
         self.replica_bytes = 0
-        """Of the messages of streams that replicas have read and written."""
+        """Stream bytes read and written by replicas."""
         self.tcp = Tcp(self)
         self._wasted = wasted
 
@@ -140,7 +139,7 @@ class _Channel:
 
 @define(eq=False)
 class _Stream:
-    """See `StreamCall` and `ServerCall`. `call`: one of `callboard.testing.network`. `method`: at the client's end."""
+    """Wraps a `StreamCall` or `ServerCall` with perturbations. `method` is set on the client side only."""
 
     transport: PerturbedTransport
     call: Any

@@ -51,35 +51,35 @@ from harness.simulation.transport import CountingNetwork, PerturbedTransport
 
 Result = TypeVar("Result")
 NEW_REPLICAS = ("m1", "m2", "m3")
-"""Of the group into which the cluster moves."""
+"""The replica group that a cluster move targets."""
 STORE = "store"
 """The node of the state store."""
 CALLS = CallSettings(timeout_ms=4000)
 CLOCK_STEP_S = 0.002
-"""Hosts read their clocks in whole milliseconds, so a moment that is reckoned from two readings may be so far off."""
+"""Rounding tolerance for a time computed from two millisecond clock readings."""
 REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
 MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.LEASE_CHECK_FAILED, Goal.LEASE_OVER, Goal.STALE_FENCE}
 TURN = "coro=<TurnExecutor._run_turn()"
-"""In the description of a task that runs a turn of an actor."""
+"""Identifies a turn's task in its repr."""
 
 
 @define
 class CommittedTable:
-    """When a version of the table was committed, and how long the last host or router so far has waited for it."""
+    """A table version's commit time and its longest propagation delay so far."""
 
     committed_s: float
     late_ms: float = 0.0
 
 
 class ReplicaProcess(Process):
-    """One life of a replica."""
+    """A replica process, from start to exit."""
 
     replica: Replica
     program: asyncio.Task[None]
 
 
 class SimulatedRouter(Router):
-    """Has its tables checked."""
+    """A router that checks each table that it installs."""
 
     world: World
     name: str
@@ -126,7 +126,7 @@ class CheckedStateMachine:
 
 @define(eq=False, slots=False)  # without slots, harness/conformance/runs.py can let `propose` refuse commands
 class ObservedEngine:
-    """Passes everything on to a replica's engine, and notes when entries were proposed that confirmed a leader."""
+    """Wraps an engine to perturb its responses and record the times of successful quorum checks."""
 
     world: World
     engine: Engine
@@ -161,7 +161,7 @@ class ObservedEngine:
 
 @define(eq=False)
 class World:
-    """Starts, ends and finds the processes of one run. Made in the running `PerturbedLoop`."""
+    """Manages the processes of a run. Must be created in a running `PerturbedLoop`."""
 
     network_type: ClassVar[type[CountingNetwork]] = CountingNetwork
     actor_types: ClassVar[tuple[type[Actor], ...]] = KINDS
@@ -179,63 +179,62 @@ class World:
     """The engines of all replicas."""
     checker: LogChecker = field(init=False)
     elsewhere: dict[str, tuple[SharedLog, LogChecker]] = field(init=False, factory=dict)
-    """While the cluster moves, and afterwards: logs of the replicas of the other group."""
+    """During and after a cluster move: the inactive group's log and checker, by replica name."""
     store: SharedStore = field(init=False)
     store_faults: dict[str, StoreFaults] = field(init=False, factory=dict)
     """By node."""
     replicas: dict[str, ReplicaProcess] = field(init=False, factory=dict)
-    """By name, the newest life of each."""
+    """The latest process of each replica, by name."""
     hosts: dict[str, HostProcess] = field(init=False, factory=dict)
-    """By name, the newest life of each. If it ends by itself, it is started again."""
+    """The latest process of each host, by name. It is restarted if it exits."""
     lives: list[HostProcess] = field(init=False, factory=list)
-    """All lives of hosts."""
+    """Every host process ever started."""
     routers: list[RouterProcess] = field(init=False, factory=list)
     operators: list[asyncio.Task[None]] = field(init=False, factory=list)
     excused: Counter[str] = field(init=False, factory=Counter)
-    """The present faults of each replica's disk. While there are any, the replica may log errors."""
+    """Active disk faults per replica. A replica with any may log errors."""
     lost: set[str] = field(init=False, factory=set)
-    """Nodes of replicas and hosts that never come back: nothing is asked of them."""
+    """Permanently lost nodes, which are exempt from the recovery checks."""
     short_of_a_link: set[str] = field(init=False, factory=set)
-    """Hosts that lost the way to or from one replica for ever. If that replica leads, they may notice it only when the
-    leader has removed them."""
+    """Hosts with a permanently broken link to one replica. They may be evicted if that replica leads."""
     changes: int = 0
-    """How many ids operators have given to their requests."""
+    """Number of operator request ids issued."""
     unchanged: list[str] = field(init=False, factory=list)
-    """The ids of requests of which operators have heard that they changed nothing."""
+    """Ids of operator requests that were reported as not executed."""
     restores: int = 0
     """How often a backup was restored into new replicas."""
     others: list[Process] = field(init=False, factory=list)
-    """Of another cluster, or another namespace."""
+    """Processes that belong to another cluster or namespace."""
     store_taken: bool = False
     """Whether another cluster took the state store, now or earlier."""
     store_lost: bool = False
-    """Whether the store surely belongs to the other cluster now."""
+    """Whether the other cluster definitely owns the store now."""
     confirmed_s: float = field(init=False)
-    """The time of the loop, in seconds, at which the newest entry was proposed that confirmed a leader."""
+    """Loop time at which the latest successful quorum check was proposed."""
     over: bool = False
     """Whether the run has ended."""
     long_turns: bool = True
-    """Whether callers ask for turns that last long."""
+    """Whether callers request long turns."""
     calls_wanted: bool = True
-    """False once callers have to end."""
+    """Set to False to stop the callers."""
     callers_continue: asyncio.Event = field(init=False, factory=asyncio.Event)
-    """Clear while callers have to pause."""
+    """Cleared to pause the callers."""
     sidecars: Sidecars = field(init=False)
     rare: Counter[Goal | DiskGoal] = field(init=False, factory=Counter)
     quiet: RetryChecker = field(init=False)
     meter: Meter = field(init=False)
     tables: dict[int, CommittedTable] = field(init=False, factory=dict)
-    """Of the hosts' namespace, by version."""
+    """The hosts' committed tables, by version."""
     key_fences: dict[str, int] = field(init=False, factory=dict)
     """The fencing token of each owned key's last start."""
     violation: asyncio.Future[PropertyViolation] = field(init=False)
-    """The first one."""
+    """Resolves with the first violation."""
     _most_run: bool = field(init=False, default=False)
-    """Whether most replicas of the cluster run."""
+    """Whether a majority of replicas is running."""
     _fences: dict[tuple[str, int], int] = field(init=False, factory=dict)
-    """The highest fence of a grant, by actor type and slot."""
+    """The highest fencing token granted, by actor type and slot."""
     _owners: dict[tuple[str, int], HostProcess] = field(init=False, factory=dict)
-    """Who was granted a slot last."""
+    """The latest grantee of each slot."""
 
     def __attrs_post_init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -271,20 +270,20 @@ class World:
             self.quiet.record_waste(Waste.MISDIRECTED, situation)
 
     def count_retries(self) -> int:
-        """Count the attempts of calls after which clients have tried again, in all processes so far."""
+        """Return the total number of call retries across all clients."""
         hosts = [life.host.client for life in self.lives if life.protocol is not None]
         return sum(client.stats.retried for client in (*hosts, *(each.router.client for each in self.routers)))
 
     def random(self, what: str) -> Random:
-        """A generator for one part of the run, so that a change elsewhere changes as little as can be."""
+        """Return a separate seeded generator for `what`, so that unrelated changes do not shift its sequence."""
         return Random(f"{self.plan.seed} {what}")
 
     def now_ns(self) -> int:
-        """True time, whoever asks."""
+        """Return the simulation time, unaffected by process clock drift."""
         return round(call_outside(self.loop.time) * 1_000_000_000)
 
     def now_s(self) -> float:
-        """Seconds of true time since the run began."""
+        """Return the simulated seconds since the run started."""
         return call_outside(self.loop.time) - START_S
 
     def _make_system(self, node: str, life: int) -> System:
@@ -318,12 +317,12 @@ class World:
         return ",".join(f"{name}:{PORT}" for name in self.replica_names)
 
     def reachable(self, sender: str, receiver: str) -> bool:
-        """Return whether a message of one replica's engine gets to another replica now."""
+        """Return whether consensus messages currently get from `sender` to `receiver`."""
         frozen = self.replicas[sender].frozen or self.replicas[receiver].frozen
         return not frozen and self.network.reachable(sender, receiver)
 
     def start_replica(self, name: str) -> None:
-        """Start a process for a replica that does not run, if the replica is not lost."""
+        """Start a replica, unless it is running or permanently lost."""
         if name in self.lost or (name in self.replicas and self.replicas[name].alive):
             return
         process = self.replicas[name] = ReplicaProcess(name, clock_rate=self._clock_rate(name))
@@ -349,14 +348,14 @@ class World:
         return cast("Engine", ObservedEngine(self, engine))
 
     def kill_replica(self, name: str) -> None:
-        """End the process of a replica as SIGKILL does."""
+        """Kill a replica, like SIGKILL."""
         self.replicas[name].kill()
         self.network.fail(name)
         self.log_of(name).on_crash(name)
         self._count_replicas()
 
     def _count_replicas(self) -> None:
-        """Note whether most replicas of the cluster run, if that has changed."""
+        """Record when the running replicas gain or lose a majority."""
         group = [name for name in self.replica_names if self.log_of(name) is self.log]
         running = sum(name in self.replicas and self.replicas[name].alive for name in group)
         if (2 * running > len(group)) != self._most_run:
@@ -364,7 +363,7 @@ class World:
             self.recorder.note("most_replicas_run", holds=self._most_run)
 
     def lose_cluster(self) -> None:
-        """End all replicas, and start new ones that have nothing and wait for a backup."""
+        """Replace all replicas with empty ones that wait for a restore."""
         assert isinstance(self.log, SharedLog)
         for name in self.replica_names:
             self.kill_replica(name)
@@ -377,15 +376,15 @@ class World:
             self.start_replica(name)
 
     def log_of(self, replica: str) -> SharedLog | EmbeddedGroup:
-        """The engines of this replica's group."""
+        """Return the log of this replica's group."""
         return self.elsewhere[replica][0] if replica in self.elsewhere else self.log
 
     def get_log_checker(self, replica: str) -> LogChecker:
-        """What the log of this replica's group has."""
+        """Return the log checker of this replica's group."""
         return self.elsewhere[replica][1] if replica in self.elsewhere else self.checker
 
     def start_new_group(self) -> str:
-        """Start replicas that await the state of the present ones. Returns their addresses."""
+        """Start the target replicas of a cluster move, and return their addresses."""
         assert isinstance(self.log, SharedLog)
         log = SharedLog(self.random("log of the new group"), NEW_REPLICAS, self.reachable, self.plan.log)
         log.seen = self.log.seen
@@ -395,13 +394,13 @@ class World:
         return ",".join(f"{name}:{PORT}" for name in NEW_REPLICAS)
 
     def _has_moved(self, replica: str) -> None:
-        """The group of this replica has the cluster now."""
+        """Make this replica's group the active one."""
         assert isinstance(self.log, SharedLog)
         former, (self.log, self.checker) = (self.log, self.checker), self.elsewhere[replica]
         self.elsewhere = dict.fromkeys(self._first_replicas, former)
 
     def mark_key(self, host: str, what: str) -> str:
-        """Name an operator's mark in histories. Restores undo marks, so that each restore starts new names."""
+        """Return a mark's history key. A restore can undo marks, so the key includes the restore count."""
         return f"mark/{self.restores}/{host}/{what}"
 
     async def run_until_done(self, process: Process, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result] | None:
@@ -412,7 +411,7 @@ class World:
         return task if process.alive else None
 
     async def stop_replica(self, name: str) -> bool:
-        """End the process of a replica in good order. Returns whether that was done: the process may die before."""
+        """Stop a replica gracefully. Return False if it died first."""
         process = self.replicas[name]
 
         async def stop() -> None:  # a process that was started in this instant has no `replica` before its first step
@@ -427,7 +426,7 @@ class World:
     def on_applied(
         self, process: ReplicaProcess, command: bytes, before: ReplicatedState, after: ReplicatedState, reply: object
     ) -> None:
-        """A replica has applied an entry."""
+        """Check an entry that a replica has applied."""
         checker = self.get_log_checker(process.name)
         if after.applied_index > checker.last:
             self._check_changes(before, after)
@@ -439,7 +438,7 @@ class World:
             self._has_moved(process.name)
 
     def on_restored(self, process: ReplicaProcess, before: ReplicatedState, after: ReplicatedState) -> None:
-        """A replica has installed a snapshot."""
+        """Check a snapshot that a replica has installed."""
         if before.applied_index:
             self.record_goal(DiskGoal.SNAPSHOT)
         try:
@@ -448,7 +447,7 @@ class World:
             self.report_violation(violation.name, violation.text)
 
     def _check_changes(self, before: ReplicatedState, after: ReplicatedState) -> None:
-        """`GoneImpliesLeaseExpired`: a host that the log takes for gone can do nothing any more."""
+        """Check `GoneImpliesLeaseExpired`: a host that the log declares gone can no longer serve."""
         if before.epoch != after.epoch:
             others = [each for each in self.replicas.values() if each.alive and each.name != after.epoch_holder]
             if any(each.replica.leads() for each in others):
@@ -475,11 +474,11 @@ class World:
                 self.record_goal(Goal.REMOVED_SERVING)
                 if token in gone:
                     self.report_violation(
-                        "GoneImpliesLeaseExpired", f"{life.name} is taken for gone, but may serve its slots"
+                        "GoneImpliesLeaseExpired", f"{life.name} is declared gone, but may serve its slots"
                     )
 
     def check_table(self, reader: str, before: int, view: TableView) -> None:
-        """`TableMonotonic`, `TableAgreement`: a host or router has installed a table after that of version `before`."""
+        """Check `TableMonotonic` and `TableAgreement` for a table that replaces version `before`."""
         self.recorder.note("table", host=reader, version=view.version)
         for version, table in self.tables.items():
             if 0 < before < version <= view.version:  # also the versions that the reader skips
@@ -491,27 +490,27 @@ class World:
             self.report_violation("TableMonotonic", f"{reader} installs version {view.version} after {before}")
         elif view.version and (committed is None or view.digest != committed.digest):
             self.report_violation(
-                "TableAgreement", f"{reader} has another table of version {view.version} than was committed"
+                "TableAgreement", f"{reader} has a table that differs from committed version {view.version}"
             )
 
     def leader(self) -> ReplicaProcess | None:
-        """The replica that leads and serves hosts."""
+        """Return the serving leader, if any."""
         name = self.log.leader
         process = None if name is None else self.replicas[name]
         return process if process is not None and process.alive and process.replica.leads() else None
 
     def namespace(self) -> HostNamespace | None:
-        """The hosts' namespace in the newest state of the log."""
+        """Return the latest committed state of the hosts' namespace."""
         return self.checker.state.native.get(self.plan.namespace)
 
     # -- hosts ---------------------------------------------------------------------------------------------------------
 
     def living_hosts(self) -> list[HostProcess]:
-        """All that live and are not lost. Two may have one name for a while."""
+        """Return the running hosts that are not lost. Two may temporarily share a name."""
         return [life for life in self.lives if life.alive and life.node not in self.lost]
 
     def start_host(self, name: str, *, elsewhere: bool = False) -> HostProcess:
-        """Start a process of a host. `elsewhere`: not on the node of its last life, which may still run."""
+        """Start a host on its previous node, or on a new one if that is taken or `elsewhere` is set."""
         taken = {life.node for life in self.lives if life.alive} | {each.name for each in self.others if each.alive}
         last = next((life.node for life in reversed(self.lives) if life.name == name), name)
         node = f"{name}.{len(self.lives)}" if elsewhere or last in taken else last
@@ -526,7 +525,7 @@ class World:
         return process
 
     async def _run_host(self, process: HostProcess) -> None:
-        """The program of a host: joins, calls actors, and leaves when it gets SIGTERM."""
+        """Join the cluster, call actors, and leave on SIGTERM."""
         node, system = process.node, self._make_system(process.node, len(self.lives))
         faults = self.store_faults.setdefault(node, StoreFaults())
         reachable = lambda: self.network.reachable(node, STORE)  # noqa: E731
@@ -562,7 +561,7 @@ class World:
             calling.cancel()
 
     def _on_host_ended(self, process: HostProcess) -> None:
-        """The program of a host has ended by itself."""
+        """Check that a host exited cleanly, and schedule its restart."""
         if self.over or not process.alive:
             return
         error = None if process.program.cancelled() else process.program.exception()
@@ -582,7 +581,7 @@ class World:
         self.loop.call_later(RESTART_MS / 1000, restart)
 
     def kill_host(self, process: HostProcess) -> None:
-        """End a host as SIGKILL does."""
+        """Kill a host, like SIGKILL."""
         process.kill()
         self.network.fail(process.node)
 
@@ -596,7 +595,7 @@ class World:
             self._restart_soon(process)
 
     def _check_tasks(self, process: Process) -> None:
-        """Nothing runs any more in a process that has done its work."""
+        """Check that a stopped process leaked no tasks."""
         tasks = [task for task in asyncio.all_tasks(self.loop) if getattr(task, "process", None) is process]
         left = [task for task in tasks if TURN not in repr(task)]  # actors may resist when their turns are cancelled
         if left:
@@ -605,7 +604,7 @@ class World:
             )
 
     def check_grant(self, process: HostProcess, effect: Granted) -> None:
-        """`SingleActivation`, `FenceMonotonic`: no other host has a right to the slot now, or had a newer one."""
+        """Check `SingleActivation` and `FenceMonotonic`: no other host holds these slots, and their tokens rise."""
         if self.plan.policy is not Policy.EXCLUSIVE or effect.again:
             return
         for span in effect.spans:
@@ -627,20 +626,22 @@ class World:
                 self._owners[place] = process
 
     def check_lease(self, process: HostProcess, base_ms: int) -> None:
-        """`GoneImpliesLeaseExpired`: a lease begins when the host asks for it, at `base_ms` of its clock, and a quorum
-        confirms the leader afterwards. Otherwise the next leader may not wait for the end of this lease."""
+        """Check `GoneImpliesLeaseExpired`: a quorum confirmed the leader after the lease was requested.
+
+        Otherwise the next leader might not wait for the lease. `base_ms` is the request time on the host's clock.
+        """
         asked_s = self.loop.time() - (process.now_ms() - base_ms) / 1000 / process.clock_rate
         if asked_s - CLOCK_STEP_S > self.confirmed_s:
             early_ms = (asked_s - self.confirmed_s) * 1000
-            text = f"{process.name} has a lease that begins {early_ms:.0f} ms after the last proof that its leader led"
+            text = f"{process.name} has a lease that begins {early_ms:.0f} ms after the last quorum check"
             self.report_violation("GoneImpliesLeaseExpired", text)
 
     def check_admission(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
-        """`SingleActivation` of an actor whose slot moved while it had a turn: that turn is over."""
+        """Check `SingleActivation`: no previous owner still retains the admitted actor."""
         for other in self.lives:
             if other is not process and other.alive and actor_id in other.retained(actor_type, slot):
                 self.report_violation(
-                    "SingleActivation", f"{process.name} admits {actor_type}/{actor_id} beside {other.name}"
+                    "SingleActivation", f"{process.name} admits {actor_type}/{actor_id} while {other.name} retains it"
                 )
 
     # -- routers -------------------------------------------------------------------------------------------------------
@@ -649,7 +650,7 @@ class World:
         """Start a process that calls actors."""
         process = RouterProcess(name, clock_rate=self._clock_rate(name))
         self.routers.append(process)
-        process.program = process.start(self._route(process))  # or Python would free the task, which waits for ever
+        process.program = process.start(self._route(process))  # keep a reference so that the task is not collected
         return process
 
     async def _route(self, process: RouterProcess) -> None:
@@ -670,13 +671,13 @@ class World:
     # -- sidecars ------------------------------------------------------------------------------------------------------
 
     def start_sidecar(self, name: str) -> None:
-        """Start a process of a sidecar."""
+        """Start a sidecar with random actor types and protocol version."""
         random = self.random(f"{name} {self.now_ns()}")
         types, kind = random.choice(TYPE_SETS), HeartbeatSidecar if random.random() < 0.3 else ModernSidecar
         self.sidecars.start(name, self.network.transport(name), random, types, kind)
 
     def kill_sidecar(self, process: SidecarProcess) -> None:
-        """End a sidecar as SIGKILL does."""
+        """Kill a sidecar, like SIGKILL."""
         process.kill()
         self.network.fail(process.name)
         if process in self.sidecars.processes:
@@ -685,13 +686,13 @@ class World:
     # -- everybody -----------------------------------------------------------------------------------------------------
 
     def nodes(self) -> list[str]:
-        """The network nodes of all living processes, in the order of their start."""
+        """Return the network nodes of all replicas, running hosts, routers and sidecars."""
         processes = (*self.routers, *self.sidecars.processes)
         hosts = (host.node for host in self.living_hosts())
         return [*self.replica_names, *hosts, *(each.name for each in processes)]
 
     def end(self) -> None:
-        """End all processes at once, and let nothing happen any more."""
+        """End the run and kill all processes."""
         self.over = True
         for process in (*self.replicas.values(), *self.lives, *self.routers, *self.sidecars.processes, *self.others):
             process.kill()
@@ -711,8 +712,10 @@ class World:
 
 
 async def _wait_for_signal_or_stop(host: SimulatedHost) -> None:
-    """Do what `Host.serve_until_signal` does, for one simulated process. That method gives a signal to all hosts of
-    an event loop, and here all processes have the same one."""
+    """Emulate `Host.serve_until_signal` for one simulated process.
+
+    The real method signals every host on the event loop, which all simulated processes share.
+    """
     asked = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asked.set)
     waits = asyncio.ensure_future(asked.wait()), asyncio.ensure_future(host.stopped())
@@ -722,12 +725,11 @@ async def _wait_for_signal_or_stop(host: SimulatedHost) -> None:
 
 
 def _takes_slots(namespace: HostNamespace) -> bool:
-    """Whether some host can take slots of others: a member that does not leave, and that operators have neither
-    cordoned nor told to drain."""
+    """Return whether any member can take slots, that is, is not leaving, cordoned or draining."""
     rejected = {name for name, mark in namespace.marks.items() if mark.cordoned or mark.draining}
     return any(name not in rejected and not member.host.leaving for name, member in namespace.members.items())
 
 
 def _processes(those: Iterable[HostMember | Tombstone]) -> set[str]:
-    """The tokens of their processes."""
+    """Return the process tokens of members or tombstones."""
     return {each.process if isinstance(each, Tombstone) else each.host.process for each in those}

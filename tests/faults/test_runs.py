@@ -56,6 +56,7 @@ from harness.faults.verdicts import HEADLINE, MEANING, list_checkers, run_checke
 from harness.faults.world import World
 from harness.seeded_bugs import BUGS, Scope
 from tests.faults.histories import MS, history, note, operation, turn
+from tests.seeded_bugs.detectors import OWN_TESTS
 
 PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
 
@@ -420,8 +421,9 @@ def test_a_campaign_reports_the_distribution_of_recovery_times() -> None:
     )
 
 
-def test_bugs_that_only_processes_show_have_a_control_and_each_checker_has_one() -> None:
-    assert {bug.name for bug in BUGS.values() if bug.needs is Scope.PROCESSES} <= {control.bug for control in CONTROLS}
+def test_each_process_bug_has_a_control_or_its_own_test_and_each_checker_has_a_control() -> None:
+    covered = {control.bug for control in CONTROLS} | OWN_TESTS.keys()
+    assert {bug.name for bug in BUGS.values() if bug.needs is Scope.PROCESSES} <= covered
     checkers = {name for policy in Policy for name in list_checkers(policy)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 

@@ -98,7 +98,7 @@ SEED_CPU_S = 30.0
 
 @frozen
 class Limits:
-    """The limits within which finders look for one bug."""
+    """The limits within which detectors look for one bug."""
 
     examples: int = 2000
     """Of a machine. Most bugs show within ten, the rarest one took 200."""
@@ -108,7 +108,7 @@ class Limits:
 
 @frozen
 class Finding:
-    """`found`: None if the finder does not look at this part. `effort`: in the finder's own units. `named`: the
+    """`found`: None if the detector does not look at this part. `effort`: in the detector's own units. `named`: the
     property that broke, or the checker that saw it."""
 
     found: bool | None
@@ -296,16 +296,16 @@ REQUIRED_DETECTORS = {
     "scenarios": tuple(CASES),
     "matrix": tuple(cells.CAUGHT_BY),
 }
-"""Bugs that a finder is known to find: if it does not any more, it has become weaker."""
+"""Bugs that a detector is known to find: if it does not any more, it has become weaker."""
 
 
 def is_found(row: Mapping[str, str], *detectors: str) -> bool:
-    """Return whether one of these finders has found a bug. `row`: what each finder has said of it."""
+    """Return whether one of these detectors has found a bug. `row`: what each detector has said of it."""
     return any(row.get(detector, "-") != "-" and not row[detector].startswith("no (") for detector in detectors)
 
 
 def missed(name: str, row: Mapping[str, str]) -> list[str]:
-    """Return a line for each finder that has to find this bug and did not, and one if all have looked in vain."""
+    """Return a line for each detector that has to find this bug and did not, and one if all have looked in vain."""
     weaker = [
         detector for detector in row if name in REQUIRED_DETECTORS.get(detector, ()) and not is_found(row, detector)
     ]
@@ -317,9 +317,9 @@ def missed(name: str, row: Mapping[str, str]) -> list[str]:
 
 
 def run_detectors(name: str, detectors: Sequence[str], limits: Limits, *, quick: bool) -> tuple[str, dict[str, str]]:
-    """Have finders look for a bug. Returns its name, and the result of each finder.
+    """Have detectors look for a bug. Returns its name, and the result of each detector.
 
-    With `quick`, once the bug is found, only the finders that have to find it still run. That cannot change what
+    With `quick`, once the bug is found, only the detectors that have to find it still run. That cannot change what
     `missed` returns, and avoids most unsuccessful searches, which take the longest.
     """
     row = dict.fromkeys(detectors, "-")

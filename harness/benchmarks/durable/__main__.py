@@ -86,7 +86,7 @@ async def start_database(stack: AsyncExitStack, name: str, directory: Path) -> D
         dsn = dsn.replace(direct, link.address)
 
     async def skip_reset(_connection: object) -> None:
-        """asyncpg's default would add a round trip to each call of the baselines."""
+        """Skip asyncpg's connection reset, which would add a round trip to each baseline call."""
 
     pool = await asyncpg.create_pool(dsn, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=skip_reset)
     stack.callback(pool.terminate)

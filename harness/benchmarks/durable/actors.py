@@ -12,6 +12,8 @@ from callboard.host import Actor, Host, PostgresStore, SqliteStore, method, pers
 
 @dataclass
 class Line:
+    """A line item in a basket."""
+
     sku: str
     title: str
     quantity: int
@@ -25,37 +27,48 @@ class Basket:
     lines: list[Line] = field(default_factory=list)
 
     def add(self) -> int:
+        """Add one item and return the total quantity."""
         if not self.lines:
             self.lines = [Line(f"sku-{number:06}", random.randbytes(20).hex(), 0, 1999) for number in range(25)]
         random.choice(self.lines).quantity += 1
         return self.count()
 
     def count(self) -> int:
+        """Return the total quantity."""
         return sum(line.quantity for line in self.lines)
 
 
 class Counter(Actor):
+    """A durable counter."""
+
     value = persistent(int)
 
     @method
     async def add(self) -> int:
+        """Increment and return the value."""
         self.value += 1
         return self.value
 
 
 class HotCounter(Counter):
+    """A counter whose queued calls share a commit."""
+
     batch_turns = True
 
 
 class Cart(Actor):
+    """A durable shopping cart."""
+
     basket = persistent(Basket)
 
     @method
     async def add(self) -> int:
+        """Add one item and return the total quantity."""
         return self.basket.add()
 
     @method
     async def count(self) -> int:
+        """Return the total quantity."""
         return self.basket.count()
 
 

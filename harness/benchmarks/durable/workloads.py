@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import msgspec
 from attrs import frozen
+from typing_extensions import override
 
 from callboard.host import Client
 from callboard.util.permits import Permits
@@ -37,6 +38,7 @@ class Workload:
 
     @property
     def table(self) -> str:
+        """The SQL table that the baselines use."""
         return "cart" if self.actor is Cart else "counter"
 
 
@@ -73,25 +75,28 @@ class Contender(Protocol):
 
 
 @frozen
-class Actors:
+class Actors(Contender):
     """Calls a host in another process, which uses the database."""
 
     client: Client
 
+    @override
     async def write(self, workload: Workload, key: str) -> None:
         await self.client.actor(workload.actor, key).add()
 
+    @override
     async def read(self, key: str) -> int:
         return await self.client.actor(Cart, key).count()
 
 
-class RowLock:
+class RowLock(Contender):
     """BEGIN, SELECT FOR UPDATE, a change in Python, UPDATE, COMMIT. A read is one SELECT."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._queue = Permits("connections", CONNECTIONS)  # asyncpg's pool alone starves some of its waiters
 
+    @override
     async def write(self, workload: Workload, key: str) -> None:
         await self._queue.acquire()
         async with self._pool.acquire() as connection:
@@ -107,6 +112,7 @@ class RowLock:
             stored = await connection.fetchval(lock, key)
             await connection.execute(f"UPDATE {table} SET v = $2 WHERE id = $1", key, _add(table, stored))
 
+    @override
     async def read(self, key: str) -> int:
         await self._queue.acquire()
         stored = await self._pool.fetchval("SELECT v FROM cart WHERE id = $1", key)
@@ -127,7 +133,7 @@ class SingleUpdate(RowLock):
             await connection.fetchval(upsert, key)
 
 
-class SqliteLock:
+class SqliteLock(Contender):
     """SQLite's equivalent of `RowLock`: BEGIN IMMEDIATE, in a worker thread, as durable as `SqliteStore`."""
 
     def __init__(self, path: Path) -> None:
@@ -138,9 +144,11 @@ class SqliteLock:
             self._file.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows)
         self._file.execute("COMMIT")
 
+    @override
     async def write(self, workload: Workload, key: str) -> None:
         await asyncio.get_running_loop().run_in_executor(self._thread, self._update, workload.table, key)
 
+    @override
     async def read(self, key: str) -> int:
         stored = await asyncio.get_running_loop().run_in_executor(self._thread, self._select, "cart", key)
         return _decode_basket(stored).count()
@@ -156,6 +164,7 @@ class SqliteLock:
         self._file.execute("COMMIT")
 
     def close(self) -> None:
+        """Stop the worker thread and close the database."""
         self._thread.shutdown()
         self._file.close()
 

@@ -28,7 +28,7 @@ class Phase:
     completed: int = 0
     """Calls that succeeded before the phase ended. A backlog that is served afterwards is no goodput."""
     latencies_s: list[float] = field(factory=list)
-    """Of successful calls, from their scheduled time, to avoid coordinated omission."""
+    """Latencies of successful calls, measured from their scheduled time to avoid coordinated omission."""
     lags_s: list[float] = field(factory=list)
     """How long after its scheduled time each call was made."""
 

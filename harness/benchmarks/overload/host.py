@@ -23,6 +23,7 @@ class Worker(Actor):
 
     @method
     async def cpu(self) -> None:
+        """Burn `COMPUTE_MS` of CPU time."""
         _runs_s.append(time.monotonic())
         until_s = time.thread_time() + COMPUTE_MS / 1000
         while time.thread_time() < until_s:
@@ -30,11 +31,13 @@ class Worker(Actor):
 
     @method
     async def store(self) -> None:
+        """Make a change that needs a store write."""
         _runs_s.append(time.monotonic())
         self.count += 1
 
     @method
     async def count_runs(self, since_s: float, until_s: float) -> int:
+        """Return how many `cpu` and `store` calls this host ran in the interval."""
         return bisect_left(_runs_s, until_s) - bisect_left(_runs_s, since_s)
 
 

@@ -41,7 +41,7 @@ PATIENT_MS = 60_000
 
 @frozen
 class Workload:
-    """`bottleneck`: the method of `Worker` to call. `local`: the callers are inside the host."""
+    """Benchmark parameters. `bottleneck` names the `Worker` method; `local` runs the callers inside the host."""
 
     bottleneck: str
     actors: int
@@ -51,7 +51,7 @@ class Workload:
 
 @define
 class Trial:
-    """One offered load. `after`: half the capacity, from `RECOVERY_S` after an overload."""
+    """The results for one offered load. `after` runs at half capacity, `RECOVERY_S` after an overload."""
 
     capacity: float
     load: Phase

@@ -1,4 +1,4 @@
-"""Faults of a replica's disk: without what was not synced, full, and hung."""
+"""Replica disk faults: lost unsynced writes, a full disk and a hung disk."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from harness.faults.world import World, join_names
 SLOW_SYNC_MS = 60
 UNSYNCED_DEADLINE_S = 20.0
 LOST_BYTES_MAX = 6000
-"""What a kernel has not written back yet is what was written last."""
+"""Only the tail is lost, since the kernel writes back older data first."""
 ROOM_BYTES = 2000
 SMALLEST_LIMIT = 24 * 1024
 FULL_DEADLINE_S = 40.0
@@ -43,9 +43,15 @@ def _require_journal(_spec: FaultSpec, schedule: Schedule) -> str:
     find_problem=_require_journal,
 )
 async def tail_loss(spec: FaultSpec, world: World) -> Course:
-    """Power fails: replicas are killed, and their journals lose what was written and not synced (see `witness`).
+    """Simulate a power failure: kill replicas and drop their unsynced journal writes.
 
-    Syncs are slow for a moment before, so that there is something to lose. Nobody may have heard of it yet.
+    Syncs are slowed down first, so that there is unsynced data to lose (see `witness`).
+
+    Yields:
+        The targets, then the evidence.
+
+    Raises:
+        NoEffectError: All writes were already synced.
     """
     async with world.reserve(spec.target, world.cluster.replicas) as replicas:
         yield join_names(replicas)
@@ -78,12 +84,12 @@ async def tail_loss(spec: FaultSpec, world: World) -> Course:
             lost[replica.name] = lose_tail(journal_path(replica), synced(replica))
             replica.start()
         if not any(lost.values()):
-            raise NoEffectError("all that was written was synced")
+            raise NoEffectError("all writes were already synced")
         yield ", ".join(f"{name} lost {count} bytes that it had not synced" for name, count in lost.items() if count)
 
 
 def lose_tail(journal: Path, synced: int) -> int:
-    """Cut off what was not synced, and return how many bytes that were."""
+    """Truncate the unsynced tail and return the number of bytes lost."""
     size = journal.stat().st_size
     end = max(synced, size - LOST_BYTES_MAX)
     os.truncate(journal, end)
@@ -98,12 +104,11 @@ def lose_tail(journal: Path, synced: int) -> int:
     find_problem=_require_journal,
 )
 async def full_disk(spec: FaultSpec, world: World) -> Course:
-    """No file of the replica may grow beyond a size that its journal reaches soon (RLIMIT_FSIZE): the replica must
-    stop, and say why. Healed by a start with room again."""
+    """Simulate a full disk with RLIMIT_FSIZE. The replica must exit and log the cause."""
     async with world.reserve(spec.target, world.cluster.replicas) as replicas:
         yield join_names(replicas)
         replica = replicas[0]
-        # The limit is for every file: the log begins anew meanwhile.
+        # The limit applies to the log file too, so empty it for the duration of the fault.
         log = replica.log_path.read_bytes()
         os.truncate(replica.log_path, 0)
         replica.may_end = True

@@ -16,7 +16,7 @@ from harness.faults.schedules import CALL_TIMEOUT_MS, ELECTION_MS, SHORT, FaultS
 from harness.faults.world import World
 
 REPLY_DEADLINE_S = 60.0
-"""How long a fault waits for a server that answers through its links: longer than others are kept down or frozen."""
+"""How long to wait for a reachable server. Exceeds the time for which other faults keep one down or paused."""
 TARGETS = ("leader", "follower", "host")
 FROM = Choice(("all", "replicas"))
 TIMEOUTS_MS = sorted(
@@ -36,7 +36,7 @@ GRAY_DURATIONS_S = (4.5, 8.0, 30.0)
 
 
 async def pick_targets(spec: FaultSpec, world: World) -> list[str]:
-    """Return whom a fault of links hits: a replica, a drawn host, half of all, or names."""
+    """Resolve a link fault's target to endpoint names."""
     cluster = world.cluster
     if spec.target == "half":
         everybody = [*cluster.replicas, *cluster.hosts, *cluster.clients]
@@ -47,11 +47,11 @@ async def pick_targets(spec: FaultSpec, world: World) -> list[str]:
 
 
 def find_links(hit: Collection[str], world: World, *, from_replicas: bool = False) -> list[Link]:
-    """Return the links from `hit` to all other ends but the store. `from_replicas`: only those to replicas and etcd."""
+    """Return the links between `hit` and other endpoints except the store, or only replicas and etcd if requested."""
     replicas, found = world.cluster.replicas, []
     for link in world.cluster.links.values():
         other_end = link.target if link.source in hit else link.source
-        # A member of etcd stands for itself: also the replica of the same name is cut off from it.
+        # An etcd member is a separate endpoint, so it is also cut off from the replica with the same name.
         crosses = link.target != STORE and (link.source in hit) != (link.target.removesuffix(RAFT) in hit)
         if crosses and (not from_replicas or other_end.removesuffix(RAFT).removesuffix(ETCD) in replicas):
             found.append(link)
@@ -59,13 +59,13 @@ def find_links(hit: Collection[str], world: World, *, from_replicas: bool = Fals
 
 
 async def filter_responsive(links: Iterable[Link]) -> list[Link]:
-    """Return those of the links through which a gRPC server answers now."""
+    """Return the links through which a gRPC server currently responds."""
     asked = [link for link in links if not link.target.endswith(RAFT)]
     return list(compress(asked, await asyncio.gather(*(link.is_responsive() for link in asked))))
 
 
 async def wait_responsive(links: list[Link]) -> list[Link]:
-    """Wait until a server answers through some of the links, if any, and return these. Raises TimeoutError."""
+    """Return the responsive links, waiting until there is one unless `links` is empty."""
     found: list[Link] = []
 
     async def some() -> bool:
@@ -131,7 +131,7 @@ async def cut_links(links: Collection[Link], inject: Callable[[Link], None], wor
 async def _prove_cut(asked: list[Link], links: list[Link]) -> str:
     if await filter_responsive(asked):
         raise NoEffectError("servers still answer through links that are cut")
-    return f"servers answered through {len(asked)} of {len(links)} links, and now through none"
+    return f"{len(asked)} of {len(links)} links responded before, and none does now"
 
 
 @Nemesis(
@@ -140,8 +140,13 @@ async def _prove_cut(asked: list[Link], links: list[Link]) -> str:
     generate={"network": (*TARGETS, "half")},
 )
 async def partition(spec: FaultSpec, world: World) -> Course:
-    """Some processes and callers are cut off, from all others or from the replicas. Nothing comes through (style
-    "black_hole"), or connections are refused. The target "all" also cuts the replicas off from each other."""
+    """Cut the targets off from all other processes, or only from the replicas.
+
+    The target "all" also cuts the replicas off from each other.
+
+    Yields:
+        The targets, then the evidence.
+    """
     hit = await pick_targets(spec, world)
     sides = [[name] for name in hit] if spec.target == "all" else [hit]
     from_replicas = spec.parameters["from"] == "replicas"
@@ -176,7 +181,7 @@ async def one_way(spec: FaultSpec, world: World) -> Course:
     durations_s=GRAY_DURATIONS_S,
 )
 async def blocked_port(spec: FaultSpec, world: World) -> Course:
-    """Nobody reaches the targets' gRPC ports. Their outgoing connections and consensus links still work."""
+    """Block the targets' gRPC ports. Their outgoing connections and consensus links still work."""
     hit = await pick_targets(spec, world)
     links = [link for link in world.cluster.links.values() if link.target in hit]
     asked = await wait_responsive(links)
@@ -189,7 +194,7 @@ def _find_bridge_problem(spec: FaultSpec, schedule: Schedule) -> str:
     if schedule.replicas < 3:
         return f"a bridge needs 3 or more replicas, not {schedule.replicas}"
     is_replica = spec.target in {"one", "leader", "follower"} or spec.target.startswith("replica-")
-    return "" if is_replica else f"target {spec.target!r} is no replica"
+    return "" if is_replica else f"target {spec.target!r} is not a replica"
 
 
 @Nemesis(
@@ -278,7 +283,7 @@ async def slicer(spec: FaultSpec, world: World) -> Course:
 
 @Nemesis(hits="links", parameters={"pause_ms": Number((500,))}, generate={"network": ("leader", "host", "all")})
 async def resets(spec: FaultSpec, world: World) -> Course:
-    """Connections are reset again and again, at any moment."""
+    """Reset the targets' connections repeatedly."""
     hit = await pick_targets(spec, world)
     links = (
         find_links(hit, world)

@@ -1,5 +1,7 @@
-"""Faults of processes: killed, frozen, restarted, with a wrong clock, removed by an operator. The lane of a fault says
-of which: replicas, hosts or members of etcd."""
+"""Process faults: kill, pause, restart, clock drift and removal by an operator.
+
+A fault's lane selects replicas, hosts or etcd members.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +39,14 @@ ALL_LANES = {"replicas": ("leader", *SOME), "hosts": SOME, "etcd": SOME}
 
 
 def find_processes(spec: FaultSpec, world: World) -> Mapping[str, Process]:
-    """Return the processes that a fault is about, by the name of its lane."""
+    """Return the process group that a fault's lane selects."""
     groups: dict[str, Mapping[str, Process]] = {"replicas": world.cluster.replicas, "etcd": world.cluster.etcd}
     return groups.get(spec.lane, world.cluster.hosts)
 
 
 def _reject_web_server(spec: FaultSpec, schedule: Schedule) -> str:
     if schedule.web_server and (spec.kind != "pause" or spec.lane not in {"replicas", "etcd"}):
-        return f"{spec.kind} is not made for the hosts in the workers of a web_server: use blocked, hung or crashed"
+        return f"{spec.kind} does not apply to web_server workers: use blocked, hung or crashed"
     return ""
 
 
@@ -62,17 +64,16 @@ def _find_clock_problem(spec: FaultSpec, schedule: Schedule) -> str:
 
 @Nemesis(hits="processes", generate=ALL_LANES, restarts=True)
 async def kill(spec: FaultSpec, world: World) -> Course:
-    """Processes are killed, and start again at the end."""
+    """Kill processes with SIGKILL, and restart them at the heal."""
     async with world.reserve(spec.target, find_processes(spec, world)) as processes:
         yield join_names(processes)
         kill_all(processes)
-        yield "killed, and gone"
+        yield "killed by SIGKILL"
 
 
 @Nemesis(hits="processes", generate=ALL_LANES, restarts=True)
 async def restart(spec: FaultSpec, world: World) -> Course:
-    """Processes end in order (SIGTERM) and start again at once, under their old addresses. Each is ready before the
-    next one ends."""
+    """Do a rolling restart with SIGTERM, keeping the same addresses."""
     async with world.reserve(spec.target, find_processes(spec, world)) as processes:
         yield join_names(processes)
         codes = []
@@ -85,14 +86,14 @@ async def restart(spec: FaultSpec, world: World) -> Course:
 
 @Nemesis(hits="processes", generate=ALL_LANES, find_problem=_reject_web_server)
 async def pause(spec: FaultSpec, world: World) -> Course:
-    """Processes are stopped by SIGSTOP, and go on at the end."""
+    """Pause processes with SIGSTOP, and resume them at the heal."""
     async with world.reserve(spec.target, find_processes(spec, world)) as processes:
         yield join_names(processes)
         try:
             hosts = [process for process in processes if isinstance(process, HostProcess)]
             if hosts and world.cluster.uses_sqlite:
                 at_store = await _suspend_hosts(hosts, world)
-                yield f"stopped by SIGSTOP; accesses to the state store on their way: {at_store}"
+                yield f"stopped by SIGSTOP; store accesses in flight: {at_store}"
             else:
                 await asyncio.gather(*(process.suspend() for process in processes))
                 yield "stopped by SIGSTOP"
@@ -102,16 +103,20 @@ async def pause(spec: FaultSpec, world: World) -> Course:
 
 
 async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
-    """Stop hosts together while none holds the store's lock. Returns how many of their accesses wait for that lock,
-    past the gate: they will act late, under an old fence."""
+    """Pause hosts together while none of them holds the store's lock.
+
+    Returns:
+        The number of accesses that passed the lease check and are waiting for the lock. They will reach the store late,
+        with a stale fencing token.
+    """
     lock, since_ns = store_locked(world.cluster.directory / "state.db"), time.monotonic_ns()
 
     def waiting(host: HostProcess) -> int:
         return sum(line["kind"] == "passed" for line in host.trace(since_ns))
 
-    await asyncio.to_thread(lock.__enter__)  # which may take long
+    await asyncio.to_thread(lock.__enter__)  # can block for a long time
     try:
-        with suppress(TimeoutError):  # a host without busy actors is stopped all the same
+        with suppress(TimeoutError):  # pause the host even if it has no busy actors
             await wait_until(
                 lambda: all(map(waiting, hosts)), deadline_s=GATHER_DEADLINE_S, what="an access to the store"
             )
@@ -124,8 +129,7 @@ async def _suspend_hosts(hosts: list[HostProcess], world: World) -> int:
 
 @Nemesis(hits="hosts", generate={"hosts": ("one",)}, single=True, restarts=True, find_problem=_require_python_host)
 async def host_removed(spec: FaultSpec, world: World) -> Course:
-    """`callboard remove` of a host that runs: its slots wait for its lease; it comes back by itself as another
-    incarnation."""
+    """Remove a running host. Its slots move after its lease expires, and it rejoins as a new incarnation."""
     running = [name for name, host in world.cluster.hosts.items() if host.alive]
     name = next((each for each in await world.pick(spec.target, running) if each in running), "")
     request = admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host=name).SerializeToString()
@@ -154,7 +158,7 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
         return False
 
     await wait_until(gone, what=f"{name} is removed")
-    yield f"incarnation {min(removed)} of {name} is no member any more"
+    yield f"incarnation {min(removed)} of {name} is no longer a member"
 
 
 @Nemesis(
@@ -165,8 +169,7 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
     find_problem=_find_clock_problem,
 )
 async def clock_rate(spec: FaultSpec, world: World) -> Course:
-    """Hosts are started again with clocks that are `ppm` parts per million too fast (or too slow, if negative), by
-    libfaketime. Within `rate_error_ppm` of the namespace nothing may go wrong."""
+    """Restart hosts under libfaketime, with clocks `ppm` parts per million fast (slow if negative)."""
     async with world.reserve(spec.target, world.cluster.hosts) as hosts:
         yield join_names(hosts)
         wanted = int(spec.parameters["ppm"])
@@ -186,7 +189,7 @@ async def clock_rate(spec: FaultSpec, world: World) -> Course:
             found = [ppm for ppm in measured() if ppm is not None]
             if any(abs(ppm - wanted) > TOLERANCE * abs(wanted) for ppm in found):
                 raise NoEffectError(f"measured {found} ppm")
-            yield f"killed, and started again with clocks that are off by {', '.join(map(str, found))} ppm"
+            yield f"restarted with clocks that are off by {', '.join(map(str, found))} ppm"
         finally:
             kill_all(hosts)
             for host in hosts:
@@ -203,7 +206,7 @@ def find_libfaketime() -> Path:
 
 
 def measure_ppm(host: HostProcess) -> int | None:
-    """Return how far off the clock of a host's present process is; None until the process has written down enough."""
+    """Return the measured clock drift of a host's current process, or None until there are enough readings."""
     lines = [line for line in host.trace(host.started_ns) if line["kind"] == "clock"]
     real: int = lines[-1]["real_ns"] - lines[0]["real_ns"] if lines else 0
     if real < MEASURED_FROM_NS:

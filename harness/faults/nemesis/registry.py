@@ -21,7 +21,7 @@ Injector = Callable[[FaultSpec, World], Course]
 
 
 class NoEffectError(Exception):
-    """Nothing shows that a fault had an effect; the message says what was seen instead."""
+    """There is no evidence that a fault took effect. The message says what was observed instead."""
 
 
 @frozen
@@ -37,7 +37,7 @@ class Choice:
 
     def find_problem(self, value: Value) -> str:
         """Return why the value is invalid, or an empty string."""
-        return "" if value in self.values else f"is none of: {', '.join(self.values)}"
+        return "" if value in self.values else f"must be one of: {', '.join(self.values)}"
 
 
 @frozen
@@ -79,6 +79,7 @@ class Nemesis:
     find_problem: Callable[[FaultSpec, Schedule], str] = lambda _spec, _schedule: ""
 
     def __call__(self, inject: Injector) -> Injector:
+        """Register `inject` under its function name."""
         if inject.__name__ in NEMESES:
             raise ValueError(f"two nemeses have the name {inject.__name__!r}")
         NEMESES[inject.__name__], INJECTORS[inject.__name__] = self, inject

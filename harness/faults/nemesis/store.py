@@ -12,7 +12,7 @@ from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.world import World, join_names
 
 LATE_MS = 1500
-"""Late writes arrive so long after the host's failure timeout."""
+"""Late writes arrive this long after the host's failure timeout."""
 SWITCHOVER_S = 15.0
 """Hosts must write to the new primary within this time after its promotion."""
 
@@ -21,7 +21,7 @@ def _find_problem(spec: FaultSpec, schedule: Schedule) -> str:
     if schedule.store != "postgres":
         return "this fault needs the store postgres"
     names_hosts = spec.target in {"one", "all"} or set(spec.target.split(",")) <= set(schedule.host_names)
-    return "" if names_hosts else f"target {spec.target!r} is none of: {', '.join(schedule.host_names)}, one, all"
+    return "" if names_hosts else f"target {spec.target!r} must be one of: {', '.join(schedule.host_names)}, one, all"
 
 
 @Nemesis(
@@ -60,8 +60,7 @@ def _find_switchover_problem(spec: FaultSpec, schedule: Schedule) -> str:
 
 @Nemesis(hits="links", find_problem=_find_switchover_problem)
 async def switchover(spec: FaultSpec, world: World) -> Course:
-    """PostgreSQL's standby is promoted, and the former primary keeps running, read-only. Each target host must write
-    to the new primary within 15 s."""
+    """Promote the PostgreSQL standby, leaving the old primary read-only. Hosts must follow within 15 s."""
     async with world.reserve(spec.target, world.cluster.hosts) as hosts:
         yield join_names(hosts)
         standby = world.cluster.standby

@@ -1,4 +1,4 @@
-"""Faults of the workers of a web server: blocked, frozen, killed, replaced. The web server answers by its own rules."""
+"""Web worker faults: blocked, paused, killed or reloaded. Recovery is left to the web server."""
 
 from __future__ import annotations
 
@@ -48,8 +48,7 @@ worker_nemesis = Nemesis(hits="workers", single=True, restarts=True, find_proble
 
 @worker_nemesis
 async def blocked(spec: FaultSpec, world: World) -> Course:
-    """A request holds the event loop of a worker for the time of the fault, which is longer than a lease, and shorter
-    than the web server waits."""
+    """Block a worker's event loop for longer than a lease, but less than the web server's worker timeout."""
     server = await _wait_for_workers(spec, world)
     yield server.name
     try:
@@ -58,12 +57,12 @@ async def blocked(spec: FaultSpec, world: World) -> Course:
         raise NoEffectError(str(error)) from None
     if lease_ms:
         raise NoEffectError(f"{name} has {lease_ms} ms of its lease left")
-    yield f"incarnation {incarnation} of {name} stood still until its lease was over"
+    yield f"incarnation {incarnation} of {name} was blocked until its lease expired"
 
 
 @worker_nemesis
 async def hung(spec: FaultSpec, world: World) -> Course:
-    """A worker is stopped by SIGSTOP, and nobody lets it go on: the web server has to kill it."""
+    """Pause a worker with SIGSTOP and never resume it, so the web server must kill it."""
     server = await _wait_for_workers(spec, world)
     yield server.name
     worker, lock = _pick_victim(server, world), store_locked(world.cluster.directory / "state.db")
@@ -88,7 +87,7 @@ async def crashed(spec: FaultSpec, world: World) -> Course:
 
 @worker_nemesis
 async def reloaded(spec: FaultSpec, world: World) -> Course:
-    """The web server gets SIGHUP, and replaces all workers: uvicorn one after the other, gunicorn all at once."""
+    """Send SIGHUP to replace all workers: uvicorn does so one by one, gunicorn concurrently."""
     server = await _wait_for_workers(spec, world)
     yield server.name
     old = server.workers()

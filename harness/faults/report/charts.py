@@ -1,4 +1,4 @@
-"""Charts as SVG: one axis of time for all of them, so that what happened at once stands in one line."""
+"""SVG charts with a common time axis, so that simultaneous events line up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TICKS_ABOUT = 10
 
 @frozen
 class Band:
-    """Something that lasts from `first_s` to `last_s`, drawn behind everything else."""
+    """A time interval shaded in the chart background."""
 
     first_s: float
     last_s: float
@@ -26,62 +26,62 @@ class Band:
 
 
 def step_of(span: float, about: int) -> float:
-    """A round step that divides a span into about so many parts."""
+    """Return a round step size that divides `span` into roughly `about` parts."""
     rough = max(span, 1e-9) / about
     power = float(10 ** math.floor(math.log10(rough)))
     return min((factor * power for factor in (1, 2, 5, 10)), key=lambda step: abs(step - rough))
 
 
 def fmt(value: float) -> str:
-    """Short, for coordinates."""
+    """Format a coordinate with at most one decimal."""
     return f"{value:.1f}".rstrip("0").rstrip(".")
 
 
 @define(eq=False)
 class Chart:
-    """Build it from the top down, then `to_svg`. Times are seconds since the beginning of the run."""
+    """SVG chart builder. Times are seconds since the start of the run."""
 
     first_s: float
     last_s: float
     height: float
     label: str
-    """What the chart shows, for those who cannot see it."""
+    """Description for screen readers."""
     bands: Sequence[Band] = ()
     _parts: list[str] = Factory(list)
     _names: list[str] = field(init=False, factory=list)
 
     def x(self, at_s: float) -> float:
-        """Return the horizontal place of an instant."""
+        """Return the x coordinate of a time."""
         share = (at_s - self.first_s) / max(self.last_s - self.first_s, 1e-9)
         return float(LEFT + min(max(share, 0.0), 1.0) * (RIGHT - LEFT))
 
     def add(self, part: str) -> None:
-        """Any element."""
+        """Append a raw SVG element."""
         self._parts.append(part)
 
     def draw_name(self, y: float, text: str) -> None:
-        """A name at the left, ending where the chart begins."""
+        """Draw a row label in the left margin."""
         self._names.append(f'<text class="name" x="{LEFT - 8}" y="{fmt(y)}" text-anchor="end">{escape(text)}</text>')
 
     def draw_bar(self, span: tuple[float, float], y: float, height: float, colour: str, title: str) -> None:
-        """A bar along time, never invisibly thin."""
+        """Draw a bar over a time span, with a minimum width that keeps it visible."""
         self.draw_styled_bar(span, y, height, f'fill="{colour}" rx="2"', title)
 
     def draw_styled_bar(self, span: tuple[float, float], y: float, height: float, look: str, title: str) -> None:
-        """A bar whose look is given as attributes."""
+        """Draw a bar with the SVG attributes in `look`."""
         x = self.x(span[0])
         width = max(self.x(span[1]) - x, 1.5)
         place = f'x="{fmt(x)}" y="{fmt(y)}" width="{fmt(width)}" height="{fmt(height)}"'
         self.add(f"<rect {place} {look}><title>{escape(title)}</title></rect>")
 
     def draw_text(self, at_s: float, y: float, text: str, *, anchor: str = "start", style: str = "") -> None:
-        """Words inside the chart, beside an instant."""
+        """Draw text next to the given time."""
         shift = {"start": 4, "end": -4}.get(anchor, 0)
         place = f'x="{fmt(self.x(at_s) + shift)}" y="{fmt(y)}"'
         self.add(f'<text {place} text-anchor="{anchor}" class="{style}">{escape(text)}</text>')
 
     def draw_bar_label(self, span: tuple[float, float], y: float, text: str) -> None:
-        """Words beside a bar, on the side where there is room, or inside it."""
+        """Label a bar on whichever side has room, or else inside it."""
         room = 6.2 * len(text) + 8
         if self.x(span[1]) + room < RIGHT:
             self.draw_text(span[1], y, text)
@@ -91,18 +91,18 @@ class Chart:
             self.draw_text(max(span[0], self.first_s), y, text)
 
     def draw_dots(self, points: Iterable[tuple[float, float]], colour: str) -> None:
-        """Many points (seconds, y) in one element."""
+        """Draw (seconds, y) points as a single path."""
         path = "".join(f"M{fmt(self.x(at_s))} {fmt(y)}h0" for at_s, y in points)
         if path:
             self.add(f'<path class="dots" stroke="{colour}" d="{path}"/>')
 
     def draw_level(self, y: float, text: str) -> None:
-        """A line across, with its value at the left."""
+        """Draw a labeled horizontal grid line."""
         self.add(f'<path class="grid" d="M{LEFT} {fmt(y)}H{RIGHT}"/>')
         self._names.append(f'<text x="{LEFT - 8}" y="{fmt(y + 4)}" text-anchor="end">{escape(text)}</text>')
 
     def to_svg(self) -> str:
-        """The whole chart."""
+        """Render the chart."""
         bottom = self.height
         back = "".join(
             f'<rect class="{band.style}" x="{fmt(self.x(band.first_s))}" y="0" '

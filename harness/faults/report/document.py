@@ -1,4 +1,4 @@
-"""The frame of all pages: one file with its style and its script inside."""
+"""HTML building blocks for reports."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ Cell = str | int | float
 
 
 class Markup(str):
-    """Text that is HTML already."""
+    """HTML that must not be escaped again."""
 
     __slots__ = ()
 
 
 def render_document(title: str, body: str) -> str:
-    """A whole page."""
+    """Render a page with inline style and script."""
     style, script = ((HERE / name).read_text() for name in ("style.css", "page.js"))
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
@@ -28,7 +28,7 @@ def render_document(title: str, body: str) -> str:
 
 
 def render_section(name: str, title: str, about: str, body: str) -> str:
-    """A part of a page; nothing if it has nothing to show."""
+    """Render a section, or nothing if `body` is empty."""
     if not body:
         return ""
     said = f'<p class="soft">{about}</p>' if about else ""
@@ -36,14 +36,14 @@ def render_section(name: str, title: str, about: str, body: str) -> str:
 
 
 def render_navigation(sections: Iterable[tuple[str, str, str]]) -> str:
-    """Links to the parts (name, title, content) that are there."""
+    """Render links to the non-empty (name, title, content) sections."""
     return (
         "<nav>" + "".join(f'<a href="#{name}">{escape(title)}</a>' for name, title, body in sections if body) + "</nav>"
     )
 
 
 def render_table(head: Sequence[str], rows: Iterable[Sequence[Cell]]) -> str:
-    """Numbers to the right, everything else to the left; empty without rows."""
+    """Render a table with right-aligned numbers, or nothing if there are no rows."""
     cells = list(rows)
     if not cells:
         return ""
@@ -62,13 +62,13 @@ def _render_cell(value: Cell) -> str:
 
 
 def render_badge(verdict: str) -> Markup:
-    """A coloured word."""
+    """Render a verdict as a colored badge."""
     style = {"valid": "passed", "passed": "passed", "invalid": "failed", "failed": "failed"}.get(verdict, "unknown")
     return Markup(f'<span class="verdict {style}">{escape(verdict)}</span>')
 
 
 def render_cards(entries: Iterable[tuple[str, str]]) -> str:
-    """Figures (value, name) to see first."""
+    """Render (value, name) pairs as headline statistics."""
     return (
         '<div class="cards">'
         + "".join(f"<div><b>{escape(v)}</b><span>{escape(n)}</span></div>" for v, n in entries)
@@ -77,5 +77,5 @@ def render_cards(entries: Iterable[tuple[str, str]]) -> str:
 
 
 def render_preformatted(lines: Iterable[str]) -> str:
-    """Lines as they are."""
+    """Render lines as a `<pre>` block."""
     return "<pre>" + "\n".join(map(escape, lines)) + "</pre>"

@@ -1,4 +1,4 @@
-"""Shows who owned and who served an actor over time, and the few things that explain what a checker found."""
+"""Charts of actor ownership over time, and close-ups of checker findings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ACTOR = re.compile(r"\b(?:Journal|list)/(k\d+)\b")
 
 @frozen
 class HeldGrant:
-    """An incarnation's right to a slot, as the host itself wrote it down."""
+    """A slot grant, as recorded by the host that held it."""
 
     host: str
     incarnation: int
@@ -35,7 +35,7 @@ class HeldGrant:
 
 
 def list_grants(view: View, actor: str) -> list[HeldGrant]:
-    """Rights to an actor's slot: from the grant to the end, or to the end of the process."""
+    """Return the grants for an actor's slot. Each lasts until the host records its end or exits."""
     kind, actor_id = actor.split("/")
     slot = slot_of(kind, actor_id, SLOT_BITS)
     found: list[HeldGrant] = []
@@ -61,7 +61,7 @@ def list_grants(view: View, actor: str) -> list[HeldGrant]:
 
 
 def render_lanes(view: View, first: Sequence[str] = ()) -> str:
-    """Those actors that moved most, after those in `first`."""
+    """Chart ownership for the actors in `first`, followed by those that moved most."""
     by_actor = group_turns(view.history)
 
     def places(actor: str) -> int:
@@ -81,7 +81,7 @@ def render_lanes(view: View, first: Sequence[str] = ()) -> str:
 def _draw_lane(view: View, chart: Chart, actor: str, turns: Sequence[Turn], y: float) -> None:
     chart.draw_name(y + 15, actor)
     for grant in list_grants(view, actor):
-        title = f"{actor}: right of {grant.host}/{grant.incarnation}, fence {grant.fence}"
+        title = f"{actor}: granted to {grant.host}/{grant.incarnation}, fence {grant.fence}"
         title += f"; ended: {grant.ended}" if grant.ended else ""
         look = f'fill="{view.host_colour(grant.host)}" fill-opacity="0.45" rx="2"'
         chart.draw_styled_bar((grant.first_s, grant.last_s), y, 11, look, title)
@@ -101,12 +101,12 @@ def _draw_lane(view: View, chart: Chart, actor: str, turns: Sequence[Turn], y: f
 
 
 def find_named_actors(explanations: Iterable[str]) -> list[str]:
-    """Actors that explanations speak of."""
+    """Return the actors mentioned in checker explanations."""
     return list(dict.fromkeys(f"Journal/{found}" for line in explanations for found in ACTOR.findall(line)))
 
 
 def _find_nearest(operations: list[Operation], times_ns: list[float]) -> list[Operation]:
-    """The operations that began or ended closest to one of these times, in the order of their calls."""
+    """Return the operations that started or ended closest to any of these times, in call order."""
 
     def distance_ns(one: Operation) -> float:
         return min(abs(end - at) for end in (one.called_ns, one.returned_ns or one.called_ns) for at in times_ns)
@@ -115,7 +115,7 @@ def _find_nearest(operations: list[Operation], times_ns: list[float]) -> list[Op
 
 
 def render_excerpt(view: View, result: dict[str, Any]) -> str:
-    """A close look at the moments and the actor that a checker named: turns by host, and operations."""
+    """Chart the turns and operations around a checker's finding."""
     lines = result["explanation"]
     actors = find_named_actors(lines)
     times = [float(found[1]) for line in lines for found in ABSOLUTE.finditer(line)]
@@ -146,20 +146,20 @@ def render_excerpt(view: View, result: dict[str, Any]) -> str:
         view.to_seconds(int(first_ns)),
         view.to_seconds(int(last_ns)),
         EXCERPT_ROW * (rows + len(accessors)) + 8,
-        f"{actor}, closely",
+        f"{actor}, close-up",
         view.bands,
     )
     _close_up(view, chart, turns, operations)
     for row, (host, incarnation) in enumerate(accessors, rows):
         y = 4 + row * EXCERPT_ROW
-        chart.draw_name(y + 12, f"gate {host}/{incarnation}")
+        chart.draw_name(y + 12, f"store {host}/{incarnation}")
         last = [each for each in accesses if (each["host"], each["incarnation"]) == (host, incarnation)][-1]
-        at_s, words = view.to_seconds(last["asked_ns"]), f"its last access here, under fence {last['fence']}"
+        at_s, words = view.to_seconds(last["asked_ns"]), f"last access, fencing token {last['fence']}"
         chart.draw_bar((at_s, at_s), y + 2, EXCERPT_ROW - 6, view.host_colour(host), words)
         chart.draw_bar_label((at_s, at_s), y + 12, words)
     for at_ms in times:
         chart.draw_bar((at_ms / 1000, at_ms / 1000), 0, chart.height, "var(--fail)", f"{at_ms:.3f} ms, named above")
-    return f"<h3>{actor} around it (lines: times named above; numbers beside turns: fences)</h3>" + chart.to_svg()
+    return f"<h3>{actor} in detail (lines: times named above; numbers: fencing tokens)</h3>" + chart.to_svg()
 
 
 def _close_up(view: View, chart: Chart, turns: Sequence[Turn], operations: Sequence[Operation]) -> None:

@@ -12,11 +12,11 @@ HEIGHT = 190.0
 TOP = 26.0
 OUTCOMES = (("ok", "succeeded"), ("fail", "rejected"), ("info", "unknown"))
 COLOURS = [(f"var(--{name})", words) for name, words in OUTCOMES]
-GROUPS = (("Membership", "members"), ("Calls of actors", "list/"), ("Marks of hosts", "mark/"))
+GROUPS = (("Membership", "members"), ("Actor calls", "list/"), ("Host weights", "mark/"))
 
 
 def plot_latencies(view: View) -> str:
-    """A dot for each operation, by outcome; those of unknown outcome stand at the top."""
+    """Plot each operation's latency, colored by outcome. Unknown outcomes appear at the top."""
     parts = []
     for title, kind in GROUPS:
         operations = [one for one in view.history.operations if one.key.startswith(kind)]

@@ -1,4 +1,4 @@
-"""The page of one run."""
+"""The HTML report of a run."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SHOWN_FILES = (".json", ".jsonl", ".log", ".txt")
 
 
 def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
-    """The whole page, from what `RunReport.write` returns and the history."""
+    """Render the report from the history and the results of `RunReport.write`."""
     view = View(history)
     schedule = results["schedule"]
     found = [
@@ -44,7 +44,7 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
     remarks = f"<p>{escape(' '.join(iter_remarks(results)))}</p>"
     parts = [
         ("guarantees", "Membership and placement", _render_verdicts(results, headline=True) + remarks),
-        ("findings", "What was found", _render_findings(view, results, found) + _link_porcupine(directory)),
+        ("findings", "Findings", _render_findings(view, results, found) + _link_porcupine(directory)),
         ("timeline", "Timeline", render_timeline(view)),
         ("versions", "Table versions", plot_versions(view)),
         ("latency", "Latency", plot_latencies(view)),
@@ -59,19 +59,18 @@ def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
 
 
 _ABOUT = {
-    "timeline": "Bars of faults run from the first step of the injection to the last of the heal; pale ones with a "
-    "dashed edge have no proven effect. Grey: phases without faults. The pointer draws a line through all charts.",
+    "timeline": "Fault bars run from the start of the injection to the end of the heal. Pale, dashed bars have no "
+    "proven effect. Grey areas are fault-free phases. Hover to compare one instant across all charts.",
     "versions": "The table that each process holds, with the faults as bands. After the heal, every row must reach the "
     "same version.",
-    "latency": "Each dot is an operation at the time of its call. Those of unknown outcome stand at the top.",
-    "owners": "Bars: the right to the actor's slot, with its fence, as its host wrote it down (a frozen host notices "
-    "the end of its lease when it wakes up). Strokes: turns. First actors that a checker named, then those that moved "
-    "most.",
+    "latency": "Each dot is an operation at the time of its call. Unknown outcomes appear at the top.",
+    "owners": "Bars are slot grants with their fencing tokens, as recorded by the host (a paused host notices lease "
+    "expiry only when it resumes). Ticks are turns. Actors named by a checker come first, then those that moved most.",
 }
 
 
 def describe_cluster(schedule: dict[str, Any]) -> str:
-    """The cluster of a run, the seed of its schedule, its seeded bug, and the times that are not the suite's usual."""
+    """Describe a run's cluster, seed, seeded bug and non-default timeouts."""
     shown = list_settings(schedule)
     shown |= {name: value for name, value in schedule["times"].items() if value != getattr(SHORT, name)}
     return ", ".join(f"{name} {value}" for name, value in shown.items())
@@ -123,7 +122,7 @@ def iter_remarks(results: dict[str, Any]) -> Iterator[str]:
 
 
 def longest_wait_s(history: History) -> float:
-    """Return the longest time for which one caller called actors without getting an answer."""
+    """Return the longest time that any caller went without an actor reply."""
     return max((note.at_ns - int(note.fields["since_ns"]) for note in history.iter_notes("waited")), default=0) / 1e9
 
 
@@ -144,9 +143,9 @@ def _render_head(results: dict[str, Any], history: History) -> str:
     entries = [
         (f"{stats['live_s']:.0f} s", "live cluster"),
         (f"{len(history.operations):,}", "operations"),
-        (f"{longest_wait_s(history):.1f} s", "longest wait of a caller"),
+        (f"{longest_wait_s(history):.1f} s", "longest caller wait"),
         (f"{effective} of {effective + failed}", f"faults with a proven effect{missed}"),
-        *((str(stats[name]), name) for name in ("moves of actors", "new leader epochs", "stale accesses refused")),
+        *((str(stats[name]), name) for name in ("actor moves", "new leader epochs", "stale accesses rejected")),
     ]
     about = f"<p>{escape(schedule['about'])}</p>" if schedule["about"] else ""
     cluster = describe_cluster(schedule)
@@ -157,7 +156,7 @@ def _render_findings(view: View, results: dict[str, Any], found: list[dict[str, 
     expected = results["schedule"]["expect"]
     parts = []
     if expected:
-        parts.append(f"<p>A control: something is broken on purpose, and {', '.join(expected)} must find it.</p>")
+        parts.append(f"<p>This control run has a deliberate defect, and {', '.join(expected)} must find it.</p>")
     problems = [problem for problem in results["problems"] if problem not in {result["checker"] for result in found}]
     if problems:
         parts.append(render_preformatted(problems))
@@ -191,14 +190,14 @@ def _render_faults(view: View) -> str:
         )
         for fault in view.faults()
     ]
-    return render_table(("begins", "fault", "hit", "proof of its effect"), rows)
+    return render_table(("start", "fault", "target", "evidence"), rows)
 
 
 def _render_files(directory: Path) -> str:
     commands = [
-        "# the same faults again",
+        "# replay the faults",
         format_replay_command(directory / "schedule.json"),
-        "# the same history checked again",
+        "# recheck the history",
         f".venv/bin/python -m harness.faults {shlex.quote(str(directory))}",
     ]
     links = []

@@ -26,14 +26,14 @@ STATES = {-1: " ", 0: "─"}
 
 
 def describe_run(run: Path) -> Iterator[str]:
-    """Lines about a run, from the results and the history in its folder."""
+    """Yield the summary lines for the run saved in this directory."""
     results, history = json.loads((run / "results.json").read_text()), load(run / "history.json")
     for each in results["results"][: len(HEADLINE)]:
         yield from _describe_verdict(each)
         yield from wrap(describe_evidence(each), WIDTH, initial_indent=INDENT, subsequent_indent=INDENT)
     yield ""
     yield from draw_timeline(view := View(history))
-    yield from ("", "What was injected, and what proves it:")
+    yield from ("", "Faults and evidence:")
     for fault in view.faults():
         proof = fault.effect or (f"NO PROOF: {fault.problem}" if fault.problem else "it found no target")
         text = f"{view.to_seconds(fault.begun_ns):4.0f} s  {fault.kind} {fault.target}: {proof}"
@@ -60,15 +60,15 @@ def _describe_verdict(result: dict[str, Any]) -> list[str]:
 
 def _describe_calls(results: dict[str, Any], history: History) -> Iterator[str]:
     ended = Counter(operation.outcome for operation in history.operations if operation.key.startswith("list/"))
-    yield from ("", f"What callers saw: {ended[Outcome.OK]:,} of {ended.total():,} calls of actors were answered.")
+    yield from ("", f"Actor calls: {ended[Outcome.OK]:,} of {ended.total():,} succeeded.")
     yield f"  {ended[Outcome.FAIL]} had no effect; {ended[Outcome.INFO]} have an unknown outcome."
-    yield f"  The longest wait of a caller for an answer, failed calls included: {longest_wait_s(history):.1f} s."
-    moves, rejected = (results["stats"][name] for name in ("moves of actors", "stale accesses refused"))
-    yield f"  Moves of actors: {moves}. Accesses of former owners that the store refused: {rejected}."
+    yield f"  Longest caller wait, including failed calls: {longest_wait_s(history):.1f} s."
+    moves, rejected = (results["stats"][name] for name in ("actor moves", "stale accesses rejected"))
+    yield f"  Actor moves: {moves}. Stale accesses rejected by the store: {rejected}."
 
 
 def draw_timeline(view: View) -> Iterator[str]:
-    """A row for each fault, for each replica, and for each host, over time."""
+    """Yield a timeline row for each fault, replica and host."""
 
     def cell(at_s: float) -> int:
         return min(int(at_s / view.last_s * CELLS), CELLS - 1)
@@ -91,7 +91,7 @@ def draw_timeline(view: View) -> Iterator[str]:
             name, [(view.to_seconds(fault.begun_ns), view.to_seconds(fault.ended_ns), "▒" if fault.effect else "·")]
         )
     for replica, spans in collect_states(view).items():
-        spans.sort(key=lambda span: span[2] not in STATES)  # a leadership is drawn last, so that a short one shows
+        spans.sort(key=lambda span: span[2] not in STATES)  # draw leadership last, so that short terms are visible
         yield row(replica, ((first_s, last_s, STATES.get(state, "█")) for first_s, last_s, state in spans))
     turns = Counter(
         (note.fields["host"], cell(view.to_seconds(note.fields["begun_ns"]))) for note in view.history.iter_notes(TURN)
@@ -101,4 +101,4 @@ def draw_timeline(view: View) -> Iterator[str]:
         yield f"{host:>{NAME}} {''.join(HEIGHTS[-(-8 * turns[host, at] // most)] for at in range(CELLS))}".rstrip()
     yield f"{'':{NAME}} replicas (asked directly): ─ answers, █ believes it leads"
     if turns:
-        yield f"{'':{NAME}} hosts: calls that they serve"
+        yield f"{'':{NAME}} hosts: calls served"

@@ -7,11 +7,11 @@ from harness.faults.report.view import View, colour_of, render_legend
 
 ROW = 20
 POLLED_S = 1.6
-"""A replica that was not heard of for so long did not answer."""
+"""A longer gap between poll results means that the replica was unresponsive."""
 
 
 def render_timeline(view: View) -> str:
-    """One row for each fault and each replica."""
+    """Render a timeline row for each fault and replica."""
     faults, replicas = view.faults(), collect_states(view)
     chart = view.make_chart(24 + ROW * (len(faults) + len(replicas)) + 8, "faults and replicas over time")
     for name, first_s, last_s in view.phases():
@@ -32,9 +32,9 @@ def render_timeline(view: View) -> str:
         _draw_replica(chart, replica, spans, y)
         y += ROW
     colours = [
-        ("var(--network)", "fault of links"),
-        ("var(--replicas)", "of replicas and etcd"),
-        ("var(--hosts)", "of hosts"),
+        ("var(--network)", "network fault"),
+        ("var(--replicas)", "replica or etcd fault"),
+        ("var(--hosts)", "host fault"),
         ("var(--ok)", "leading (number: epoch)"),
         ("var(--line)", "answers"),
     ]
@@ -42,7 +42,7 @@ def render_timeline(view: View) -> str:
 
 
 def collect_states(view: View) -> dict[str, list[tuple[float, float, int]]]:
-    """By replica: from when to when (in seconds) it led, in which epoch; 0 if it only answered, -1 if it was down."""
+    """Return each replica's (start_s, end_s, state) spans. State is the epoch if leading, 0 if up, -1 if down."""
     found: dict[str, list[tuple[float, float, int]]] = {}
     for note in sorted(view.history.iter_notes("replica"), key=lambda note: str(note.fields["replica"])):
         spans, at_s = found.setdefault(note.fields["replica"], []), view.to_seconds(note.at_ns)

@@ -13,12 +13,12 @@ from harness.faults.report.charts import Band, Chart
 
 HOST_COLOURS = 8
 ABSOLUTE = re.compile(r"\b(\d+\.\d{3})\b(?=(, (no answer|\d+\.\d{3}))?\] ms| ms\b)")
-"""Times in explanations: milliseconds of the computer's clock."""
+"""Matches the timestamps in explanations, which are monotonic-clock milliseconds."""
 
 
 @define(eq=False)
 class View:
-    """A history with a clock that begins at 0."""
+    """A history with times relative to the start of the run."""
 
     history: History
     first_ns: int = field(init=False)
@@ -31,20 +31,20 @@ class View:
         self.bands = [*self._phases(), *(self.make_band(fault) for fault in self.history.faults)]
 
     def to_seconds(self, at_ns: int) -> float:
-        """Since the run began."""
+        """Convert a timestamp to seconds since the start of the run."""
         return (at_ns - self.first_ns) / 1e9
 
     def make_band(self, fault: Fault) -> Band:
-        """A fault behind a chart."""
+        """Return the background band for a fault."""
         title = f"{fault.kind} on {fault.target}"
         return Band(self.to_seconds(fault.begun_ns), self.to_seconds(fault.ended_ns), colour_of(fault), title)
 
     def faults(self) -> list[Fault]:
-        """Faults in the order in which they began."""
+        """Return the faults sorted by start time."""
         return sorted(self.history.faults, key=lambda fault: fault.begun_ns)
 
     def phases(self) -> list[tuple[str, float, float]]:
-        """Name, begin and end."""
+        """Return each phase's name, start and end in seconds."""
         notes = list(self.history.iter_notes("phase"))
         begins = [self.to_seconds(note.at_ns) for note in notes]
         ends = [*begins[1:], self.last_s]
@@ -56,20 +56,20 @@ class View:
                 yield Band(first_s, last_s, "", f"phase {name}", "phase")
 
     def make_chart(self, height: float, label: str) -> Chart:
-        """One for the whole run."""
+        """Create a chart that spans the whole run."""
         return Chart(0.0, self.last_s, height, label, self.bands)
 
     def hosts(self) -> list[str]:
-        """Hosts that were granted slots, in order."""
+        """Return the sorted names of hosts that were granted slots."""
         return sorted({note.fields["host"] for note in self.history.iter_notes("granted")})
 
     def host_colour(self, host: str) -> str:
-        """The same in all charts."""
+        """Return a host's color, which is the same in all charts."""
         hosts = self.hosts()
         return f"var(--h{hosts.index(host) % HOST_COLOURS})" if host in hosts else "var(--other)"
 
     def make_times_relative(self, text: str) -> str:
-        """An explanation with times since the beginning of the run."""
+        """Rewrite the timestamps in `text` relative to the start of the run."""
 
         def shifted(found: re.Match[str]) -> str:
             return f"{float(found[1]) - self.first_ns / 1e6:.3f}"
@@ -78,13 +78,13 @@ class View:
 
 
 def colour_of(fault: Fault) -> str:
-    """The colour of a fault, by what it hits."""
+    """Return the color for a fault's type of target."""
     if fault.kind in NEMESES and NEMESES[fault.kind].hits == "links":
         return "var(--network)"
     return "var(--hosts)" if fault.target.startswith("h") else "var(--replicas)"
 
 
 def render_legend(entries: Iterable[tuple[str, str]]) -> str:
-    """Colours with names."""
+    """Render a legend from (color, name) pairs."""
     items = "".join(f'<span><i style="background:{colour}"></i>{name}</span>' for colour, name in entries)
     return f'<div class="legend">{items}</div>'
