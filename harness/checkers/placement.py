@@ -47,7 +47,7 @@ def find_laggards(samples: Mapping[str, list[Note]], newest: Mapping[str, Any]) 
 
 
 def check_convergence(history: History) -> CheckResult:
-    """Within the bound after the heal, every live process holds the newest table and names the leader's owners.
+    """Return whether every live process held the newest table and the leader's owners in time after the heal.
 
     Each host must also serve exactly the ids that it owns. The checker is exercised only if the table changed after
     the workload began.

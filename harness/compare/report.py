@@ -10,7 +10,7 @@ from rich.table import Table
 from harness.cluster.processes import REPOSITORY
 from harness.compare.results import Result
 from harness.compare.targets import FAULTS
-from harness.faults.report.charts import step_of
+from harness.faults.report.charts import choose_step
 from harness.faults.samples import SAMPLED_IDS
 from harness.modelcheck.manifest import load_suite
 from harness.tools.documents import format_markdown_table, make_terminal_table
@@ -81,7 +81,7 @@ def draw_chart(results: Sequence[Result]) -> str:
     """Return an SVG with a row for each target and a column for each fault, all on the same scales."""
     targets = list(dict.fromkeys(each.target for each in results))
     last_s = 1 + max(span.end_s for each in results for span in each.spans)
-    axis_y, step_s = TOP + ROW * len(targets), step_of(last_s, 6)
+    axis_y, step_s = TOP + ROW * len(targets), choose_step(last_s, 6)
     height, bold = axis_y + 36, f'fill="{INK}" font-size="14" font-weight="600"'
     parts = [_draw_box(0, 0, WIDTH, height, "#fff")]
     legend = (

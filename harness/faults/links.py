@@ -143,7 +143,7 @@ class Link:
         return False
 
 
-async def to_each(links: Iterable[Link], act: Callable[[Link], None]) -> None:
+async def apply_to_links(links: Iterable[Link], act: Callable[[Link], None]) -> None:
     """Apply `act` to the links concurrently, in threads."""
     await asyncio.gather(*(asyncio.to_thread(act, link) for link in links))
 

@@ -29,7 +29,7 @@ from harness.faults.postgres_log import read_access_log
 from harness.faults.samples import ACTOR_TYPE, sample_view
 from harness.faults.workload_host import COLUMNS, NAMESPACE
 
-AGAIN_S = 0.3
+RECONNECT_S = 0.3
 POLL_S = 0.5
 POLL_TIMEOUT_S = 1.5
 PERIOD_S = 0.1
@@ -73,13 +73,13 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
                         with suppress(TableError):
                             view = patch(view or empty_view(update.table.slot_bits), decode_delta(update.table))
                             recorder.note(PLACEMENT, process=name, serves=[], **sample_view(view))
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RECONNECT_S)
 
 
 async def watch_processes(cluster: FaultCluster, recorder: Recorder) -> None:
     """Record unexpected process exits, and harness stalls, which extend the checkers' time bounds."""
     while True:
-        note_ends(cluster, recorder)
+        record_exits(cluster, recorder)
         asleep = time.monotonic()
         await asyncio.sleep(PERIOD_S)
         late_ms = round((time.monotonic() - asleep - PERIOD_S) * 1000)
@@ -114,7 +114,7 @@ def read_vote(details: dict[str, str]) -> dict[str, Any]:
     }
 
 
-def note_ends(cluster: FaultCluster, recorder: Recorder) -> None:
+def record_exits(cluster: FaultCluster, recorder: Recorder) -> None:
     """Record each unrequested process exit once."""
     for process in cluster.processes():
         for ended in process.pop_unexpected_exits():
@@ -123,7 +123,7 @@ def note_ends(cluster: FaultCluster, recorder: Recorder) -> None:
 
 def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     """Add the store's access log, the host traces and logged errors to the history."""
-    note_ends(cluster, recorder)
+    record_exits(cluster, recorder)
     recorder.note("watched", processes=[process.name for process in cluster.processes() if process.started_ns])
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
     lines = [line for host in cluster.hosts.values() for line in host.trace()]

@@ -39,7 +39,7 @@ from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis import NEMESES, process
 from harness.faults.nemesis.registry import INJECTORS, NoEffectError
 from harness.faults.observers import capture_caller_logs, collect, observe
-from harness.faults.report.run import PAGE, describe_cluster, run_page
+from harness.faults.report.run import PAGE, describe_cluster, render_run
 from harness.faults.report.view import View
 from harness.faults.schedules import FaultSpec, Schedule, format_replay_command
 from harness.faults.schedules import load as load_schedule
@@ -148,7 +148,7 @@ class RunReport:
             "stats": compute_stats(self.history),
             "recovery_s": measure_recovery(self.history),
         }
-        (self.directory / PAGE).write_text(run_page(results, self.history, self.directory))
+        (self.directory / PAGE).write_text(render_run(results, self.history, self.directory))
         # Other pytest-xdist workers read the results at any time.
         (unfinished := self.directory / f"{RESULTS}.tmp").write_text(json.dumps(results, indent=2) + "\n")
         unfinished.replace(self.directory / RESULTS)
@@ -279,11 +279,11 @@ async def run(directory: Path, schedule: Schedule, say: Say) -> RunReport:
     report = RunReport.from_directory(directory)
     report.write()
     if report.passed:
-        drop_bulk(directory)
+        delete_etcd_data(directory)
     return report
 
 
-def drop_bulk(directory: Path) -> None:
+def delete_etcd_data(directory: Path) -> None:
     """Delete the etcd data directories, whose WAL files take 64 MB each."""
     for data in directory.glob("etcd/*/member"):
         shutil.rmtree(data)

@@ -96,7 +96,8 @@ async def post(address: str, path: str, body: object, timeout_s: float) -> Any:
         limit = aiohttp.ClientTimeout(timeout_s)
         async with aiohttp.request("POST", f"http://{address}/{path}", json=body, timeout=limit) as response:
             if response.status == 503:
-                raise decode_failure(Failure.FromString(await response.read()))
+                failure = decode_failure(Failure.FromString(await response.read()))
+                raise failure
             return await response.json()
     except (aiohttp.ClientError, TimeoutError) as error:
         raise OutcomeUnknownError(f"no worker answered: {error!r}") from None

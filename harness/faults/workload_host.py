@@ -97,7 +97,7 @@ END;
 
 
 CLOCK_GETTIME = {"x86_64": 228, "aarch64": 113}
-FALSIFIED = "LD_PRELOAD"
+FAKETIME_VARIABLE = "LD_PRELOAD"
 """Set when running under libfaketime, which intercepts libc but not raw system calls."""
 
 
@@ -113,7 +113,7 @@ def _read_kernel_clock() -> int:
 
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-real_ns: Callable[[], int] = _read_kernel_clock if os.environ.get(FALSIFIED) else time.monotonic_ns
+real_ns: Callable[[], int] = _read_kernel_clock if os.environ.get(FAKETIME_VARIABLE) else time.monotonic_ns
 """Reads CLOCK_MONOTONIC in nanoseconds, bypassing libfaketime."""
 
 
@@ -189,10 +189,8 @@ class TracedSqliteStore(TracedStore, SqliteStore):
 
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Check the fencing token, and log every access with a stale one."""
-        actor, incarnation = (
-            f"{key.actor_type}/{key.actor_id}",
-            self.host.runner.protocol.incarnation,
-        )  # NL# Log from another thread: this one holds the store's lock, and the turn may be cancelled. The delay is
+        actor, incarnation = f"{key.actor_type}/{key.actor_id}", self.host.runner.protocol.incarnation
+        # Log from another thread: this one holds the store's lock, and the turn may be cancelled. The delay is
         # harmless because tokens only rise.
         query = "SELECT fence FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
         (newest,) = connection.execute(query, (key.namespace, key.actor_type, key.actor_id)).fetchone() or (0,)
@@ -454,7 +452,7 @@ async def run(options: argparse.Namespace) -> int:
     """Serve until SIGTERM, then leave gracefully and return the exit code."""
     host = make_host(options)
     # Start before joining, which can be slow: the clock is already drifting.
-    clock = asyncio.ensure_future(trace_clock(host.trace)) if os.environ.get(FALSIFIED) else None
+    clock = asyncio.ensure_future(trace_clock(host.trace)) if os.environ.get(FAKETIME_VARIABLE) else None
     try:
         await host.start()
     except (HostRefusedError, StoreError, OSError) as error:

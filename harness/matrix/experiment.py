@@ -18,7 +18,7 @@ from harness.matrix.workload import PROMPT_S, Worker, Workload, find_recovery
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
 from harness.simulation.actors import Ledger
-from harness.simulation.run import PRINTED, Run
+from harness.simulation.run import Printer, Run
 from harness.simulation.store import StoreFaults
 from harness.simulation.world import World
 
@@ -32,7 +32,7 @@ STORE_TIMEOUT_MS = 5000
 
 
 def run_cell(
-    cell: Cell, seed: int, *, bug: str = "", watch_s: int = WATCH_S, say: PRINTED | None = None
+    cell: Cell, seed: int, *, bug: str = "", watch_s: int = WATCH_S, say: Printer | None = None
 ) -> Measurement:
     """Return the measurement from one run of a cell.
 
@@ -64,7 +64,7 @@ class _DefaultWorld(World):
 class _CellRun(Run):
     world_type = _DefaultWorld
 
-    def __init__(self, cell: Cell, seed: int, watch_s: int, say: PRINTED | None) -> None:
+    def __init__(self, cell: Cell, seed: int, watch_s: int, say: Printer | None) -> None:
         changes = [plan.Fault(5000 * at, kind, seed, other, 2000) for at, (kind, other) in enumerate(cell.changes)]
         super().__init__(plan.Plan(seed, changes, 1000 * watch_s, hosts=HOSTS, embedded=CoreSettings()), say)
         self.measurement = Measurement(cell, seed)

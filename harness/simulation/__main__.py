@@ -1,12 +1,10 @@
 """Simulate clusters on virtual time. Each run is determined by its seed.
 
-\b
-python -m harness.simulation --seeds 1-1000 --jobs 2
-python -m harness.simulation --seed 17 --log
+Run a campaign with `--seeds 1-1000 --jobs 2`, and replay one run with `--seed 17 --log`.
 
 Replicas share an in-memory log for speed. With --embedded they run the real Raft engine on faulty disks.
 Exits with 1 if a property is violated, or if the recovery cost of a fault kind deviates from the baseline.
-"""  # noqa: D301 - click needs the backspace character
+"""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from attrs import asdict, evolve
 
 from harness.seeded_bugs import BUGS, Scope, inject_bug
 from harness.simulation.campaign import Totals, parse_seeds, run_seeds
-from harness.simulation.effort import FAULTS_MIN, Medians, compare, effort_rows
+from harness.simulation.effort import FAULTS_MIN, Medians, compare, iter_effort_rows
 from harness.simulation.plan import Plan, draw
 from harness.simulation.run import Result, run_plan
 from harness.simulation.shrink import shrink
@@ -98,7 +96,10 @@ def _show_effort(effort: Medians, *, embedded: bool) -> bool:
     baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if embedded else "simulated"]
     recorded = baseline["medians"]
     click.echo("effort of a fault, median (baseline):")
-    for kind, *cells in [["", "retries", "connections", "bytes", "table delay (ms)"], *effort_rows(effort, recorded)]:
+    for kind, *cells in [
+        ["", "retries", "connections", "bytes", "table delay (ms)"],
+        *iter_effort_rows(effort, recorded),
+    ]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
     count, far = compare(effort, recorded)
     click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")

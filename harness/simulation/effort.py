@@ -83,7 +83,7 @@ def compute_medians(efforts: Iterable[tuple[str, Effort]]) -> Medians:
     }
 
 
-def effort_rows(effort: Medians, beside: Medians) -> Iterator[list[str]]:
+def iter_effort_rows(effort: Medians, beside: Medians) -> Iterator[list[str]]:
     """Yield a row of medians for each fault kind, with the values from `beside` in parentheses."""
     for kind, own in effort.items():
         other = beside.get(kind, {})

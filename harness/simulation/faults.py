@@ -633,7 +633,7 @@ class Faults:
         host, replica = self._pick_host(running.fault), self._pick_replica(running.fault).name
         # To follow a restore, a host has to reach a majority of its replicas.
         restores = any(fault.kind == "restore_backup" for fault in self.world.plan.faults)
-        if host is not None and not (restores and host.name in self.world.short_of_a_link):
+        if host is not None and not (restores and host.name in self.world.hosts_with_lost_link):
             running.effects += 1
-            self.world.short_of_a_link.add(host.name)
+            self.world.hosts_with_lost_link.add(host.name)
             self._cut(running, [(host.node, replica) if running.fault.other % 2 else (replica, host.node)])

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from callboard.testing.virtual_time import Process
     from harness.simulation.world import World
 
-LOOKS, PAUSE_S = 100, 0.037
+SAMPLES, PAUSE_S = 100, 0.037
 """Timers, reminders and renewals hold resources briefly, so only what is held in every sample is a leak."""
 IDLE_CHECK_MS = 1000
 """`RuntimeLimits.idle_check_ms` for simulated hosts."""
@@ -52,7 +52,7 @@ async def check_nothing_left(world: World) -> None:
     out = {each.node for each in world.living_hosts() if not each.may_serve()}  # these also watch the tables
     out |= {each.node for each in world.lives if each.frozen}  # a process that hangs for good closes nothing
     twice = [nodes for nodes in world.network.find_duplicate_connections() if nodes[0] not in out]
-    for _ in range(LOOKS):
+    for _ in range(SAMPLES):
         left = {process: taken for process, taken in left.items() if taken and process.alive}
         if not left and not twice:
             return

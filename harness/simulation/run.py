@@ -43,7 +43,7 @@ END_S = 60.0
 """Time allowed for a graceful shutdown."""
 HEALED_S = 900.0
 """A run that lasts this long after its fault phase is considered hung."""
-PRINTED = Callable[[str], None]
+Printer = Callable[[str], None]
 
 
 @frozen
@@ -79,7 +79,7 @@ ERRORS = frozenset({"error", "critical", "exception"})
 NEWLINE = "\n"
 
 
-def run_plan(plan: Plan, *, say: PRINTED | None = None) -> Result:
+def run_plan(plan: Plan, *, say: Printer | None = None) -> Result:
     """Run a plan. A broken property is part of the result; other exceptions are bugs of the simulator."""
     return Run(plan, say).execute()
 
@@ -105,7 +105,7 @@ class Run:
 
     world_type = World
 
-    def __init__(self, plan: Plan, say: PRINTED | None) -> None:
+    def __init__(self, plan: Plan, say: Printer | None) -> None:
         self.plan = plan
         self.say = say
         self.world: World
@@ -179,7 +179,7 @@ class Run:
         await check_nothing_left(world)
         gc.collect()  # asyncio reports unretrieved exceptions of tasks in reference cycles only when they are collected
         for host, incarnation in there.items():
-            if host.incarnation != incarnation and host.name not in world.short_of_a_link:
+            if host.incarnation != incarnation and host.name not in world.hosts_with_lost_link:
                 text = f"{host.name} lost incarnation {incarnation} after recovery, without any fault"
                 raise PropertyViolation("Convergence", text)
         await self._end()

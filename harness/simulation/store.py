@@ -30,7 +30,7 @@ Work: TypeAlias = Callable[[], Coroutine[Any, Any, Result]]
 """Starts a store access."""
 
 LATENCY_MS = (0.1, 1.5)
-GIVEN_UP_MS = 1_000
+TIMEOUT_MS = 1_000
 """Default store timeout."""
 CONNECTIONS = 4
 """Fewer than a real pool has, so that the few callers of a simulation fill batches."""
@@ -72,7 +72,7 @@ class SharedStore(MemoryStore):
 class StoreFaults:
     """The active faults between a host and the store, and a count of their effects."""
 
-    timeout_ms: int = GIVEN_UP_MS
+    timeout_ms: int = TIMEOUT_MS
     latency_ms: int = 0
     """Added in each direction. Unlike the random `slow_ms`, it does not extend the timeout."""
     slow_ms: int = 0
@@ -140,7 +140,7 @@ class StoreClient:
             reply.add_done_callback(
                 lambda _: perturbations.count(Perturbation.LATE_ACCESS, had_effect=reply.cancelled())
             )
-            return self.random.random() * 2 * GIVEN_UP_MS / 1000
+            return self.random.random() * 2 * TIMEOUT_MS / 1000
         if self.faults.slow_ms or self.faults.latency_ms:
             self.faults.effects += 1
         latency_ms = self.random.uniform(*LATENCY_MS) + self.faults.latency_ms

@@ -195,7 +195,7 @@ class World:
     """Active disk faults per replica. A replica with any may log errors."""
     lost: set[str] = field(init=False, factory=set)
     """Permanently lost nodes, which are exempt from the recovery checks."""
-    short_of_a_link: set[str] = field(init=False, factory=set)
+    hosts_with_lost_link: set[str] = field(init=False, factory=set)
     """Hosts with a permanently broken link to one replica. They may be evicted if that replica leads."""
     changes: int = 0
     """Number of operator request ids issued."""

@@ -109,7 +109,7 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
 )
 WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...] = (
     (check_single_activation, (turn("x", 0, 100), turn("x", 10, 20), turn("y", 50, 60)), "two incarnations run"),
-    (check_single_activation, (turn("x", 0, 5), turn("y", 6, 7, fence=2), turn("x", 8, 9)), "under an older fence"),
+    (check_single_activation, (turn("x", 0, 5), turn("y", 6, 7, fence=2), turn("x", 8, 9)), "a stale fencing token"),
     (check_turn_based, (turn("x", 0, 5), turn("x", 4, 6)), "two turns of one actor"),
     (check_turn_based, (turn("x", 0, 5, chain="1"), turn("x", 1, 4, chain="2")), "two turns of one actor"),
     (check_one_turn, (note("turn", token="1"), note("turn", token="1")), "operation 1 had 2 turns"),
@@ -119,12 +119,12 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_single_owner, (key(1, 1, 0, 1), key(2, 1, 3, 4)), "did not rise"),
     (check_keys_run, (key(1, 1, 0, 9), note("backed_off", 11, keys=["b"]), WANTED), "settled: a, b"),
     (check_fences, (store(2), store(1, 7)), "by x/3 under fence 1 at 7.000 ms was accepted after one under 2"),
-    (check_fences, (store(1), store(1, accepted=False)), "was refused although"),
+    (check_fences, (store(1), store(1, accepted=False)), "was rejected although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
     (check_grants, (granted("x", 5), granted("y", 5, first=3)), "slot 3 under fence 5 is granted to x/1 and to y/1"),
     (check_grants, (granted("y", 2, at_ms=3), admits(1, asked_ms=4)), "slot 0 under fence 2 is granted"),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k2",))), "slot 0 under fence 2 is granted"),
-    (check_leases, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the gate of h1/1 was asked"),
+    (check_leases, (turn("x", 1, 2), turn("y", 10, 11, fence=2), passed(1, 11)), "the lease check of h1/1 ran"),
     (check_tables, (table("x", 2), table("x", 1)), "x/1 installs version 1 after 2"),
     (check_tables, (table("x", 2), table("y", 2, "e")), "version 2 has digest d at x and e at y"),
     (check_replicas, (replica("r1", 5, "a"), replica("r2", 5, "b")), "position 5 has digest a at r1, b at r2"),
@@ -133,9 +133,9 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_replicas, (vote(3, "r2"), vote(3, "nobody")), "later term 3 and voted for nobody"),
     (check_replicas, (vote(3, "r2"), vote(2, "nobody")), "later term 2"),
     (check_barrier_order, (note("order", violations=["lock 2 after lock 1"]),), "lock 2 after"),
-    (check_logs, (log("Traceback (most recent call last):"),), "a bug in itself"),
-    (check_logs, (log("host h1: leaked task <Task pending name='Task-9'>"),), "a bug in itself"),
-    (check_processes, (WATCHED, ended(expected=False)), "h1 ended by itself"),
+    (check_logs, (log("Traceback (most recent call last):"),), "an internal error"),
+    (check_logs, (log("host h1: leaked task <Task pending name='Task-9'>"),), "an internal error"),
+    (check_processes, (WATCHED, ended(expected=False)), "h1 exited unexpectedly"),
     (check_recovery, (failure(unsettled=True),), "not everything works again"),
 )
 
@@ -389,7 +389,7 @@ def test_acknowledged_work_appears_exactly_once() -> None:
         ([2], "acknowledged value 1 of a is there 0 times"),
         ([1, 1], "acknowledged value 1 of a is there 2 times"),
         ([1, 2, 2], "value 2 of a of unknown outcome is there 2 times"),
-        ([1, 3], "value 3 of a surely failed"),
+        ([1, 3], "value 3 of a was rejected"),
         ([1, 9], "value 9 of a was never appended"),
     ):
         assert complaint in check_acknowledged_once(appended, {"a": final}).explanation[0]

@@ -252,8 +252,8 @@ def test_seeds_are_given_as_ranges() -> None:
         ({"fault_time": "soon"}, "soon"),
         ({"fault_seeds": "1-"}, "has no end"),
         ({"fault_seeds": "9-3"}, "has no seed"),
-        ({"fault_seeds": "few"}, "'few' is none of"),
-        ({"fault_schedule": ["missing.json"]}, "missing.json is no schedule"),
+        ({"fault_seeds": "few"}, "'few' must look like"),
+        ({"fault_schedule": ["missing.json"]}, "missing.json is not a schedule"),
     ],
 )
 def test_bad_options_are_reported(changes: dict[str, Any], complaint: str, pytestconfig: pytest.Config) -> None:
@@ -278,12 +278,12 @@ def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_p
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"kind": "kil"}, "kind 'kil' is none of: .*kill, "),
-        ({"targt": "h2"}, "'targt' is none of kind, "),
-        ({"target": "h1,h4"}, "target 'h4' is none of: h1, h2, h3 "),
-        ({"target": "one,h1"}, "target 'one' is none of: h1, h2, h3 "),
-        ({"name": "../mine"}, "name '../mine' cannot be the name of the run's folder"),
-        ({"target": "leader"}, "in lane 'hosts': target 'leader' is none of"),
+        ({"kind": "kil"}, "kind 'kil' must be one of: .*kill, "),
+        ({"targt": "h2"}, "'targt' is not one of kind, "),
+        ({"target": "h1,h4"}, "target 'h4' must be one of: h1, h2, h3 "),
+        ({"target": "one,h1"}, "target 'one' must be one of: h1, h2, h3 "),
+        ({"name": "../mine"}, "name '../mine' is not a valid directory name"),
+        ({"target": "leader"}, "in lane 'hosts': target 'leader' must be one of"),
         ({"lane": "servers", "target": "leader"}, "in lanes other than 'replicas' and 'etcd' this fault hits hosts"),
         ({"lane": "replica", "target": "majority"}, "in lane 'replica': .* would hit hosts"),
         ({"lane": "Etcd", "target": "one"}, "in lane 'Etcd': .* would hit hosts"),
@@ -292,21 +292,24 @@ def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_p
         ({"kind": "clock_rate", "parameters": {"ppm": -2_000_000}}, "ppm -2000000 must be a number from -999999"),
         ({"target": "h1,h1"}, "target 'h1,h1' has a name twice"),
         ({"duration_s": -2}, "must not be negative"),
-        ({"lane": "etcd", "target": "one"}, "target 'one' is none of"),
-        ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' is none of: style, from"),
-        ({"kind": "partition", "parameters": {"style": "refused"}}, "style 'refused' is none of: black_hole, refuse"),
+        ({"lane": "etcd", "target": "one"}, "target 'one' must be one of"),
+        ({"kind": "partition", "parameters": {"stile": "refuse"}}, "parameter 'stile' must be one of: style, from"),
+        (
+            {"kind": "partition", "parameters": {"style": "refused"}},
+            "style 'refused' must be one of: black_hole, refuse",
+        ),
         ({"kind": "resets"}, "parameter 'pause_ms' must be a number"),
-        ({"kind": "full_disk", "target": "all"}, "target 'all' is none of"),
-        ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' is none of: h1, h2, h3, one$"),
+        ({"kind": "full_disk", "target": "all"}, "target 'all' must be one of"),
+        ({"kind": "host_removed", "target": "h1,h2"}, "target 'h1,h2' must be one of: h1, h2, h3, one$"),
         ({"kind": "hung"}, "this fault needs a web_server"),
-        ({"times": {"lease": 9000}}, "'lease' is none of lease_ms, "),
-        ({"bug": "gaet"}, "bug 'gaet' is none of .* lease_check_ignores_expiry, "),
+        ({"times": {"lease": 9000}}, "'lease' is not one of lease_ms, "),
+        ({"bug": "gaet"}, "bug 'gaet' is not in .* lease_check_ignores_expiry, "),
         (
             {
                 "replicas": 1,
                 "faults": [{"kind": "tail_loss", "lane": "a", "target": "follower", "at_s": 0, "duration_s": 1}],
             },
-            "target 'follower' is none of",
+            "target 'follower' must be one of",
         ),
         ({"replicas": 0}, ">= 1 - at `..replicas`"),
         ({"settle_s": -1}, "settle_s -1 must be above 0"),
@@ -317,15 +320,15 @@ def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_p
         ({"times": {"margin_ms": -1}}, "margin.*-1"),
         ({"finding": "late"}, "finding 'late' needs a checker in expect"),
         ({"long_turns": 4}, "<= 1.0 - at `..long_turns`"),
-        ({"expect": ["save"]}, "expect 'save' is none of: .*turn_based, "),
-        ({"store": "redis"}, "store 'redis' is none of: sqlite, postgres"),
+        ({"expect": ["save"]}, "expect 'save' must be one of: .*turn_based, "),
+        ({"store": "redis"}, "store 'redis' must be one of: sqlite, postgres"),
         ({"policy": "strict"}, "'strict' - at `..policy`"),
         ({"policy": "barrier", "store": "postgres"}, "store 'postgres' does not apply to policy barrier"),
-        ({"policy": "eventual", "require": ["grants"]}, "require 'grants' is none of"),
+        ({"policy": "eventual", "require": ["grants"]}, "require 'grants' must be one of"),
         ({"kind": "store_outage"}, "needs the store postgres"),
-        ({"kind": "bridge"}, "target 'h1' is no replica"),
-        ({"engine": "etdc"}, "engine 'etdc' is none of"),
-        ({"web_server": "unicorn"}, "web_server 'unicorn' is none of"),
+        ({"kind": "bridge"}, "target 'h1' is not a replica"),
+        ({"engine": "etdc"}, "engine 'etdc' must be one of"),
+        ({"web_server": "unicorn"}, "web_server 'unicorn' must be one of"),
     ],
 )
 def test_a_misspelled_fault_is_rejected(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
@@ -345,7 +348,7 @@ def test_a_misspelled_fault_is_rejected(changes: dict[str, Any], complaint: str,
 def test_a_fault_of_a_hosts_own_process_is_rejected_under_a_web_server(kind: str) -> None:
     fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
     check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"))
-    with pytest.raises(ValueError, match=f"{kind} is not made for the hosts in the workers"):
+    with pytest.raises(ValueError, match=f"{kind} does not apply to web_server workers"):
         check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"))
 
 
@@ -605,7 +608,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     said = capsys.readouterr().out
     assert said.startswith(f"{tmp_path / 'bad'}: failed: ")
     assert "tables is not exercised:\n  " in said, "a checker that had nothing to look at says so"
-    assert said.count("a turn under an older fence after one under a newer") == 1
+    assert said.count("a turn started with a stale fencing token") == 1
     assert f"again: .venv/bin/python -m pytest tests/faults/test_live.py -m live --fault-schedule {tmp_path}" in said
     assert max(map(float, re.findall(r"\d+\.\d{3}\b", said))) < 1000, "milliseconds since the run began"
     summary = summarize(tmp_path)
@@ -615,8 +618,8 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     page = Structure((tmp_path / "good" / PAGE).read_text())
     assert set(page.ids) >= {"timeline", "latency", "owners", "verdicts", "faults", "files"}
     assert "pause on h1 <b>&; effect: stopped by SIGSTOP" in page.words, "what comes from histories is escaped"
-    assert "right of h1/1, fence 1; ended: lease" in page.words
-    assert "longest wait of a caller" in page.words
+    assert "granted to h1/1, fence 1; ended: lease" in page.words
+    assert "longest caller wait" in page.words
     assert "Harness stalls: 1." in page.words
     page = Structure((tmp_path / "bad" / PAGE).read_text())
     assert page.ids[:2] == ["guarantees", "findings"]
@@ -690,8 +693,8 @@ def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     assert "no proof that kill on replica-2" in " ".join(" ".join(lines).split()).partition("The run FAILED: ")[2]
     assert tuple(re.findall(r"(\w+): ", "\n".join(lines))[:3]) == HEADLINE
     assert max(map(len, lines[:-1])) <= 80
-    assert "What callers saw: 1 of 3 calls of actors were answered." in lines
-    assert "  invalid single_activation: no two hosts with leases run one actor at once" in lines
+    assert "Actor calls: 1 of 3 succeeded." in lines
+    assert "  invalid single_activation: no two hosts with leases run one actor concurrently" in lines
     first, second = (line for line in lines if line[:21].endswith((" h1 ", " h2 ")))
     assert first.index("█") < second.index("█") < first.rindex("█"), "when each host served calls"
 
@@ -714,7 +717,7 @@ def test_a_control_reports_what_found_its_bug_and_what_else_was_found(tmp_path: 
     assert (name, page) == ("stale, run 1 of at most 3:", f"  see {run / PAGE}")
     assert found.startswith("  `single_activation` found it:\n")
     assert "h2/1" in found, "with the turns that show it"
-    assert "does not name" in others
+    assert "other checkers also failed" in others
 
 
 def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None:

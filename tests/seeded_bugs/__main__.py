@@ -28,7 +28,7 @@ from tests.seeded_bugs.detectors import DETECTORS, Limits, missed, run_detectors
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Processes.")
 @click.option("--quick", is_flag=True, help="Skip searches that cannot change the exit code.")
 def main(*, names: Sequence[str], detectors: Sequence[str], examples: int, seeds: int, jobs: int, quick: bool) -> None:
-    """Exit code 1 if a detector does not find a bug that it has to find, or all look and some bug is found by nobody."""
+    """Exit with 1 if a detector misses a bug that it must find, or if all detectors miss a bug."""
     search = partial(run_detectors, detectors=detectors or list(DETECTORS), limits=Limits(examples, seeds), quick=quick)
     wrong: list[str] = []
     with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:

@@ -56,7 +56,7 @@ def cut(for_ms: int) -> Fault:
 CASES: dict[str, tuple[str, Plan]] = {
     # -- the log
     "state_depends_on_the_replica": (
-        "ReplicaAgreement: r. has another state",
+        "ReplicaAgreement: r. has a different state",
         evolve(IDLE, faults=CRASHES, log=LogTimes(snapshot_entries=10)),
     ),
     "replies_are_forgotten": ("ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
@@ -94,7 +94,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         evolve(IDLE, duration_ms=8000, faults=(Fault(500, "isolate_replica", 0, 0, 7000),)),
     ),
     "unknown_changes_are_said_not_to_be_made": (
-        "DefiniteOrUnknown: an operator heard",
+        "DefiniteOrUnknown: an operator was told",
         evolve(IDLE, faults=MARKS_AT_ELECTIONS, log=LogTimes(commit_ms=(20, 40), inherited_percent=100)),
     ),
     "lookups_count_slots_wrongly": ("OwnerAgreement", IDLE),
@@ -107,8 +107,8 @@ CASES: dict[str, tuple[str, Plan]] = {
         ),
     ),
     "ranges_are_lost": ("TableAgreement", IDLE),
-    "routers_keep_their_first_table": ("Convergence: c. has not the newest table", IDLE),
-    "hosts_that_are_out_keep_their_table": ("Convergence: .* has not the newest table", evolve(IDLE, faults=TWIN)),
+    "routers_keep_their_first_table": ("Convergence: c. lacks the newest table", IDLE),
+    "hosts_that_are_out_keep_their_table": ("Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)),
     # -- rights of hosts
     "grant_ignores_pending": ("SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
     "fences_do_not_rise": ("FenceMonotonic: .* gets", IDLE),
@@ -120,13 +120,13 @@ CASES: dict[str, tuple[str, Plan]] = {
         "GoneImpliesLeaseExpired",
         evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
     ),
-    "answered_without_a_round": ("GoneImpliesLeaseExpired: .* after the last proof", BUSY),
+    "answered_without_a_round": ("GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
     "an_earlier_entry_confirms_the_leader": (
-        "GoneImpliesLeaseExpired: .* after the last proof",
+        "GoneImpliesLeaseExpired: .* after the last quorum check",
         evolve(BUSY, faults=(Fault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))),
     ),
-    "lease_from_receipt": ("GoneImpliesLeaseExpired: .* after the last proof", BUSY),
-    "deregisters_while_serving": ("GoneImpliesLeaseExpired: .* taken for gone", evolve(BUSY, hosts=1, faults=TWIN)),
+    "lease_from_receipt": ("GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
+    "deregisters_while_serving": ("GoneImpliesLeaseExpired: .* declared gone", evolve(BUSY, hosts=1, faults=TWIN)),
     "every_deregistration_believed": ("GoneImpliesLeaseExpired", evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),))),
     "leaders_serve_after_the_end_of_their_group": (
         "GoneImpliesLeaseExpired",
@@ -148,8 +148,8 @@ CASES: dict[str, tuple[str, Plan]] = {
     "reads_pass_under_any_fence": ("StoreHasOneCluster", evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),))),
     "hosts_serve_any_cluster": ("CallsStayInCluster", evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),))),
     # -- what has to come right
-    "the_silent_stay": ("Convergence: members .* do not live", evolve(IDLE, faults=LOST)),
-    "installed_tables_are_not_noted": ("Convergence: .* has done nothing wrong", IDLE),
+    "the_silent_stay": ("Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
+    "installed_tables_are_not_noted": ("Convergence: .* after recovery, without any fault", IDLE),
     "tombstones_stay": ("EventuallyServed: slot", evolve(IDLE, faults=LOST)),
     "leaving_hosts_wait_for_ever": ("EventuallyServed: .* have not left", IDLE),
     "grace_without_end": (
@@ -202,7 +202,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         ),
     ),
     "leaving_is_said_once": (
-        "PlannedChanges: .* could not give its actors away",
+        "PlannedChanges: .* could not hand off its actors",
         evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
     ),
     "cancels_immediately": ("PlannedChanges", evolve(BUSY, faults=JOINS)),
@@ -214,7 +214,7 @@ CASES: dict[str, tuple[str, Plan]] = {
     "keys_move_before_functions_return": ("SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
     "only_the_first_grant_starts_keys": ("EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
-    "periods_count_from_the_delivery": ("RemindersFire: .* has left its times", BUSY),
+    "periods_count_from_the_delivery": ("RemindersFire: .* drifted from its schedule", BUSY),
     "batches_reply_before_commit": (
         "SeenIsStored: .*Turnstile",
         evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)),

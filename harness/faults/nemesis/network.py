@@ -10,7 +10,7 @@ from itertools import compress
 
 from harness.cluster.processes import wait_until
 from harness.faults.cluster import ETCD, RAFT
-from harness.faults.links import DOWNSTREAM, REPLY_S, SLICE_PAUSE_MS, STORE, UPSTREAM, Link, heal, to_each
+from harness.faults.links import DOWNSTREAM, REPLY_S, SLICE_PAUSE_MS, STORE, UPSTREAM, Link, apply_to_links, heal
 from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError, Number
 from harness.faults.schedules import CALL_TIMEOUT_MS, ELECTION_MS, SHORT, FaultSpec, Schedule
 from harness.faults.world import World
@@ -110,7 +110,7 @@ def find_minority(cut: Collection[Link], world: World) -> set[str]:
 async def degrade(links: Iterable[Link], inject: Callable[[Link], None]) -> AsyncIterator[None]:
     """Apply `inject` to each link, and heal all links after the block."""
     try:
-        await to_each(links, inject)
+        await apply_to_links(links, inject)
         yield
     finally:
         await heal()
@@ -294,9 +294,9 @@ async def resets(spec: FaultSpec, world: World) -> Course:
     yield ",".join(hit) if spec.target != "all" else "every link"
 
     async def reset() -> None:
-        await to_each(links, Link.end_by_resets)
+        await apply_to_links(links, Link.end_by_resets)
         while True:
-            await to_each(links, Link.end_connections)
+            await apply_to_links(links, Link.end_connections)
             await asyncio.sleep(int(spec.parameters["pause_ms"]) / 1000)
 
     async def seen() -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from harness.faults.links import BOTH_WAYS, DOWNSTREAM, STORE, UPSTREAM, Link, to_each
+from harness.faults.links import BOTH_WAYS, DOWNSTREAM, STORE, UPSTREAM, Link, apply_to_links
 from harness.faults.nemesis.network import degrade, filter_responsive, find_links, wait_responsive
 from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError
 from harness.faults.schedules import FaultSpec, Schedule
@@ -46,7 +46,7 @@ async def store_outage(spec: FaultSpec, world: World) -> Course:
 
         async with degrade(links, inject):
             if mode == "late_writes":
-                await to_each(find_links(names, world, from_replicas=True), Link.silence)
+                await apply_to_links(find_links(names, world, from_replicas=True), Link.silence)
             if await filter_responsive(links):
                 raise NoEffectError("PostgreSQL still answers")
             yield "PostgreSQL answered through these hosts' links, and no longer does"

@@ -25,7 +25,7 @@ class Band:
     style: str = "band"
 
 
-def step_of(span: float, about: int) -> float:
+def choose_step(span: float, about: int) -> float:
     """Return a round step size that divides `span` into roughly `about` parts."""
     rough = max(span, 1e-9) / about
     power = float(10 ** math.floor(math.log10(rough)))
@@ -112,7 +112,7 @@ class Chart:
             if band.last_s >= self.first_s and band.first_s <= self.last_s
         )
         ticks = []
-        step = step_of(self.last_s - self.first_s, TICKS_ABOUT)
+        step = choose_step(self.last_s - self.first_s, TICKS_ABOUT)
         at_s = math.ceil(self.first_s / step) * step
         while at_s <= self.last_s + 1e-9:
             x = fmt(self.x(at_s))

@@ -33,7 +33,7 @@ PAGE = "report.html"
 SHOWN_FILES = (".json", ".jsonl", ".log", ".txt")
 
 
-def run_page(results: dict[str, Any], history: History, directory: Path) -> str:
+def render_run(results: dict[str, Any], history: History, directory: Path) -> str:
     """Render the report from the history and the results of `RunReport.write`."""
     view = View(history)
     schedule = results["schedule"]

@@ -12,7 +12,7 @@ from typing import Any
 from harness.checkers.activations import TURN
 from harness.checkers.history import History, Outcome, load
 from harness.checkers.verdict import Verdict
-from harness.faults.report.charts import step_of
+from harness.faults.report.charts import choose_step
 from harness.faults.report.run import PAGE, describe_evidence, iter_remarks, longest_wait_s
 from harness.faults.report.timeline import collect_states
 from harness.faults.report.view import View
@@ -80,7 +80,7 @@ def draw_timeline(view: View) -> Iterator[str]:
         name = name if len(name) <= NAME else f"{name[: NAME - 1]}…"
         return f"{name:>{NAME}} {cells.rstrip()}"
 
-    axis, step = "", step_of(view.last_s, 6)
+    axis, step = "", choose_step(view.last_s, 6)
     for at_s in (number * step for number in range(int(view.last_s / step) + 1)):
         if len(longer := f"{axis:{cell(at_s)}}{at_s:g}") <= CELLS:
             axis = longer

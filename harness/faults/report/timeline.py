@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from harness.faults.report.charts import Chart
-from harness.faults.report.view import View, colour_of, render_legend
+from harness.faults.report.view import View, pick_colour, render_legend
 
 ROW = 20
 POLLED_S = 1.6
@@ -20,7 +20,7 @@ def render_timeline(view: View) -> str:
     for fault in faults:
         proof = f"effect: {fault.effect}" if fault.effect else "no proven effect"
         title = f"{fault.kind} on {fault.target}; {proof}"
-        colour = colour_of(fault)
+        colour = pick_colour(fault)
         look = f'fill="{colour}" stroke="{colour}" rx="2"'
         look += "" if fault.effect else ' fill-opacity="0.25" stroke-dasharray="3 2"'
         first_s, last_s = view.to_seconds(fault.begun_ns), view.to_seconds(fault.ended_ns)

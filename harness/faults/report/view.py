@@ -37,7 +37,7 @@ class View:
     def make_band(self, fault: Fault) -> Band:
         """Return the background band for a fault."""
         title = f"{fault.kind} on {fault.target}"
-        return Band(self.to_seconds(fault.begun_ns), self.to_seconds(fault.ended_ns), colour_of(fault), title)
+        return Band(self.to_seconds(fault.begun_ns), self.to_seconds(fault.ended_ns), pick_colour(fault), title)
 
     def faults(self) -> list[Fault]:
         """Return the faults sorted by start time."""
@@ -77,7 +77,7 @@ class View:
         return ABSOLUTE.sub(shifted, text).replace("] ms", "] ms since the beginning", 1)
 
 
-def colour_of(fault: Fault) -> str:
+def pick_colour(fault: Fault) -> str:
     """Return the color for a fault's type of target."""
     if fault.kind in NEMESES and NEMESES[fault.kind].hits == "links":
         return "var(--network)"

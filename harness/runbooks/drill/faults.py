@@ -12,7 +12,7 @@ from attrs import frozen
 
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.hosts import store_locked
-from harness.faults.links import Link, to_each
+from harness.faults.links import Link, apply_to_links
 from harness.runbooks.drill.cluster import HOST_NAMES, NEWCOMER, REPLICA_NAMES, DrillCluster
 from harness.runbooks.drill.process import NAMESPACE
 
@@ -87,18 +87,18 @@ def _find_links(cluster: DrillCluster, victim: str, others: tuple[str, ...]) -> 
 
 
 async def _cut_from_replicas(cluster: DrillCluster, victim: str) -> None:
-    await to_each(_find_links(cluster, victim, REPLICA_NAMES), Link.silence)
+    await apply_to_links(_find_links(cluster, victim, REPLICA_NAMES), Link.silence)
 
 
 async def _cut_from_callers(cluster: DrillCluster, victim: str) -> None:
-    await to_each([link for link in cluster.links.values() if link.target == victim], Link.refuse)
+    await apply_to_links([link for link in cluster.links.values() if link.target == victim], Link.refuse)
 
 
 async def _expire(cluster: DrillCluster, victim: str) -> None:
     """Let a certificate expire, then drop replica connections: TLS checks expiry only during the handshake."""
     cluster.certify(victim, dt.timedelta(seconds=CERTIFICATE_S))
     await asyncio.sleep(CERTIFICATE_S + 1)
-    await to_each(_find_links(cluster, victim, REPLICA_NAMES), Link.end_connections)
+    await apply_to_links(_find_links(cluster, victim, REPLICA_NAMES), Link.end_connections)
 
 
 async def _join_untrusted(cluster: DrillCluster, victim: str) -> None:
