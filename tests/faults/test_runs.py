@@ -623,8 +623,8 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert "Harness stalls: 1." in page.words
     page = Structure((tmp_path / "bad" / PAGE).read_text())
     assert page.ids[:2] == ["guarantees", "findings"]
-    assert "Journal/k1 around it" in page.words
-    (asked_ms,) = set(re.findall(r"asked after (\d+\.\d{3}) ms", page.words))
+    assert "Journal/k1 in detail" in page.words
+    (asked_ms,) = set(re.findall(r"ran after (\d+\.\d{3}) ms", page.words))
     assert f"{asked_ms} ms, named above" in page.words, "the close look shows the access that the gate let pass"
     assert main([str(tmp_path / "good"), str(tmp_path / "nowhere")]) == 2
     assert "nowhere has no history.json" in capsys.readouterr().err
