@@ -96,7 +96,7 @@ class HostMetrics(Collector):
         for where, count in (("local", calls.local), ("remote", calls.remote)):
             made.add_metric([where], count)
         yield made
-        yield CounterMetricFamily("Call attempts that were retried", "Attempts that were repeated", calls.retried)
+        yield CounterMetricFamily("callboard_host_call_retries", "Call attempts that were retried", calls.retried)
         yield from self._collect_errors()
 
     def _collect_errors(self) -> Iterable[Metric]:
