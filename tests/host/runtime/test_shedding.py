@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 
 import pytest
@@ -13,6 +13,7 @@ from callboard.host import Actor, ActorKey, BusyError, CallError, Commit, Memory
 from callboard.host.client import retries
 from callboard.host.client.stream import MESSAGES_AHEAD
 from callboard.host.common.demand import OverloadMeter
+from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.benchmarks.overload.generator import Phase, compute_p99, offer_load
@@ -42,6 +43,27 @@ class SerialStore(MemoryStore):
             await asyncio.Event().wait()
         async with self._connection:
             await asyncio.sleep(WORK_MS / 1000)
+        return await super().commit(commit)
+
+
+class BatchingStore(MemoryStore):
+    """Like the real stores, takes one round trip for a batch of accesses, plus `row_ms` for each commit in it."""
+
+    def __init__(self, round_trip_ms: int, row_ms: int = 0) -> None:
+        async def execute(costs_ms: list[int]) -> Sequence[object]:
+            await asyncio.sleep((round_trip_ms + sum(costs_ms)) / 1000)
+            return costs_ms
+
+        super().__init__()
+        self._row_ms = row_ms
+        self._batcher = Batcher("test", execute, connections=1, timeout_ms=10_000)
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        await self._batcher.submit(0)
+        return await super().load(key, fence)
+
+    async def commit(self, commit: Commit) -> int:
+        await self._batcher.submit(self._row_ms)
         return await super().commit(commit)
 
 
@@ -152,6 +174,41 @@ async def test_bursts_are_served_as_far_as_their_deadlines_allow(name: str, acto
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert results.count(None) >= 90
             assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
+@pytest.mark.parametrize(("round_trip_ms", "other_callers"), [(20, 0), (80, 3)])
+async def test_a_burst_of_turns_that_wait_before_they_write_is_served(round_trip_ms: int, other_callers: int) -> None:
+    async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(round_trip_ms)) as cluster:
+        actors = [cluster.client.actor(Worker, str(number)) for number in range(1000)]
+        for actor in actors[:3]:
+            await actor.write_later(5)
+        burst = asyncio.gather(*(actor.write_later(5) for actor in actors), return_exceptions=True)
+
+        async def write_meanwhile(number: int) -> None:
+            while not burst.done():
+                await cluster.client.actor(Worker, f"other{number}").write()
+
+        await asyncio.gather(*map(write_meanwhile, range(other_callers)))
+        assert (await burst).count(None) == len(actors)
+
+
+async def test_a_slow_store_is_not_flooded_after_lone_commits() -> None:
+    async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=WORK_MS)) as cluster:
+        actors = [cluster.client.actor(Worker, str(number), timeout_ms=3_000) for number in range(100)]
+        await actors[0].write()
+        results = await asyncio.gather(*(actor.write() for actor in actors), return_exceptions=True)
+        assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
+async def test_a_read_does_not_overtake_a_throttled_write() -> None:
+    async with create_cluster() as cluster:
+        actor = cluster.client.actor(Worker, "a")
+        await actor.write()
+        await actor.read()
+        backlog = asyncio.gather(*(cluster.client.actor(Worker, str(number)).write() for number in range(30)))
+        _, count = await asyncio.gather(actor.write(), cluster.client.actor(Worker, "a", timeout_ms=8_000).read())
+        assert count == 2
+        await backlog
 
 
 @pytest.mark.parametrize(("arrivals", "overloaded"), [((150, 150, 20, 280), True), ((150, 150, 20, 80), False)])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from statistics import median_low
 
-from callboard.host.common.demand import GAIN, OverloadMeter, Ticket
+from callboard.host.common.demand import GAIN, MethodCost, OverloadMeter, Ticket
 from callboard.host.common.errors import BusyError
 from callboard.system import Clock
 from callboard.util.futures import fail
@@ -33,6 +34,10 @@ STORE_QUEUE_MS = 500
 ACCESSES_MIN = 2
 ACCESSES_INITIAL = 64
 """The concurrency limit until the store has been measured."""
+SATURATED_LATENCY = 2.5
+"""A saturated store exceeds this multiple of its unloaded latency. Waiting for the previous batch only doubles it."""
+CAPACITY_TTL_MS = 60_000
+"""How long the throughput of a saturated store counts as its capacity."""
 POLL_MS = 10
 
 
@@ -175,6 +180,10 @@ class StoreThrottle(Throttle):
     with a store that batches or has idle connections, and stops growing where only the latency does.
 
     A turn reserves its place before its method runs. The reservation expires, since a method may wait indefinitely.
+
+    Until the store is saturated, its throughput is only a lower bound of its capacity. Turns that write promptly raise
+    the limit within a few round trips. Turns that first wait for something else cannot, so they are limited by the
+    capacity at the last saturation, or else admitted as if the store had not been measured.
     """
 
     def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
@@ -182,18 +191,23 @@ class StoreThrottle(Throttle):
         self.latency_ms = 0.0
         self._unloaded_latency_ms = 0.0
         self._concurrency = 0.0
+        self._capacity_per_ms = 0.0
+        self._capacity_expires_ms = -math.inf
         self._samples: deque[tuple[int, int]] = deque(maxlen=3)
         """Recent latencies and concurrencies. Their median counts, so that one locked row does not lower the limit."""
         self._in_flight = 0
         """Includes the accesses of timers, reminders and background tasks, which are not throttled."""
         self._holders: set[Ticket] = set()
         self._reservations: OrderedDict[Ticket, int] = OrderedDict()
+        self._late_methods: set[MethodCost] = set()
+        """Methods whose last reservation expired before it was used."""
         self._admitted_ms = 0
 
     def begin_access(self, ticket: Ticket | None) -> tuple[int, int]:
         """Begin to measure an access. Pass the result to `end_access`."""
         if ticket is not None:
-            self._reservations.pop(ticket, None)
+            if self._reservations.pop(ticket, None) is not None:
+                self._late_methods.discard(ticket.cost)
             self._holders.add(ticket)
         self._in_flight += 1
         return self._clock.now_ms(), self._in_flight
@@ -208,6 +222,9 @@ class StoreThrottle(Throttle):
             self._unloaded_latency_ms += gain * (latency_ms - self._unloaded_latency_ms)
         self.latency_ms += gain * (latency_ms - self.latency_ms)
         self._concurrency += gain * (concurrency - self._concurrency)
+        if min(latency_ms, self.latency_ms) > max(SATURATED_LATENCY * self._unloaded_latency_ms, STORE_QUEUE_MS / 2):
+            self._capacity_per_ms = self._concurrency / self.latency_ms
+            self._capacity_expires_ms = self._clock.now_ms() + CAPACITY_TTL_MS
         if ticket is not None:
             self.release(ticket)
 
@@ -235,11 +252,18 @@ class StoreThrottle(Throttle):
         queue_ms = max(min(ticket.timeout_ms / 4, STORE_QUEUE_MS), 2 * self._unloaded_latency_ms)
         if now_ms - self._admitted_ms > queue_ms:  # probe: the holders may all be waiting for locked rows
             return True
-        expired_ms = now_ms - (min(queue_ms, STORE_QUEUE_MS) / 2 if self._concurrency else POLL_MS)
+        limit_min, expired_ms = 0.0, now_ms - min(queue_ms, STORE_QUEUE_MS) / 2
+        if not self._concurrency:
+            limit_min, expired_ms = ACCESSES_INITIAL, now_ms - POLL_MS
+        elif ticket.cost in self._late_methods:
+            if now_ms < self._capacity_expires_ms:
+                limit_min = self._capacity_per_ms * queue_ms
+            else:
+                limit_min, expired_ms = ACCESSES_INITIAL * ticket.cost.commit_share, now_ms - POLL_MS
         while self._reservations and next(iter(self._reservations.values())) <= expired_ms:
-            self._reservations.popitem(last=False)
+            self._late_methods.add(self._reservations.popitem(last=False)[0].cost)
         taken = len(self._holders) + len(self._reservations)
-        return taken * self.latency_ms < self._concurrency * queue_ms if self._concurrency else taken < ACCESSES_INITIAL
+        return taken * self.latency_ms < self._concurrency * queue_ms or taken < limit_min
 
     def _take(self, ticket: Ticket, now_ms: int) -> None:
         self._reservations[ticket] = self._admitted_ms = now_ms
