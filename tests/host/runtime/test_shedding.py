@@ -200,6 +200,16 @@ async def test_a_slow_store_is_not_flooded_after_lone_commits() -> None:
         assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
+async def test_a_flooded_store_is_not_flooded_again() -> None:
+    async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=WORK_MS)) as cluster:
+        for size in (1, 150, 150):
+            calls = (cluster.client.actor(Worker, str(number)).write_later(1) for number in range(size))
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            await cluster.advance(15_000)
+        assert results.count(None) >= 20
+        assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
 async def test_a_read_does_not_overtake_a_throttled_write() -> None:
     async with create_cluster() as cluster:
         actor = cluster.client.actor(Worker, "a")

@@ -197,25 +197,32 @@ class StoreThrottle(Throttle):
         """Recent latencies and concurrencies. Their median counts, so that one locked row does not lower the limit."""
         self._in_flight = 0
         """Includes the accesses of timers, reminders and background tasks, which are not throttled."""
+        self._completed = 0
+        """How many accesses have ended before their call's deadline."""
         self._holders: set[Ticket] = set()
         self._reservations: OrderedDict[Ticket, int] = OrderedDict()
         self._late_methods: set[MethodCost] = set()
         """Methods whose last reservation expired before it was used."""
         self._admitted_ms = 0
 
-    def begin_access(self, ticket: Ticket | None) -> tuple[int, int]:
+    def begin_access(self, ticket: Ticket | None) -> tuple[int, int, int]:
         """Begin to measure an access. Pass the result to `end_access`."""
         if ticket is not None:
             if self._reservations.pop(ticket, None) is not None:
                 self._late_methods.discard(ticket.cost)
             self._holders.add(ticket)
         self._in_flight += 1
-        return self._clock.now_ms(), self._in_flight
+        return self._clock.now_ms(), self._in_flight, self._completed
 
-    def end_access(self, ticket: Ticket | None, began_ms: int, concurrency: int) -> None:
+    def end_access(self, ticket: Ticket | None, began_ms: int, concurrency: int, completed_before: int) -> None:
         """Record an access, whatever its outcome, and release its place."""
         self._in_flight -= 1
-        self._samples.append((self._clock.now_ms() - began_ms, concurrency))
+        now_ms = self._clock.now_ms()
+        if ticket is None or now_ms < ticket.deadline_ms:
+            self._completed += 1
+        else:  # the accesses ahead of this one may have timed out too, which is not throughput
+            concurrency = min(concurrency, max(self._completed - completed_before, ACCESSES_MIN + 1))
+        self._samples.append((now_ms - began_ms, concurrency))
         latency_ms, concurrency = median_low(self._samples)
         gain = GAIN if self._concurrency else 1
         if concurrency <= ACCESSES_MIN or latency_ms < self._unloaded_latency_ms:
@@ -224,7 +231,7 @@ class StoreThrottle(Throttle):
         self._concurrency += gain * (concurrency - self._concurrency)
         if min(latency_ms, self.latency_ms) > max(SATURATED_LATENCY * self._unloaded_latency_ms, STORE_QUEUE_MS / 2):
             self._capacity_per_ms = self._concurrency / self.latency_ms
-            self._capacity_expires_ms = self._clock.now_ms() + CAPACITY_TTL_MS
+            self._capacity_expires_ms = now_ms + CAPACITY_TTL_MS
         if ticket is not None:
             self.release(ticket)
 
