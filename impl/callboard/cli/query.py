@@ -505,6 +505,6 @@ def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **option
         console.print(build_table([row]))
         if reply.HasField("keys"):
             counts = f"{reply.keys.running} running, {reply.keys.waiting} waiting to start"
-            console.print(f"Keys of this type on this host: {counts}")
+            console.print(f"Keys of this type at the host's last report: {counts}")
 
     print_read_result(reply, unconfirmed, output, show)

@@ -165,7 +165,10 @@ class Host:
             if self.policy is not Policy.EXCLUSIVE:
                 raise SettingError(f"policy: @owned({each.type_name!r}) needs 'exclusive', not {self.policy.value!r}")
             if store is None:
-                raise SettingError(f"store: @owned({each.type_name!r}) needs a state store that all hosts share")
+                raise SettingError(
+                    f"store: @owned({each.type_name!r}) needs a state store that all hosts share: pass "
+                    "store=PostgresStore(url) to Host, or store=SqliteStore('callboard-state.db') on a single machine"
+                )
         self._health = Health(
             namespace=namespace,
             endpoint=self._endpoint,

@@ -502,7 +502,7 @@ class ActorTestCluster:
         def joined() -> bool:
             return all(start.done() for start in starts) and self.settled()
 
-        await self.until(lambda: bool(errors()) or joined(), f"{' and '.join(names)} have their share")
+        await self.until(lambda: bool(errors()) or joined(), f"{' and '.join(names)} joined (see the log)")
         for error in errors():
             for name in names:
                 await self.kill(name)
