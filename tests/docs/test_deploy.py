@@ -62,6 +62,17 @@ def test_kubernetes_schemas_accept_the_manifests() -> None:
             kubernetes_validate.validate(manifest, "1.37", strict=True)
 
 
+def test_unready_pods_are_not_restarted_evicted_or_unlisted_together() -> None:
+    """/readyz can fail in all replicas while they serve, and in all hosts while the application does."""
+    found = manifests()
+    (replica,) = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]["containers"]
+    (host,) = found["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
+    probes = (replica["livenessProbe"], host["livenessProbe"], host["readinessProbe"])
+    assert {probe["httpGet"]["path"] for probe in probes} == {"/healthz"}
+    assert found["Service", "callboard-a"]["spec"]["publishNotReadyAddresses"]
+    assert found["PodDisruptionBudget", "callboard-a"]["spec"]["unhealthyPodEvictionPolicy"] == "IfHealthyBudget"
+
+
 def test_the_prometheus_operator_gets_the_same_alerts() -> None:
     rule = yaml.safe_load(subprocess.run(KUBERNETES / "prometheus-rule.sh", capture_output=True, check=True).stdout)
     assert (rule["kind"], rule["spec"]) == ("PrometheusRule", yaml.safe_load(RULES.read_text()))

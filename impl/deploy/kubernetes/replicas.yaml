@@ -7,7 +7,7 @@ metadata:
   labels: {app: callboard}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # replicas must find each other to become ready
+  publishNotReadyAddresses: true # peers and hosts must also reach unready replicas
   selector: {group: callboard-a}
   ports:
     - {name: grpc, port: 50005}
@@ -21,7 +21,8 @@ metadata:
   name: callboard-a
 spec:
   maxUnavailable: 1
-  unhealthyPodEvictionPolicy: AlwaysAllow # a broken replica does not hold up the drain of its node
+  # Not AlwaysAllow: an unready replica may still vote, and slow replicas can all be unready together.
+  unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels: {group: callboard-a}
 ---
@@ -93,7 +94,7 @@ spec:
             - {name: consensus, containerPort: 8201}
             - {name: http, containerPort: 8080}
             - {name: metrics, containerPort: 9090}
-          readinessProbe: # the replica is the leader or follows one
+          readinessProbe: # gates updates and evictions, but no traffic
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
             periodSeconds: 2
           livenessProbe: # fails only on unrecoverable errors
