@@ -52,7 +52,7 @@ class Group(StrEnum):
     """Determines the targets of a cell."""
 
     PERMANENT = "One process, permanent fault"
-    TEMPORARY = f"All processes of a role, for {OUTAGE_S} s"
+    TEMPORARY = f"All processes of a role, for {OUTAGE_S} s (timed from the end of the fault)"
     COMBINED = "Combined faults"
     CONTROL = "Controls"
 

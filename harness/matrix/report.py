@@ -25,7 +25,7 @@ LEGEND = (
     "Worst run of each cell. served: time until all actors stay served; failed: calls; cancel: turns on healthy hosts; "
     "elect: running leaders replaced; drain: hosts drained automatically; evict: healthy hosts removed."
 )
-WIDTH, LEFT, ROW = 880, 160, 24
+WIDTH, LEFT, ROW = 960, 160, 24
 INK, MISSED = "#17202a", "#f0a35e"
 SHADES = ((1, "#f1f6fb"), (5, "#d3e4f3"), (10, "#a6cbe6"), (SERVED_WITHIN_S, "#6baed6"))
 
