@@ -110,6 +110,9 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         third.start()
         await says(cluster.addresses, 0)
 
+        blocked = r"replica-3 at \S+ is connected to its peers, but its client port is unreachable"
+        await says([*cluster.addresses[:2], "127.0.0.1:1"], 1, blocked)
+
         moved = (first.data_dir / "identity").rename(tmp_path / "moved")
         await says(cluster.addresses, 1, r"replica-1 will lose its data when it exits")
         moved.rename(first.data_dir / "identity")

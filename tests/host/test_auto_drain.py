@@ -25,6 +25,7 @@ from callboard.testing.virtual_time import compute, current_process
 from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.seeded_bugs import BUGS, inject_bug
+from tests.cli.test_alerts import lasting, metrics
 from tests.server.support import group, host_of, until
 
 
@@ -97,6 +98,21 @@ async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, p
         for other in sorted(cluster.hosts.keys() - {name}):
             await cluster.stop(other)
         assert (list_drained(cluster), cluster.owner(Worker, "a")) == ({}, name)
+
+
+@pytest.mark.parametrize(("faulty", "alert"), [(1, "CallboardHostDrained"), (2, "CallboardHostFaulty")])
+async def test_an_alert_fires_until_faulty_hosts_recover(
+    without_store: set[str], caplog: pytest.LogCaptureFixture, faulty: int, alert: str
+) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        without_store.update(list(cluster.hosts)[:faulty])
+        await cluster.advance(12_000)
+        assert caplog.text.count("this host is drained automatically") == len(list_drained(cluster))
+        during = metrics(cluster)
+        without_store.clear()
+        await cluster.advance(30_000)
+        assert lasting(during, minutes=2) == {alert}
+        assert lasting(during, metrics(cluster), minutes=2) == set()
 
 
 @pytest.mark.parametrize("hosts", [2, 3])

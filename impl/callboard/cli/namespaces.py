@@ -232,8 +232,8 @@ def _make_mark_command(name: str, help_text: str, done: str, **mark: bool) -> cl
             _require_known(namespace, host, options)
         reply = _change("MarkHost", request, options)
         _print_change(reply, done.format(host=_describe_target(host, labels)), output)
-        if labels and not request.cordoned:
-            _warn_of_absent_marks(namespace, options)
+        if not request.cordoned:
+            _warn_of_remaining_drains(namespace, host, options)
 
     return command
 
@@ -360,15 +360,17 @@ def _require_known(namespace: str, host: str, options: dict[str, Any]) -> None:
         warn(f"no host {host} is a member of namespace {namespace} now: {_format_names(reply.members)}")
 
 
-def _warn_of_absent_marks(namespace: str, options: dict[str, Any]) -> None:
-    """Warn about absent hosts that remain drained or cordoned because the cluster does not know their labels."""
+def _warn_of_remaining_drains(namespace: str, host: str | None, options: dict[str, Any]) -> None:
+    """Warn about what `uncordon` does not undo: automatic drains and, without `host`, the marks of absent hosts."""
     try:
         reply = _list_members(namespace, options)
     except click.ClickException as error:
-        warn(f"cannot check whether absent hosts stay marked: {error.message}")
+        warn(f"cannot check whether hosts stay drained: {error.message}")
         return
+    if drained := [each.name for each in reply.members if each.drained_for and host in {None, each.name}]:
+        warn(f"`uncordon` does not end the automatic drain of {format_names(drained)}.\nRun `callboard doctor`.")
     marked = {each.name for each in reply.marked if each.cordoned or each.draining}
-    if absent := sorted(marked - {each.name for each in reply.members}):
+    if not host and (absent := sorted(marked - {each.name for each in reply.members})):
         warn(f"--label finds only members. Absent hosts stay marked until `uncordon HOST`: {format_names(absent)}")
 
 

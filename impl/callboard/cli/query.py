@@ -458,8 +458,6 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
 
 def _format_row(member: admin_pb2.Member) -> dict[str, str]:
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
-    if member.drained_for:
-        marks.append("auto-drained")
     if member.weight != member.host.weight:
         marks.append(f"weight {member.weight}")
     return {

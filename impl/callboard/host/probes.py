@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from callboard.core.hosts.auto_drain import select_peers
 from callboard.core.hosts.leases import probe_period_ms
 from callboard.core.hosts.messages import HealthReport
-from callboard.core.state.slot_records import HostFault
+from callboard.core.state.slot_records import HostFault, describe_fault
 from callboard.core.state.table_view import HostEntry
+from callboard.host.common.logs import get_logger
 from callboard.host.membership import Membership
 from callboard.host.runtime.stalls import COMPUTING_SHARE, get_loop_stalls
 from callboard.host.stores.base import StateStore
@@ -21,6 +22,8 @@ from callboard.host.stores.ping import ping_store
 from callboard.port_probe import PortProbe
 from callboard.system import System
 from callboard.transport import Channel
+
+log = get_logger(__name__)
 
 CALM_PERIODS = (1.5, 2.0)
 """The range of probe periods between rounds while all probes pass."""
@@ -59,6 +62,7 @@ class Prober:
         self._alert_until_round = self._overloaded_until_round = 0
         self._cpu_s = 0.0
         self._blocked_ms = 0
+        self._drained_for = ""
 
     @property
     def _period_s(self) -> float:
@@ -108,6 +112,7 @@ class Prober:
             is_overloaded=is_overloaded,
         )
         self._membership.protocol.set_health(report)
+        self._log_drain()
         await self._close_channels(keep=reached if self._rounds % REDIAL_ROUNDS else [])
         if report.faults or report.unreached or lag_s >= OVERLOAD_LAG * period_s:
             self._alert_until_round = self._rounds + ALERT_ROUNDS
@@ -115,6 +120,13 @@ class Prober:
             self._schedule(period_s / LAG_SAMPLES)
         else:  # with jitter, so that rounds do not keep missing a periodic fault
             self._schedule(period_s * self._system.random.uniform(*CALM_PERIODS))
+
+    def _log_drain(self) -> None:
+        protocol = self._membership.protocol
+        before, self._drained_for = self._drained_for, protocol.drained_for
+        if self._drained_for and not before:
+            reason = describe_fault(self._drained_for)
+            log.warning("this host is drained automatically", host=protocol.record.name, reason=reason)
 
     async def _measure_lag(self, lag_s: float) -> float:
         """Return the delay of the round's start or, while alert, the longest delay of several timers."""

@@ -222,11 +222,11 @@ async def _diagnose_unreachable(address: str, error: StatusError, options: dict[
         command = "`callboard serve`" if len(options["addresses"]) > 1 else "`callboard dev` or `callboard serve`"
         problem = "is not running or has not finished starting: connection refused"
         remedy = f"Start it ({command}). Its log shows whether it exits or is waiting for etcd or a certificate."
-        return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True)
+        return ReplicaReport(address, problem=problem, remedy=remedy, is_down=True, connect_error="connection refused")
     if failure is not None:
         reason = "connection timed out" if isinstance(failure, TimeoutError) else str(failure.strerror or failure)
         remedy = "Check that its machine is up and reachable from here."
-        return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy)
+        return ReplicaReport(address, problem=f"cannot be reached: {reason}", remedy=remedy, connect_error=reason)
     return await _diagnose_unresponsive(address, text, error.failure, options)
 
 

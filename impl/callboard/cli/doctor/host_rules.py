@@ -34,6 +34,7 @@ REJECTED_MIN = 3
 RENEW = (
     "Write a new certificate and its key to the same files, or repair a file that cannot be read. No restart is needed."
 )
+DRAINED = " It is readmitted once its probes pass. To turn such drains off, start all replicas with --no-auto-drain."
 NOT_DRAINED = " It keeps its slots because too few other hosts are healthy, or the leader has --no-auto-drain."
 FAILURES = {
     "exception": ("actors raised exceptions", "Its log has their tracebacks."),
@@ -83,7 +84,7 @@ def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
         what, remedy = cause or ("", _suggest_remedy(host))
         if faulty is not None:
             remedy = remedy if cause else FAULT_REMEDIES.get(faulty.drained_for or faulty.fault, remedy)
-            remedy += " It is readmitted once its probes pass." if faulty.drained_for else NOT_DRAINED
+            remedy += DRAINED if faulty.drained_for else NOT_DRAINED
         command = ""
         if host.departed is not None and host.departed.has_vanished:
             remedy, command = f"{remedy} If it is gone permanently:", format_remove_command(host.namespace, host.name)

@@ -308,9 +308,15 @@ def _check_silent_replicas(found: DiagnosticReport) -> Iterator[Finding]:
     silent = [report for report in found.reports if report.reply is None]
     for report in silent:
         name = _guess_id(report, silent, missing)
-        yield Finding(
-            f"{f'Replica {name}' if name else 'The replica'} at {report.address} {report.problem}.", report.remedy
-        )
+        problem, remedy = report.problem, report.remedy
+        candidates = [name] if name else list(missing)
+        if report.connect_error and candidates and all(explain_isolation(found, each) is None for each in candidates):
+            problem = f"is connected to its peers, but its client port is unreachable: {report.connect_error}"
+            remedy = (
+                "Check this address, its --listen-address and the firewall. Its /readyz says whether its peers reach "
+                "the port; if not, it gives up leadership. If it has just started or exited, check again."
+            )
+        yield Finding(f"{f'Replica {name}' if name else 'The replica'} at {report.address} {problem}.", remedy)
     if silent:
         return
     for replica_id in missing:

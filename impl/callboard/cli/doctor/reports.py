@@ -34,6 +34,8 @@ class ReplicaReport:
     """Lower and upper bounds on how far the replica's clock is ahead of ours."""
     is_down: bool = False
     """Whether the connection was refused. A replica that is unreachable for another reason may still be serving."""
+    connect_error: str = ""
+    """Why no TCP connection could be opened. Empty if one could."""
 
 
 class Unanswered(Enum):

@@ -19,6 +19,7 @@ from callboard.core.hosts.leases import renew_every_ms
 from callboard.server.group import GroupView
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader.port_probes import PortProber
+from callboard.server.leader_address import resolve_own_address
 from callboard.server.logs import get_logger
 from callboard.server.settings import ServerSettings
 from callboard.system import System
@@ -196,7 +197,8 @@ class FitnessMonitor:
         return {condition: text} if condition in self._failed_s else {}
 
     def _check_port(self) -> Problems:
-        text = f"no other replica gets timely replies from client port {self._group.port}"
+        address = resolve_own_address(self._settings, self._group.port) or self._group.port
+        text = f"no peer gets timely replies from its client port, {address}"
         return self._hold(Condition.PORT_UNREACHABLE, text, failing=self.prober.unreachable)
 
     def _check_stalls(self) -> Problems:

@@ -166,12 +166,14 @@ function headline(space, hosts) {
   let below = "The replicas are ready for hosts.";
   if (hosts.length) {
     const silent = hosts.filter((host) => host.state === "silent" && host.slots !== 0);
+    const faulty = hosts.filter((host) => host.fault && host.slots !== 0);
     const waiting = space.slots_waiting ?? 0;
     const unserved = space.unserved_types ?? [];
     if (!view.leader) head = "No leader";
     else if (!view.leading) head = "Actor availability is unknown";
     else if (waiting) head = `${count(waiting, "slot")} ${waiting === 1 ? "is" : "are"} not served yet`;
     else if (silent.length) head = silent.length === 1 ? `${silent[0].name} is silent` : `${silent.length} hosts are silent`;
+    else if (faulty.length) head = faulty.length === 1 ? `${faulty[0].name} is faulty` : `${faulty.length} hosts are faulty`;
     else if (space.policy === "barrier") head = space.round === "idle" ? "All sidecars have the same table" : "Sidecars are getting a new table";
     else if (unserved.length) head = `No host serves slots of ${unserved.length === 1 ? unserved[0] : count(unserved.length, "actor type")}; all other slots are served`;
     else head = "Every slot is served";
