@@ -174,10 +174,10 @@ async def test_a_damaged_file_is_rejected_and_changes_nothing(damage: bytes | No
 async def test_out_of_range_generations_are_rejected_with_their_origin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Stores keep fences as signed 64-bit numbers, with the generation in the upper half."""
     async with serving() as target:
-        with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, is above"):
+        with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, exceeds"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
         monkeypatch.setattr("time.time_ns", lambda: 2**33 * 10**9)
-        with pytest.raises(RestoreRejectedError, match=r"generation \d+, from the clock of this replica, is above"):
+        with pytest.raises(RestoreRejectedError, match=r"generation \d+, from the clock of this replica, exceeds"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 0)
         with pytest.raises(EngineStartError, match="the system clock is at 8589934592 s since 1970, beyond"):
             Replica(memory_settings())

@@ -257,7 +257,7 @@ async def test_usage_errors_are_reported() -> None:
         Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], store=WithoutOwnership())  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="actors is empty"):
         ActorTestCluster(actors=[])
-    with pytest.raises(ValueError, match="latency_ms is 1: give"):
+    with pytest.raises(ValueError, match="latency_ms is 1: expected"):
         ActorTestCluster(actors=[Cart], latency_ms=1)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="hosts is 0"):
         ActorTestCluster(actors=[Cart], hosts=0)

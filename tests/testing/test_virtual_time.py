@@ -220,7 +220,7 @@ def test_a_livelock_reports_task_names(monkeypatch: pytest.MonkeyPatch) -> None:
             await asyncio.sleep(0.001)  # time passes
         await retry_without_a_pause()
 
-    with pytest.raises(StuckError, match=r"no time passes(.|\n)*retry_without_a_pause"):
+    with pytest.raises(StuckError, match=r"livelock(.|\n)*retry_without_a_pause"):
         run(main())
 
 
