@@ -38,7 +38,7 @@ async def wait_for_actors(router: Router, name: str) -> list[str]:
 
 
 async def wait_for_reply(router: Router, actor_id: str) -> None:
-    """Call an actor until it answers."""
+    """Call an actor until it responds."""
     while True:
         try:
             return await _echo(router, actor_id)

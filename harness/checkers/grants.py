@@ -14,10 +14,10 @@ from harness.checkers.verdict import CheckResult, Verdict, pass_if_exercised
 
 
 def check_grants(history: History) -> CheckResult:
-    """Return whether each slot and fencing token was granted only once, and only after earlier grants ended.
+    """Return whether each (slot, fencing token) pair was granted only once, after the slot's earlier grants ended.
 
-    A recorded turn proves that its grant was still valid, even if no call has reached the successor. An `admits` note
-    proves the same for a host that gets no calls.
+    A grant counts as held whenever its host recorded a turn or, if idle, an `admits` note. An overlap is therefore
+    detected even if the new owner has not received a call.
     """
     by_slot: dict[int, dict[int, Note]] = {}
     stats = {"grants": 0}

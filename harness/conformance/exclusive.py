@@ -1,7 +1,8 @@
 """Projects records of the `exclusive` policy onto ExclusiveHandoff, one slot at a time.
 
-Versions, fencing tokens and epochs are replaced by their ranks. A batch becomes one step per member that joined or
-left, and the slot moves in the step that permits it. README.md explains why the projection is sound.
+Versions, fencing tokens and epochs are renumbered consecutively, preserving their order. The specification changes one
+member per step, so a batch is split into single joins and removals. The slot's move is attached to the step in which
+the specification allows it. README.md explains why the projection is sound.
 """
 
 from __future__ import annotations
@@ -456,7 +457,7 @@ class _Projection(Projection):
     # ---- turns and the store
 
     def _host_Admit(self, record: Record, who: int, host: _Host) -> None:
-        """Model all turns under one grant as a single turn, which ends at the first admission under another."""
+        """Model all turns under one grant as a single turn, which ends when a turn starts under another grant."""
         fence = self._map_fence(record["fence"])
         if self._is_own_slot(record) and host.turn != fence:
             if host.turn:

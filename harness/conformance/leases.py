@@ -145,7 +145,10 @@ class _Projection(Projection):
         self._emit_line_at(record, "RecvReply", k=record["number"], b=record["base_ms"], now=record["now_ms"])
 
     def _host_Admit(self, record: Record, at: int) -> None:
-        """Trace one turn at a time: the first with an effect after each reply, and any that is cancelled."""
+        """Emit Admit for selected turns, one at a time.
+
+        A turn is selected if it gets cancelled, or if it is the first since a renewal reply to have an effect.
+        """
         key = self._grant(record)
         end = self._end_of(key, at) if self.following is None else ""
         if end == "Cancel" or (end == "Effect" and self.answered):

@@ -16,7 +16,10 @@ SPECIFICATIONS = HERE.parents[1] / "tla"
 
 
 def _number_lives(traces: Sequence[Trace]) -> dict[str, int]:
-    """Size the numbering that lets a batch of traces share HostOf: life k of name n is k * Names + n."""
+    """Return the constants for numbering incarnations across a batch of traces.
+
+    Incarnation k of host n gets the number k * Names + n, so that all traces can share one HostOf.
+    """
     names = max(trace.constants["names"] for trace in traces)
     lives = [life for trace in traces for _, life in trace.constants["lives"].values()]
     return {"Names": max(names, 1), "Numbers": max(names, 1) * (max(lives, default=0) + 1)}

@@ -61,8 +61,7 @@ _ACTION = re.compile(r"^\\\* @actor: (?!everybody).*\n(\w+)", re.MULTILINE)
 class Result:
     """The validation result for one specification.
 
-    `zero` lists coverage errors: actions that never occurred and are not in `NEVER`, or that occurred although they
-    are.
+    `zero` lists coverage errors: expected actions that never occurred, and actions in `NEVER` that did.
     """
 
     name: str
@@ -116,7 +115,7 @@ def run(name: str, gathered: TraceSet, *, whole: bool = True) -> Result:
 
 
 def check_coverage(actions: Sequence[str], seen: Mapping[str, int], excused: Mapping[str, str]) -> list[str]:
-    """Return an error for each action that is missing without an exemption, or present despite one."""
+    """Return an error for each expected action that never occurred, and each exempt action that did."""
     return [
         *(f"no trace has {each}" for each in actions if not seen.get(each) and each not in excused),
         *(f"{each} occurred despite its exemption: {why}" for each, why in excused.items() if seen.get(each)),

@@ -110,7 +110,7 @@ class MembershipWorkload:
             try:
                 reply = admin_pb2.ListMembersReply.FromString(await self._ask(replica, "ListMembers", request))
             except StatusError as error:
-                if error.code is Code.NOT_FOUND:  # a replica that denies the namespace has answered the read
+                if error.code is Code.NOT_FOUND:  # a missing namespace is a successful, empty read
                     return []
                 raise NotExecutedError(str(error)) from None
             for host in reply.departed:

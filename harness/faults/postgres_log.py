@@ -28,8 +28,8 @@ END $$;
 CREATE TRIGGER logged AFTER INSERT OR UPDATE ON callboard_actor FOR EACH ROW
 WHEN (NEW.type = 'Journal') EXECUTE FUNCTION log_access();
 """
-"""The row lock orders the entries of one actor. A save is logged under the fence that its writer put into the state:
-the row's own fence would hide a stale write that leaves it unchanged."""
+"""The row lock orders the entries of one actor. A save is logged with the fencing token embedded in its state:
+the row's own token would hide a stale write that leaves it unchanged."""
 
 
 async def install_access_log(server: PostgresServer) -> None:

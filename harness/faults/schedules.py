@@ -1,4 +1,4 @@
-"""Schedules describe a live run as data. `scenarios` has handwritten ones; `generator` draws others from a seed."""
+"""Schedules describe a live run as data. `scenarios` has handwritten ones; `generator` derives others from a seed."""
 
 from __future__ import annotations
 

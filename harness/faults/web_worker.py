@@ -42,7 +42,7 @@ async def lifespan(_app: Starlette) -> AsyncIterator[None]:
 
 
 async def call(request: Request) -> Response:
-    """Call a method of some actors with the same arguments, and answer with this worker's name and the results."""
+    """Call a method of some actors with the same arguments, and return this worker's name and the results."""
     asked = await request.json()
     actors = [Journal.host.client.actor(Journal, each, timeout_ms=asked["timeout_ms"]) for each in asked["ids"]]
     try:

@@ -199,7 +199,7 @@ class TracedSqliteStore(TracedStore, SqliteStore):
         except StaleFenceError:
             self.rejections.submit(self._note_old_fence, actor, fence, incarnation, accepted=False)
             raise
-        if 0 < fence < newest:  # a version conflict may still stop this access, and would hide that its fence passed
+        if 0 < fence < newest:  # record it now: a version conflict would hide that the stale token was accepted
             self.rejections.submit(self._note_old_fence, actor, fence, incarnation, accepted=True)
         return checked
 

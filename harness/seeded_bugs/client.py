@@ -102,7 +102,7 @@ def hosts_serve_any_cluster(patched: pytest.MonkeyPatch) -> None:
 
 @bug("CallsStayInCluster", needs=Scope.CLUSTER)
 def any_replica_replaces_the_cluster(patched: pytest.MonkeyPatch) -> None:
-    """Hosts and routers adopt the first other cluster that answers."""
+    """Hosts and routers adopt the first foreign cluster that responds."""
 
     def record_cluster(self: ReplicaAddresses, _address: str, cluster_id: str) -> bool:
         before, self.cluster_id = self.cluster_id, cluster_id

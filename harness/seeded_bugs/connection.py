@@ -38,7 +38,7 @@ def deregistration_is_sent_once(patched: pytest.MonkeyPatch) -> None:
 
 @bug("Convergence", needs=Scope.CLUSTER)
 def late_hosts_do_not_probe(patched: pytest.MonkeyPatch) -> None:
-    """A host with a late renewal asks no other replica."""
+    """A host does not probe other replicas when a renewal reply is late."""
     patched.setattr(connection, "Probe", lambda number, _addresses: Probe(number, ()))
 
 

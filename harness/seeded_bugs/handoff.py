@@ -154,7 +154,7 @@ def answered_without_a_round(patched: pytest.MonkeyPatch) -> None:
 
 @bug(SHUT, SINGLE)
 def removed_host_answered(patched: pytest.MonkeyPatch) -> None:
-    """A removed host's renewals are still answered."""
+    """A removed host's renewals are still acknowledged."""
 
     def follow_members(self: LeaderProtocol) -> None:
         kept = {incarnation: self._hosts[incarnation].stream_id for incarnation in self._hosts}

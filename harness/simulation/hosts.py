@@ -32,7 +32,7 @@ class SimulatedHost(Host):
         self.process = process
         self.runtime.admission._placement = cast("Placement", self)  # noqa: SLF001 - admission uses only `protocol`
         self._held: dict[tuple[str, int], int] = {}
-        """Fences of the slots that the host may serve, by actor type and slot."""
+        """Fencing tokens of the slots that the host may serve, by actor type and slot."""
         self._installed = (0, 0)
         """Incarnation and version of the newest table."""
 

@@ -160,7 +160,7 @@ class Log:
         return "ok", wire(version)
 
     def delete(self, name: str) -> Result:
-        """Delete an empty namespace, keeping its version as a watermark or in the shared floor."""
+        """Delete an empty namespace, keeping its version in its own watermark or in the shared one."""
         if name not in self.namespaces:
             return "not_found", 0
         if self.namespaces[name].hosts:

@@ -45,7 +45,7 @@ VARIABLES
   waiting,          \* hosts whose stream has not been served yet
   batch,            \* proposed, uncommitted changes; empty without TwoStepBatches
   phase,            \* current phase, or "idle"
-  acked,            \* hosts that answered the current phase
+  acked,            \* hosts that acknowledged the current phase
   \* @owner: host
   up,               \* whether the process is running
   session,          \* the stream that the host uses, 0 = none

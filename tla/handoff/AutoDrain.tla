@@ -1,7 +1,7 @@
 ------------------------------ MODULE AutoDrain ------------------------------
 (* The leader drains a host that renews its lease but cannot serve.  A drain *)
 (* only changes the assignment: ExclusiveHandoff already allows any change   *)
-(* of owners, and a leader that answers no renewal.  This module specifies   *)
+(* of owners, and a leader that ignores renewals.  This module specifies     *)
 (* who may be drained.                                                       *)
 (*                                                                           *)
 (* Evidence is volatile, and a proposal may be stale when it commits.  So    *)

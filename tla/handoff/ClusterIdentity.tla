@@ -19,7 +19,7 @@ CONSTANTS
 VARIABLES
   \* @owner: host
   cluster,      \* the caller's
-  named,        \* address: the other cluster that answered there, 0 if none
+  named,        \* address: the other cluster that responded there, 0 if none
   routes,       \* hosts in its table and hints
   \* @owner: network
   executed      \* the last call that ran: its caller's cluster, its target, and where it ran

@@ -1,8 +1,8 @@
 ----------------------------- MODULE Connection -----------------------------
 (* Which replica a host talks to.  It has one stream at a time.  A replica   *)
-(* may be dead, cut off from the quorum, or so busy that it answers late.    *)
+(* may be dead, cut off from the quorum, or so busy that it responds late.   *)
 (* When a reply is late, the host keeps its stream, probes all other         *)
-(* replicas concurrently, and moves to the first that answers.  Each move    *)
+(* replicas concurrently, and moves to the first that responds.  Each move   *)
 (* without a reply doubles the timeout: a probe is cheaper than a renewal,   *)
 (* so the host could otherwise move between busy replicas forever.           *)
 (*                                                                           *)
@@ -86,7 +86,7 @@ Next == RecvReply \/ Wait \/ LeaveSilentReplica \/ Stall \/ \E r \in 0..(Replica
 Spec == Init /\ [][Next]_vars /\ WF_vars(RecvReply) /\ WF_vars(Wait) /\ WF_vars(LeaveSilentReplica)
 
 -----------------------------------------------------------------------------
-\* A host never leaves a replica that answers immediately, and never moves to one that cannot answer.
+\* A host never leaves a replica that responds immediately, and never moves to one that cannot respond.
 StaysWhereAnswered == [][address' # address => delay[address] > 0 /\ HasQuorum(address')]_vars
 
 \* A host starts to probe within the longest timeout.

@@ -50,7 +50,7 @@ MessagesAreOld ==
     /\ \A m \in Messages("grant") \cup Messages("epoch") : m.epoch <= epoch
     /\ \A c \in proposed : c.since <= since[c.slot]
 
-\* Grants since the last change of owner are the owner's, and all others are older and have lower fences.
+\* Grants since the last change of owner are the owner's, and all others are older and have lower tokens.
 GrantsToOwners ==
     \A s \in Slots : \A m \in Granted(s) :
         /\ m.to \in issued

@@ -12,11 +12,11 @@ EXTENDS ExclusiveHandoff
 
 VARIABLES
   \* @owner: host
-  turn,             \* per slot: fence under which the running turn was admitted, 0 if none runs
+  turn,             \* per slot: fencing token under which the running turn was admitted, 0 if none runs
   \* @owner: network
   writes,           \* in-flight writes that passed the lease check
   \* @owner: store
-  stored            \* per slot: the highest fence accepted
+  stored            \* per slot: the highest fencing token accepted
 
 turnVars == <<vars, turn, writes, stored>>
 
@@ -64,7 +64,7 @@ EndTurn(i, s) ==
     /\ turn' = [turn EXCEPT ![i] = [@ EXCEPT ![s] = 0]]
     /\ UNCHANGED <<vars, writes, stored>>
 
-\* The fence of a write has to be at least the highest that the store accepted for the slot.
+\* A write's fencing token must be at least the highest that the store accepted for the slot.
 Acceptable(w) == w.fence >= stored[w.slot]
 
 \* @actor: store
@@ -103,7 +103,7 @@ TurnsInsideGrants ==
        /\ \A w \in writes' \ writes :
               (Holds(w.from, w.slot) /\ grant[w.from][w.slot].fence = w.fence)]_turnVars
 
-\* The store never accepts an older fence after a newer one.
+\* The store never accepts an older fencing token after a newer one.
 StoreFenceMonotonic ==
     [][/\ \A s \in Slots : (stored'[s] >= stored[s])
        /\ StoreAccepts => \A w \in writes \ writes' : (stored[w.slot] <= w.fence /\ w.fence <= stored'[w.slot])]_turnVars

@@ -13,7 +13,7 @@ CONSTANTS MaxVersion,   \* batches stop here; the first grant is of version 1
           Lapses,       \* whether to include lease expiries and restarts that can only revoke grants
           Cordons       \* whether a slot may be without an owner although there are members
 
-\* With one slot, and where an epoch is heard only by its grants, a higher fence never comes from a
+\* With one slot, and where an epoch is heard only by its grants, a higher token never comes from a
 \* lower epoch: no grant is ever rejected for its epoch.
 EpochsMatter == HearEpochs \/ Cardinality(Slots) > 1
 

@@ -4,7 +4,7 @@
 (* concurrently with a host from an earlier lifetime of the namespace.       *)
 (*                                                                           *)
 (* The log keeps the watermark of a deleted namespace: its highest version   *)
-(* and fence.  To free the name, it merges the watermark into a floor that   *)
+(* and token.  To free the name, it merges the watermark into a floor that   *)
 (* all names share.  A new cluster knows neither these nor the former hosts. *)
 (* It has a higher generation, and each of its namespaces begins with one    *)
 (* tombstone, Former, that stands for all hosts that served before.          *)
@@ -25,7 +25,7 @@ EXTENDS Naturals, TLC
 CONSTANTS
   Hosts,              \* incarnations: each becomes a member at most once
   Generations,        \* of clusters; 0 is the first one
-  Numbers,            \* how many versions, and how many fences, one generation has
+  Numbers,            \* number of versions, and of fencing tokens, per generation
   FormerClusterStops
 
 VARIABLES
@@ -188,7 +188,7 @@ Serves(h) == grant[h] # 0 /\ lease[h] = "running"
 
 SingleActivation == \A g, h \in Hosts : (g # h => ~(Serves(g) /\ Serves(h)))
 
-\* Each grant has a higher fence than all before it, those of former clusters included.
+\* Each grant has a higher fencing token than all before it, those of former clusters included.
 FenceMonotonic == [][\A m \in grants' \ grants, n \in grants : m.fence > n.fence]_vars
 
 \* No version identifies two tables, even across deletions and restores.

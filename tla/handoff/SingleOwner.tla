@@ -11,7 +11,7 @@ CONSTANTS Incarnations,   \* positive numbers
           Slots
 
 VARIABLES holder,   \* Slots -> Incarnations, or 0 while nobody may serve the slot
-          used      \* Slots -> the highest fence under which anybody ever served it
+          used      \* Slots -> the highest fencing token under which it was ever served
 
 Nobody == 0
 

@@ -34,7 +34,7 @@ VARIABLES
   takings,      \* cluster: how often it took the store, so that each token is new
   allowed,      \* cluster: whether an operator has allowed a takeover
   \* @owner: host
-  fence,        \* generation of the fences under which it serves, 0 if it does not serve
+  fence,        \* generation of the fencing tokens under which it serves, 0 if it does not serve
   \* @owner: network
   hello,        \* host to cluster: the record that the host read
   welcome,      \* cluster to host: the record to write, and the token that it replaces

@@ -34,7 +34,7 @@ VARIABLES
   \* @owner: host
   hostClock,        \* in parts
   sentAt,           \* reading at which each renewal was sent, by number
-  base,             \* send time of the newest renewal known to be answered, or None
+  base,             \* send time of the newest renewal known to be acknowledged, or None
   stopped,          \* whether it has stopped and deregistered
   turn,             \* the running turn: state, and the reading at its admission
   \* @owner: replica

@@ -84,7 +84,7 @@ SendsAreOld ==
                   /\ sends[h][n].when <= now
                   /\ hostClock[h] - sends[h][n].clock >= Slow * (now - sends[h][n].when)
 
-\* Only renewals that were sent are collected and answered, and a lease counts from an answered one.
+\* Only renewals that were sent are collected and acknowledged, and a lease counts from an acknowledged one.
 RepliesAreToRenewals ==
     /\ \A m \in Messages("renewal") : m.number \in 1..Len(sentAt[m.from])
     /\ \A m \in Messages("reply") : m.number \in 1..Len(sentAt[m.to])
@@ -121,7 +121,7 @@ AdmittedInTime ==
     \A h \in Hosts :
         (turn[h].state = "running" => (base[h] # None /\ turn[h].since - base[h] < Lease - Drain - Margin))
 
-\* For a host that is gone every answered renewal, and every one that may still be answered, is older than a lease.
+\* Once a host is gone, every renewal that was or may still be acknowledged is older than a lease.
 GoneForGood ==
     \A h \in declaredGone :
         \/ stopped[h]

@@ -94,7 +94,7 @@ NeverFinishedByNextLeader == \A r \in Replicas :
   ~(Log!EpochStarted(r) /\ \E i \in 1..applied[r] :
       log[r][i].kind = "command" /\ log[r][i].term < term[r] /\ log[r][i].what \in successes)
 
-\* A read was answered after a change of leader since its call.
+\* The leader changed between a read's invocation and its response.
 NeverReadAcrossLeaders == \A m \in readReplies :
   bound[m.what].idx = 0 \/ CommittedState(m.idx).epoch <= CommittedState(bound[m.what].idx).epoch
 

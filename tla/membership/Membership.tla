@@ -38,13 +38,13 @@ CONSTANTS
 
 VARIABLES
   called,     \* commands called so far
-  acked,      \* commands answered with success
+  acked,      \* commands acknowledged as successful
   table,      \* the newest table
   past,       \* all tables that there have been, the newest one included
-  open,       \* reads called and not answered
-  may,        \* for each open read: the tables that may be its answer
+  open,       \* reads invoked but not completed
+  may,        \* for each open read: the tables that it may return
   after,      \* for each read: commands acknowledged or observed before it started
-  got         \* for each read: its answer, a table or NoReply
+  got         \* for each read: its result, a table or NoReply
 
 vars == <<called, acked, table, past, open, may, after, got>>
 

@@ -39,10 +39,10 @@ VARIABLES
   \* @owner: network
   candidacies, votes, appends, confirmed, commits,    \* ReplicatedLog explains these
   requests,     \* commands sent by clients
-  successes,    \* commands answered with success
+  successes,    \* commands acknowledged as successful
   submissions,  \* what the service gave to the engine: [kind, what, epoch]
   readRequests, \* reads sent by clients
-  readReplies,  \* their answers: [what, idx, table]
+  readReplies,  \* their responses: [what, idx, table]
   \* @owner: environment
   base,         \* the state that every replica starts from: the first one, or a restored backup
   backup,       \* a backup of some replica's state

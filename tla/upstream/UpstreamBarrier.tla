@@ -36,7 +36,7 @@ VARIABLES
   version,          \* version of the last round, counted by this leader
   phase,            \* current phase, or "idle"
   stream,           \* number of the stream that the leader serves, 0 = none
-  acked,            \* hosts that answered the current phase
+  acked,            \* hosts that acknowledged the current phase
   lastLock,         \* version of the last lock sent on the host's stream
   \* @owner: host
   session,          \* the stream that the host uses, 0 = none
@@ -198,7 +198,7 @@ Change(h) ==
 
 Orders(h) == net[h][session[h]].down
 
-\* The host holds back new calls, and answers.
+\* The host holds back new calls, and acknowledges.
 \* @actor: host h
 RecvLock(h) ==
     /\ session[h] # 0 /\ Orders(h) # <<>> /\ Head(Orders(h)).op = "lock"
@@ -207,7 +207,7 @@ RecvLock(h) ==
     /\ took' = [took EXCEPT ![h] = <<session[h], "lock", Head(Orders(h)).v>>]
     /\ UNCHANGED <<leader, session, installed, table, active, epoch>>
 
-\* The host installs the table, stops the actors that moved away, and answers.
+\* The host installs the table, stops the actors that moved away, and acknowledges.
 \* @actor: host h
 RecvUpdate(h) ==
     /\ session[h] # 0 /\ Orders(h) # <<>> /\ Head(Orders(h)).op = "update"

@@ -1,4 +1,4 @@
-"""An open-loop load generator: calls arrive on schedule, whether or not earlier ones were answered.
+"""An open-loop load generator: calls arrive on schedule, whether or not earlier ones have completed.
 
 It uses only the event loop's clock, so tests run it on virtual time.
 """

@@ -25,7 +25,7 @@ def find_binary() -> str:
 def recheck(
     history: Path, results: Iterable[CheckResult], search_s: float, *, stale_reads: bool = False
 ) -> CheckResult:
-    """Check a saved history again, and render what is not linearizable into PAGES beside it.
+    """Recheck a saved history, and render linearizability violations to PAGES in the same directory.
 
     Args:
         history: The history file.

@@ -2,7 +2,7 @@
 //
 // It shares no models and no preprocessing with the Python checkers. It prints
 // a JSON object with the verdict on each key, and renders the first illegal key
-// of each kind as porcupine-KIND.html beside the history.
+// of each kind as porcupine-KIND.html in the history's directory.
 package main
 
 import (

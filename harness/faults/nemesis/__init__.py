@@ -1,4 +1,4 @@
-"""Nemeses: the fault injectors of live clusters. Every module of this package is imported, and registers its own."""
+"""Nemeses inject faults into live clusters. Importing this package registers the nemeses of all its modules."""
 
 from importlib import import_module
 from pkgutil import iter_modules

@@ -137,7 +137,7 @@ class LinearizableReads:
     # Both.
 
     def on_applied(self, applied_index: int) -> None:
-        """Complete the confirmed reads at or below `applied_index`."""
+        """Complete the quorum-confirmed reads at or below `applied_index`."""
         if not self._confirmed:
             return
         waiting = [(index, ticket) for index, ticket in self._confirmed if index > applied_index]

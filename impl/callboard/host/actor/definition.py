@@ -324,7 +324,7 @@ def _awaits(function: Any) -> bool:
 
 
 def _get_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Python 3.14 evaluates annotations when they are read, and some have names that exist only for type checkers."""
+    """Return the signature, tolerating annotations that use names imported only for type checking."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 

@@ -1,4 +1,4 @@
-"""Carries unknown fields through the calls that an actor receives and makes, in its turns and in their tasks."""
+"""Preserves unknown fields (those from another schema version) when an actor stores or forwards a value."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def retain_unknown_fields(value: Any, payload: bytes, codec: Codec) -> None:
 
 
 def forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
-    """Return `payload`, the encoding of a value that the current actor sends, with its objects' unknown fields."""
+    """Merge an outgoing value's unknown fields into its encoding, `payload`, and return the result."""
     retained, attribute = _sources.get() or (None, None)
     found: list[UnknownFields] = [retained] if retained else []
     if attribute is not None and (stored := attribute.unknown) is not None:

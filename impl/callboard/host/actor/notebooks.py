@@ -17,7 +17,7 @@ log = get_logger(__name__)
 
 
 class NotebookHost(Protocol):
-    """What is needed to identify an outdated host and stop it."""
+    """The interface used to identify an outdated host and stop it."""
 
     namespace: str
 
@@ -63,7 +63,7 @@ def unregister_host(host: NotebookHost) -> None:
 
 
 def _find_outdated_hosts(classes: Iterable[type]) -> list[NotebookHost]:
-    """Return the hosts that run other classes of the same names."""
+    """Return the hosts that run an outdated definition of any of these classes."""
     newest = {(each.__module__, each.__qualname__): each for each in classes}
     return [
         host

@@ -115,7 +115,7 @@ class Persistent:
         """Return this declaration with type variables substituted, or raise TypeError like `persistent`."""
         kind = substitute(self.kind, arguments)
         if isinstance(kind, TypeVar):
-            raise TypeError(f"{self.name} has the type variable {kind.__name__}: only a subclass can name its type")
+            raise TypeError(f"{self.name} has the type variable {kind.__name__}: use a subclass with a concrete type")
         if kind is self.kind:
             return self
         declared = Persistent(kind, self.version, self.upgrade)
@@ -156,10 +156,10 @@ class Persistent:
         return stored is not None and stored.startswith(self._begin)
 
     def encode_baseline(self, value: Any, stored: bytes | None) -> bytes:
-        """Return the encoding that a loaded value has while it is unchanged.
+        """Return the encoding to compare against when checking whether a loaded value has changed.
 
-        This is not always the stored one, because sets have no order. Values that an earlier version stored count as
-        changed. So does a value that took a field from its default: once saved, it no longer depends on that default.
+        It can differ from `stored`, because sets are unordered. A value always counts as changed if it has an older
+        schema version, or if a missing field was filled from its default. Saving it then pins that default.
         """
         if stored is None:
             return b"" if self.codec.shape.has_fields else self.encode(self.decode(None))
@@ -233,7 +233,7 @@ class Persistent:
             raise ValueError(f"in the result of `upgrade` of version {version}: {error}") from error
 
     def _decode_upgraded(self, payload: bytes, before: Any) -> Any:
-        """Decode the result of `upgrade`. It may leave old keys behind, but a key that it adds must be a field."""
+        """Decode the result of `upgrade`. Leftover keys are allowed, but new keys must match declared fields."""
         value = self.codec.decode(payload)
         if unknown := find_unknown_fields(value, payload, self.codec):
             old_names = {path[-1] for path in count_keys(before)}
@@ -282,7 +282,7 @@ class PersistentAttribute:
 
     @property
     def saved(self) -> bytes | None:
-        """The encoded value to which `reset` returns."""
+        """The encoded value that `reset` restores."""
         return self._saved
 
     def load(self, stored: bytes | None) -> None:
@@ -319,7 +319,7 @@ class PersistentAttribute:
         self._saved, self._unchanged = stored, encoded
 
     def rebase(self, stored: bytes | None) -> bool:
-        """Record what the store holds, and keep the value. Returns whether the stored state has changed."""
+        """Update the saved state without touching the in-memory value. Return whether the saved state changed."""
         if stored == self._saved:
             return False
         self.mark_saved(stored, b"")

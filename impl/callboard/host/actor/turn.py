@@ -116,7 +116,7 @@ class Turn:
             self.ticket.waiter.cancel()
 
     def extend(self, deadline_ms: int) -> bool:
-        """Move the deadline, when the turn streams a result. Returns whether the caller still waits."""
+        """Extend the deadline after a streamed result. Return False if the caller is no longer waiting."""
         if self.reply.done():
             return False
         self.deadline_ms = deadline_ms
@@ -131,7 +131,7 @@ class Turn:
         self.stop_timer()
 
     def stop_timer(self) -> None:
-        """Cancel the timer. The next wait of the turn starts another one, if the turn has a deadline."""
+        """Cancel the timer. If the turn has a deadline, the timer is rearmed when the turn next suspends."""
         if self.timer is not None:
             self.timer.cancel()
             self.timer = None

@@ -1,4 +1,4 @@
-"""What several layers of the host library share: errors, invocations, limits, counters, logging and validation.
+"""Shared by the host library's layers: errors, invocations, limits, counters, logging and validation.
 
 Nothing here imports another part of `callboard.host`.
 """

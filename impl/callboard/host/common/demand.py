@@ -1,4 +1,4 @@
-"""The measurements behind load shedding: what a call needs, and whether a queue keeps up."""
+"""Load-shedding measurements: per-method cost estimates and queue overload detection."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DELAY_MS_MAX = 100
 
 @define(eq=False)
 class MethodCost:
-    """What recent turns of one method have used."""
+    """The resource usage of one method's recent turns."""
 
     commits: bool | None = None
     """Whether any turn has written to the store. None until a turn has written or ended."""
@@ -58,7 +58,7 @@ class MethodCost:
         self.commit_share = max(COMMIT_SHARE_MIN, self.commit_share * (1 - GAIN))
 
     def estimate_duration_ms(self) -> float:
-        """Return a time within which most turns end, including their commit. 0 if too few have ended."""
+        """Return a high estimate of a turn's duration, including its commit, or 0 if there are too few samples."""
         return HEADROOM * sorted(self.durations_ms)[-1 - OUTLIERS] if len(self.durations_ms) > OUTLIERS else 0
 
 
@@ -83,7 +83,7 @@ class Ticket:
 
     @property
     def timeout_ms(self) -> int:
-        """The time that the call had when it was issued."""
+        """The time from when the ticket was issued to the call's deadline."""
         return self.deadline_ms - self.issued_ms
 
     def record_commit(self) -> None:
@@ -92,10 +92,10 @@ class Ticket:
         self.cost.commit_share = 1.0
 
     def is_late(self, now_ms: int, load_ms: float = 0) -> bool:
-        """Return whether waiting has left too little time for the turn, after a state load of `load_ms`.
+        """Return whether the turn would miss its deadline, allowing `load_ms` for loading the actor's state.
 
-        A call always runs if it has hardly waited, or only for the network or its actor's activation. Otherwise an
-        estimate that is too high would never be corrected.
+        A call is late only if it was queued and has used over a tenth of its timeout. Other calls always run, so that
+        an overestimate gets corrected. Waiting for the network or for activation does not count as queueing.
         """
         timeout_ms = self.deadline_ms - self.issued_ms
         if not self.has_queued or 10 * (now_ms - self.issued_ms) <= timeout_ms:
@@ -106,10 +106,10 @@ class Ticket:
 
 @define(eq=False)
 class OverloadMeter:
-    """Tells sustained overload of one queue from a burst, by comparing arrivals with starts in consecutive windows.
+    """Detects sustained queue overload by comparing arrival and service rates over consecutive windows.
 
-    Queue length and delay cannot do that: a burst, or a fixed number of callers, makes a long queue that needs no
-    shedding. The first window with an excess does not count, so a single burst of any size is never overload.
+    Queue length and delay are poor signals: a burst, or a fixed number of callers, builds a long queue that needs no
+    shedding. The first window with excess arrivals is ignored, so a single burst never counts as overload.
     """
 
     started: int = 0
@@ -124,7 +124,7 @@ class OverloadMeter:
     _backlog_ms: float = 0.0
 
     def record_arrival(self, now_ms: int) -> None:
-        """Count a call that finds others waiting, whether or not it will be rejected."""
+        """Count a call that arrives at a non-empty queue, whether or not it will be rejected."""
         if self._congested_ms is None or now_ms - self._congested_ms > QUIET_MS:
             self._excess_ms = None
             self._begin_window(now_ms)
@@ -135,7 +135,7 @@ class OverloadMeter:
         self._arrived += 1
 
     def is_overloaded(self, timeout_ms: int) -> bool:
-        """Whether the excess has lasted too long, or has brought too much work, for calls with this timeout."""
+        """Whether the overload's duration or backlog exceeds what calls with this timeout can tolerate."""
         if self._excess_ms is None:
             return False
         if self._excess_ms >= min(timeout_ms, BURST_MS_MAX):
@@ -145,7 +145,7 @@ class OverloadMeter:
     def is_full(self, length: int, waited_ms: float, timeout_ms: int) -> bool:
         """Return whether an overloaded queue must reject a call, given its length and its oldest call's wait.
 
-        The length matters because calls arrive in groups, which the delay alone would admit as a whole.
+        Calls arrive in groups, so checking only the delay would admit an entire group.
         """
         limit_ms = min(DELAY_MS_MAX, timeout_ms / 10)
         is_full = waited_ms > limit_ms or length * self._start_interval_ms > 2 * limit_ms

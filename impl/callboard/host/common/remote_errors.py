@@ -127,7 +127,7 @@ def _list_slots(kind: type[BaseException]) -> dict[str, MemberDescriptorType]:
 
 
 def _encode_value(value: Any) -> bytes:
-    """Encode a value. Returns b"" if the value is too large, or would not arrive equal."""
+    """Encode a value. Returns b"" if the value is too large or would not survive a round trip."""
     try:
         payload = msgspec.msgpack.encode(_tag(value, iter(range(STATE_BYTES_MAX))))
         return payload if len(payload) <= STATE_BYTES_MAX and _decode(payload) == value else b""
@@ -136,7 +136,7 @@ def _encode_value(value: Any) -> bytes:
 
 
 def _tag(value: Any, budget: Iterator[int]) -> Any:
-    """Tag the parts of a value that msgpack would alter with their class names. `budget` limits the part count."""
+    """Attach class names to nested values whose type msgpack would lose. `budget` limits how many are visited."""
     next(budget)
     kind = next((each for each in _SCALARS + _CONTAINERS if isinstance(value, each)), type(value))
     if isinstance(value, Enum):

@@ -72,7 +72,7 @@ class Timer:
     """Waits for the due time, and then for the timer's turn."""
 
     def cancel(self) -> None:
-        """Stop waiting. A callback that has started continues."""
+        """Cancel the timer, without interrupting a callback that is already running."""
         if self.waiter is not None and self.due_s is not None:
             self.waiter.cancel()
         self.waiter = None
@@ -86,7 +86,7 @@ class Transaction(Protocol):
 
     @property
     def in_doubt(self) -> bool:
-        """Whether an unconfirmed commit may still reach the store under the activation's fence."""
+        """Whether an unconfirmed commit may still reach the store under the activation's fencing token."""
 
     @property
     def is_stale(self) -> bool:
@@ -100,13 +100,16 @@ class Transaction(Protocol):
         """Whether the stored state is known, and no commit is in flight. `run_batch` requires this."""
 
     async def run_batch(self, turn: Turn, run_turns: Callable[[], None]) -> None:
-        """Call `run_turns`, during which `run` neither commits nor suspends. Then commit all, or roll back all."""
+        """Call `run_turns`, then commit or roll back all of its turns together.
+
+        Inside a batch, `run` neither commits nor suspends.
+        """
 
     async def load(self) -> bytes | None:
         """Return the stored state."""
 
     async def synchronize(self) -> None:
-        """Learn the stored version if it is unknown, and resolve a commit in doubt."""
+        """Read the stored version if it is unknown, and resolve any in-doubt commit."""
 
     def has_changes(self) -> bool:
         """Whether `commit` may have anything to do."""
@@ -124,7 +127,7 @@ class Transaction(Protocol):
         """Find out whether the application committed `finish`, and prevent it from doing so later."""
 
     def detach(self) -> None:
-        """Stop keeping the ended activation alive."""
+        """Drop the strong reference to the ended activation, so that it can be freed."""
 
     def abandon(self) -> None:
         """End the activation without further commits, because its memory cannot be reconciled with the store."""
@@ -250,7 +253,7 @@ class Activation:
         """Return whether a call re-enters the running turn, which is waiting for it.
 
         Raises:
-            ReentrancyError: It would, but the actor is not reentrant or still activating, or the chain is too deep.
+            ReentrancyError: Re-entry failed: the actor is non-reentrant or activating, or the chain is too deep.
         """
         if not self.is_waited_for_by(chain):
             return False
@@ -275,7 +278,7 @@ class Activation:
         return any(turn.began and turn is not present for turn in (*self.turns, *interleaved))
 
     def has_only_timers(self, now_ms: int) -> bool:
-        """Whether the actor has had no call or reminder for its idle timeout, and none runs or waits."""
+        """Whether the idle timeout has passed, and all running or queued turns are timer callbacks."""
         is_old = now_ms >= self.last_used_ms + self.kind.actor_class.idle_timeout_ms
         return is_old and all(turn.is_timer for turn in (*self.turns, *self.interleaved, *self.waiting))
 

@@ -56,7 +56,7 @@ def compute_next_time_ms(schedule: str, after_ms: int) -> int:
 
 
 def _localize(times: Iterator[datetime], after: datetime) -> Iterator[datetime]:
-    """Convert naive `times` in the zone of `after` to sorted instants, up to at least the first one after it."""
+    """Convert naive `times` from the zone of `after` to sorted UTC times, stopping once they have passed `after`."""
     found: list[datetime] = []
     for time in times:
         first, second = (time.replace(tzinfo=after.tzinfo, fold=fold).astimezone(UTC) for fold in (0, 1))

@@ -386,7 +386,7 @@ class HostRunner:
             await channel.close()
 
     def _check_cluster(self, dial: Dial, message: host_pb2.ServerMessage) -> str | None:
-        """Return why the stream has to end, if the message names a cluster other than this host's."""
+        """Return a reason to close the stream if the message comes from a different cluster."""
         if message.WhichOneof("message") not in {"cluster_id", "welcome"}:
             return None
         mismatch = find_cluster_mismatch(message.cluster_id or message.welcome.cluster_id, self.cluster_id)
@@ -453,7 +453,7 @@ class HostRunner:
     # -- the state store ---------------------------------------------------------------------------------
 
     async def _take_ownership(self, event: WelcomeReceived) -> WelcomeReceived | GoneReceived:
-        """Write the welcome's ownership record to the store before a joining host processes the welcome."""
+        """Claim the state store before joining, by writing the ownership record from the leader's welcome."""
         if self._store is not None and self.connection.joins:
             self.handle(StoreAwaited(event.connection))
             if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):

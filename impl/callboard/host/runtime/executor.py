@@ -309,7 +309,7 @@ class TurnExecutor:
             raise
 
     async def _synchronize(self, activation: Activation, turn: Turn) -> None:
-        """Resolve a commit in doubt before the method begins. A failure is definite, like that of the first load."""
+        """Resolve an in-doubt commit before the method starts. A failure is definite: the method has not run."""
         self._arm_deadline(turn)
         try:
             await activation.transaction.synchronize()

@@ -116,9 +116,9 @@ class Handoff:
         self._update_pause()
 
     def _update_pause(self) -> None:
-        """Stop the drain timeout while actors wait for their slice, so that none misses its `on_deactivate`.
+        """Pause the drain timeout while actors wait for the sweeper, so that none misses its `on_deactivate`.
 
-        Also stop it while owned functions clean up: cutting one off would take the whole process down.
+        Also pause it while owned functions clean up: cutting one off would take the whole process down.
         """
         if self._is_paused != bool(self._unswept or self._cleaning_up):
             self._is_paused = not self._is_paused

@@ -117,7 +117,7 @@ class LoadShedder:
         return next((1000 * (now_s - since_s) for _, since_s in activation.waiting.values()), 0)
 
     def try_acquire_store(self, activation: Activation, ticket: Ticket, now_ms: int) -> bool:
-        """Let the turn pass if it can skip `wait_for_store`."""
+        """Try to admit the turn without blocking. If this fails, call `wait_for_store`."""
         if activation.attribute is not None and not activation.activated:
             return False
         return not _may_commit(activation.kind, ticket.cost) or self.commits.try_acquire(ticket, now_ms)
@@ -140,7 +140,7 @@ class LoadShedder:
                 raise self.reject("store")
 
     async def admit_batch(self, activation: Activation, batch: Turn) -> None:
-        """Wait until the store and the CPU have room for a batch of turns. It has the rank of its first call."""
+        """Wait for store and CPU capacity for a batch of turns, at the priority of its first call."""
         first = next((turn.ticket for turn in activation.waiting), None)
         if first is not None:
             now_ms, cost = self._clock.now_ms(), MethodCost(commits=first.cost.commits)

@@ -50,7 +50,7 @@ class SteadyClock:
         elif self._pending_jump is None or abs(offset_ms - self._pending_jump[0]) > STEP_MS:
             self._pending_jump = offset_ms, now_ms
             ahead_s = round((offset_ms - self._offset_ms) / 1000)
-            log.warning("the clock has jumped: reminders follow it only if it persists", ahead_s=ahead_s)
+            log.warning("the clock has jumped: reminders ignore the jump unless it persists", ahead_s=ahead_s)
             self._schedule_check()
         return now_ms + self._offset_ms
 
@@ -66,7 +66,7 @@ class SteadyClock:
         if self.clock.now_ms() - jumped_ms < min(JUMP_DELAY_MS, jumped_ms - self._since_ms):
             self._schedule_check()
             return
-        log.warning("the clock jump has persisted: reminders follow it now")
+        log.warning("the clock jump has persisted: reminders now use the new time")
         self._offset_ms, self._since_ms, self._pending_jump = offset_ms, jumped_ms, None
         self.jumped()
 

@@ -109,7 +109,7 @@ class StoreAccess:
             self._executor.begin_closing(activation, DeactivationReason.STORE)
 
     def handle_grant(self, effect: Granted) -> None:
-        """Clear the error about a taken store once a grant has a newer generation."""
+        """Clear the store takeover error once a grant has a newer generation."""
         rejected = self._rejected_generation
         if rejected is not None and any(span.fence >> COUNTER_BITS > rejected for span in effect.spans):
             self._rejected_generation, self._stats.store_error = None, (0, "")  # the cluster has its store back

@@ -100,7 +100,7 @@ class ActivationTable:
         return activation
 
     def list_grants(self, runs: Iterable[SlotRun]) -> list[HeldGrant]:
-        """Return the grants to these slots that have activations, and have not ended."""
+        """Return these slots' live grants, omitting grants without activations."""
         return [grant for key in iter_slots(runs) for grant in self._by_slot.get(key, ()) if grant not in self._dropped]
 
     def has_any(self, grant: HeldGrant) -> bool:

@@ -56,7 +56,7 @@ class Throttle(ABC):
         self._wakeup: asyncio.Handle | None = None
 
     def try_acquire(self, ticket: Ticket, now_ms: int) -> bool:
-        """Let the turn pass if it need not wait."""
+        """Try to admit the turn without blocking."""
         if self.waiting or not self._has_room(ticket, now_ms):
             return False
         self.meter.started += 1
@@ -64,7 +64,7 @@ class Throttle(ABC):
         return True
 
     async def acquire(self, ticket: Ticket) -> None:
-        """Wait until the turn may pass. Raises BusyError if it is shed."""
+        """Wait until the turn is admitted. Raises BusyError if it is shed."""
         loop, now_ms = asyncio.get_running_loop(), self._clock.now_ms()
         ticket.waiter = loop.create_future()
         ticket.has_queued |= bool(self.waiting)
@@ -139,7 +139,7 @@ class CpuThrottle(Throttle):
             self._wakeup = asyncio.get_running_loop().call_soon(self._begin_slice)
 
     def release(self, ticket: Ticket) -> None:
-        """Refund the reservation of a turn that has ended, if it used clearly less."""
+        """Refund the unused part of a finished turn's CPU reservation, if it exceeds 1 ms."""
         if ticket.reserved_cpu_ms > ticket.deferred_cpu_ms + 1:  # the clock counts whole milliseconds
             self._reserved_until_ms -= ticket.reserved_cpu_ms - ticket.deferred_cpu_ms
 
@@ -174,10 +174,10 @@ class CpuThrottle(Throttle):
 
 
 class StoreThrottle(Throttle):
-    """Limits the loads or commits of calls to what the store completes in a short time.
+    """An adaptive concurrency limit for state loads or commits, based on the store's measured throughput.
 
     By Little's law, throughput is the number of accesses in flight divided by their latency. The limit therefore grows
-    with a store that batches or has idle connections, and stops growing where only the latency does.
+    while more concurrency raises throughput, and stops growing once it only adds latency.
 
     A turn reserves its place before its method runs. The reservation expires, since a method may wait indefinitely.
 
@@ -247,7 +247,7 @@ class StoreThrottle(Throttle):
             self._reservations[ticket] = self._clock.now_ms()
 
     def release(self, ticket: Ticket) -> None:
-        """Give up the turn's place. Idempotent."""
+        """Release the turn's reservation. Idempotent."""
         self._reservations.pop(ticket, None)
         self._holders.discard(ticket)
         while self.waiting and self._admit_next(self._clock.now_ms()):
@@ -288,7 +288,7 @@ class StoreThrottle(Throttle):
 
 
 class CommitThrottle(StoreThrottle):
-    """Reserves places only for the share of turns that are expected to write.
+    """Reserves capacity only for the fraction of turns that are expected to write.
 
     Otherwise a method that waits for something and rarely writes would be held back while the store is idle.
     """

@@ -85,7 +85,7 @@ class ActivationTransaction(Transaction):
     @property
     @override
     def in_doubt(self) -> bool:
-        # Without a fence, another host may have raised the version. `StoreAccess` ends such an activation instead.
+        # Without fencing, another host may have raised the version. `StoreAccess` ends such an activation instead.
         return (self._unconfirmed is not None or self._inherited_doubt) and self._activation.grant.fence > 0
 
     @property
@@ -329,7 +329,7 @@ class ActivationTransaction(Transaction):
     async def _commit(
         self, scope: Scope | None, *, value: bytes | None = None, only: tuple[ReminderChange, ...] | None = None
     ) -> None:
-        """Commit what is pending. With `only`, commit just these changes and `value`, and nothing of a running turn."""
+        """Commit the pending changes or, if `only` is given, just those changes and `value`."""
         activation = self._activation
         self._check_unchanged_since_delete(scope)
         may_write = activation.attribute is not None or value is not None or only or (scope and scope.deletes)
@@ -450,10 +450,10 @@ class ActivationTransaction(Transaction):
             self._reset_attribute()
 
     async def _supersede(self, first: int, last: int) -> tuple[Stored, bool]:
-        """Ensure that no commit that expects a version from `first` to `last` can be applied from now on.
+        """Invalidate in-flight commits whose expected version is between `first` and `last`, inclusive.
 
         Returns:
-            What is stored, and whether a commit that expects `last` is known not to have been applied.
+            The stored state, and True if a commit expecting version `last` was definitely not applied.
         """
         key, fence = self._activation.key, self._activation.grant.fence
         while first <= (stored := await self._get_store().load(key, fence)).version <= last:

@@ -1,7 +1,7 @@
 """Preserves fields that another release stored or sent, and that this release's classes do not declare.
 
-Unknown fields stay with the root of the state, with the same Python object, or with a replacement that has the same
-class, parent and `id`. Any other object is new and inherits nothing.
+The state's root object always keeps its unknown fields. A nested object keeps them as long as it is the same Python
+object, and passes them to a replacement with the same class, parent and `id`. Other objects start without any.
 
 An unknown field is dropped if a validator would overwrite a known field with it, as in a rename.
 """

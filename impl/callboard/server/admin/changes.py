@@ -363,7 +363,7 @@ def _select_by_labels(namespace: HostNamespace, request: admin_pb2.MarkHostReque
 
 
 def _update_mark(mark: HostMark, request: admin_pb2.MarkHostRequest) -> HostMark:
-    """Return the mark with the changes that the request names."""
+    """Return the mark with the requested changes applied."""
     if request.HasField("cordoned"):
         mark = evolve(mark, cordoned=request.cordoned)
     if request.HasField("draining"):

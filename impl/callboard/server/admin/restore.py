@@ -187,14 +187,15 @@ class Restorer:
             async with TimeLimit(10):
                 return await self._epochs.wait()
         except TimeoutError:
-            raise ProposalError("this replica was not leading for 10 s") from None
+            raise ProposalError("timed out after 10 s waiting for this replica to become the leader") from None
 
 
 def _compute_generation_after(backup: ReplicatedState, wall_ms: int) -> int:
     """Return a generation above all versions and fencing tokens in a backup, including those of deleted namespaces.
 
-    Tokens run ahead of the clock after a database failover. The result rises with the backup's age, so that two
-    restores of one file differ even then. Implausible numbers, from a wrong clock or a damaged store, do not count.
+    After a database failover, tokens can exceed the clock-based generation. The backup's age is added so that two
+    restores of one file still get different generations. Implausibly high values, caused by a wrong clock or a corrupt
+    store, are ignored.
     """
     latest = latest_generation(wall_ms)
     fences = [each.fence for each in (backup.deleted_floor, *backup.deleted.values())]

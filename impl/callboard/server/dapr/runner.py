@@ -106,7 +106,7 @@ class SidecarRunner:
         self._dispatch(StreamOpened(stream.stream_id, report))
 
     def receive(self, stream: SidecarStream, report: SidecarReport) -> None:
-        """Handle a later message of a stream."""
+        """Handle any message after a stream's first."""
         if stream.stream_id in self._streams:
             self._dispatch(MessageReceived(stream.stream_id, report))
 
@@ -269,7 +269,7 @@ class SidecarRunner:
         )
 
     def _update_metrics(self) -> None:
-        """Let the gauges read this runner, or show 0 once it is closed."""
+        """Bind the gauges to this runner, or reset them to 0 if it is closed."""
         metrics, protocol = self._metrics, self._protocol
         gauges: list[tuple[Gauge, Callable[[], float]]] = [
             (metrics.runtimes, lambda: protocol.stream_count),

@@ -159,7 +159,7 @@ class SidecarService:
         certified: tuple[str, str] | None,
         call: ServerCall,
     ) -> Status:
-        """Read and write until one side ends the stream; returns the status to end it with."""
+        """Exchange messages until either side closes the stream, and return the final status."""
         reader = asyncio.ensure_future(self._read(stream, runner, certified, call))
         writer = asyncio.ensure_future(self._write(stream, runner, leader_epoch, call))
         ends: tuple[asyncio.Future[Status], ...] = (stream.status, reader, writer)

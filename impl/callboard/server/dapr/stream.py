@@ -28,7 +28,7 @@ class SidecarStream:
         """The newest batch of its namespace that had been proposed when the stream was opened."""
 
     def send(self, order: OutgoingOrder) -> None:
-        """Queue an order; a stream whose queue is full is ended instead of buffered."""
+        """Queue a PlacementOrder for the sidecar, or close the stream if its queue is full."""
         if len(self._orders) >= WAITING_ORDERS_MAX:
             self.end(
                 Status(Code.RESOURCE_EXHAUSTED, f"more than {WAITING_ORDERS_MAX} orders are queued for this stream")

@@ -93,7 +93,7 @@ def render_console(namespace: SidecarNamespace, runner: SidecarRunner | None) ->
 
 
 def render_placement_state(state: ReplicatedState, runners: Mapping[str, SidecarRunner]) -> dict[str, object]:
-    """Describe all tables as /placement/state of Dapr's placement service does."""
+    """Render all tables in the format of Dapr's /placement/state endpoint."""
     tables: dict[str, object] = {}
     for name, runner in sorted(runners.items()):
         namespace, reports = state.namespaces[name], runner.reports()

@@ -81,7 +81,7 @@ class QuorumProbes:
         """The number of open probes."""
 
     async def wait(self) -> bool:
-        """Return True once a quorum has answered, or False after PROBE_HOLD_MS or `close`. Cancel-safe."""
+        """Return True once a quorum has responded, or False after PROBE_HOLD_MS or `close`. Cancel-safe."""
         if not self._closed and (self._confirming is None or self._confirming.done()):
             self._confirmed = asyncio.Event()
             self._confirming = asyncio.ensure_future(self._confirm())

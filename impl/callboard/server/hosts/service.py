@@ -183,7 +183,7 @@ class HostService:
         return end
 
     async def await_quorum(self, _request: host_pb2.AwaitQuorumRequest, _call: ServerCall) -> host_pb2.AwaitQuorumReply:
-        """Answer a probe once this replica has reached a quorum."""
+        """Reply to a probe once this replica has reached a quorum."""
         if self._probes.waiting >= self._settings.streams_max:
             text = f"this replica has reached its limit of {self._probes.waiting} probes"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)

@@ -32,7 +32,7 @@ TICK_S = 0.25
 """Check interval. A late tick counts as at most two, so a single pause cannot cause a step-down."""
 COMMIT_LIMIT_MIN_S = 0.75
 COMMIT_GRACE_MIN_S = 1.4
-"""How long a leader tolerates late commits. With default timeouts, a successor then answers before any lease ends."""
+"""How long a leader tolerates late commits. With default timeouts, a successor takes over before any lease expires."""
 REJECTION_GRACE_S = 0.4
 """Shorter, because a leader that cannot write to etcd has to wait for its etcd lease to expire as well."""
 STALLS_MAX = 3
@@ -240,7 +240,7 @@ class FitnessMonitor:
         if not self._engine.leadership().is_local:  # elected, but the engine accepts no proposals yet
             commits.start()
         if commits.missed and epoch is not None and not self._retesting:
-            self._retesting = True  # otherwise an idle leader would be judged by one attempt
+            self._retesting = True  # otherwise one attempt would decide an idle leader's fitness
             epoch.quorum_checks.request(self._end_retest)
         if commits.waited_s is None:
             self._commit_problems, self._retesting = {}, False

@@ -42,7 +42,7 @@ class CrashBackoff:
         Args:
             key: The key to start.
             fence: This host's fencing token for it.
-            has_waited: The caller has waited for the last result. This bounds the effect of clock skew.
+            has_waited: The caller has already waited out the backoff. This bounds the effect of clock skew.
 
         Returns:
             The remaining backoff in milliseconds; 0 if the function may start.
@@ -68,7 +68,10 @@ class CrashBackoff:
         return 0
 
     async def record_survival(self, key: ActorKey, fence: int, *, is_stable: bool) -> None:
-        """Delete or finish the marker. Retry until that succeeds, the key has another owner, or the caller cancels."""
+        """Record that the start did not crash, by deleting its marker or marking it finished.
+
+        Retries until the write succeeds, the key has another owner, or the caller cancels.
+        """
         while True:
             try:
                 stored = await self._store.load(key, fence)

@@ -83,7 +83,7 @@ class FunctionRunner:
         return None
 
     async def _hold(self, activation: Activation, task: asyncio.Task[BaseException | None], grace_ms: int) -> None:
-        """Return only when the task has ended, because the end of the turn releases the key."""
+        """Keep the turn open until the task ends, because ending the turn releases the key."""
 
         async def clear_marker() -> None:
             await asyncio.wait([task], timeout=STABLE_MS / 1000)
@@ -122,7 +122,7 @@ class FunctionRunner:
             self._system.abort_process()
 
     async def close(self) -> None:
-        """Cancel all functions, and wait for them for the rest of the lease, which the host no longer renews."""
+        """Cancel all functions, and wait until they end or the lease expires. The lease is no longer renewed."""
         for activation in self.running:
             activation.cancel()
         if self.running:

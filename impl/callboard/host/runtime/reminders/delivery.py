@@ -77,7 +77,7 @@ class ReminderDelivery:
         self._permit_holders: dict[QueueEntry, None] = {}
         """Deliveries that count toward `deliveries_max`, oldest first. Excludes queued and long-running ones."""
         self._attempts: dict[QueueEntry, tuple[Reminder, int]] = {}
-        """The deliveries that the store counts as unfinished, each with the stored reminder and its fence."""
+        """The deliveries that the store counts as unfinished, each with the stored reminder and fencing token."""
         self._resets: dict[asyncio.Task[None], None] = {}
         self._permit_check: asyncio.TimerHandle | None = None
         self._at_store: set[QueueEntry] = set()
@@ -315,7 +315,7 @@ class ReminderDelivery:
                     await self.resolve_finish(activation, delivery)
 
     async def resolve_finish(self, activation: Activation, delivery: Delivery) -> None:
-        """Find out what the application's transaction has stored, and make sure that it stores nothing later."""
+        """Determine whether the application's transaction committed, and prevent it from committing later."""
         try:
             await self._retry_store(activation, partial(activation.transaction.resolve_finish, delivery))
         except BaseException:

@@ -101,7 +101,7 @@ class Reminders:
             await activation.transaction.change_reminder(ReminderChange(name, changed))
 
     async def _preserve_runs(self, activation: Activation, reminder: Reminder) -> Reminder | None:
-        """Return what to store so that setting a reminder again loses no run, or None to keep the stored one."""
+        """Return the reminder to store, adjusted so that no due delivery is lost, or None to keep the stored one."""
         delivery = activation.delivery
         if delivery is not None and delivery.reminder.name == reminder.name:
             if reminder.due_at_ms == delivery.reminder.due_at_ms:  # `context.due` must tell the two runs apart
@@ -155,7 +155,7 @@ class Reminders:
         return exists
 
     def handle_commit(self, activation: Activation, commit: Commit, *, confirmed: bool) -> None:
-        """Update the queue after a commit. If a change may not have been applied, the earlier due time stays too."""
+        """Update the queue after a commit. If a change may not have been applied, keep the earlier due time."""
         for change in commit.reminders:
             name = (commit.key.actor_type, commit.key.actor_id, change.name)
             if confirmed and change.if_token is None:
