@@ -144,7 +144,7 @@ _CLOCK = r"^The clock of \w+ VICTIM (of namespace \w+ )?is 3,(59\d|600) s ahead"
 # fmt: off
 FAULTS = {each.name: each for each in (
     _on_host("host-killed", _kill, _HOST + "vanished .* is not running", "is killed"),
-    _on_host("host-crashes", _crash, _HOST + "vanished .* its process ended", "crashes under `callboard run`"),
+    _on_host("host-crashes", _crash, _HOST + "vanished .* its process crashed", "crashes under `callboard run`"),
     _on_host("host-flaps", _flap, _HOST + "is flapping", "is killed and restarted three times"),
     _on_host("host-frozen", _freeze, _HOST + "does not respond: it is frozen", "is stopped by SIGSTOP"),
     _on_host("host-paused", _pause, _HOST + "the process was frozen", "is repeatedly paused for three seconds"),

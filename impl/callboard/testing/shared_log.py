@@ -561,7 +561,7 @@ class _Engine:
             EngineStartError: The engine was already started, or the replica has another running engine.
         """
         if self._started:
-            raise EngineStartError("this engine was started before: build a new one")
+            raise EngineStartError("this engine was already started: build a new one")
         snapshot = self._log.join(self)
         self.context = copy_context()
         self._started = self.running = True
