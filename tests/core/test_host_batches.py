@@ -8,6 +8,7 @@ import pytest
 from attrs import evolve
 
 from callboard.core.hosts import leader
+from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS
 from callboard.core.hosts.leader import INSTALL_TICKS, Joins
 from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
 from callboard.core.hosts.messages import SlotRun
@@ -194,7 +195,7 @@ def test_batch_removals_and_reasons_are_bounded() -> None:
     driver = LeaderDriver(limits=LeaderLimits(batch_items_max=3))
     names = [letter * 100 for letter in "abcd"]
     joined = [driver.join(stream_id, record(name)) for stream_id, name in enumerate(names, start=1)]
-    driver.at(driver.now_ms + SETTINGS.failure_timeout_ms)
+    driver.at(driver.now_ms + BLACKOUT_TIMEOUTS * SETTINGS.failure_timeout_ms)
     (batch,) = driver.proposed(CommitHostBatch)
     assert [each.incarnation for each in batch.removals] == joined[:3]
     assert len(batch.reason) == REASON_LENGTH_MAX

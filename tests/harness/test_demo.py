@@ -49,7 +49,7 @@ def test_a_sound_run_is_accepted() -> None:
         ({**TOKENS, "b": []}, TRACES, "acknowledged calls were lost"),
         ({**TOKENS, "a": ["t1", "t2", "t3"]}, TRACES, "rejected calls were executed"),
         ({**TOKENS, "a": ["t1", "t1", "t3"]}, TRACES, "executed twice"),
-        (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REJECTED), "run one actor at once"),
+        (TOKENS, (turn("h1", 1, 0, 41), turn("h2", 2, 40, 49), REJECTED), "run one actor concurrently"),
         (TOKENS, (turn("h1", 3, 0, 9), turn("h2", 2, 40, 49), REJECTED), "fence"),
         (TOKENS, TRACES[:2], "rejected no write"),
     ],
