@@ -56,7 +56,7 @@ class BatchingStore(MemoryStore):
 
         super().__init__()
         self._row_ms = row_ms
-        self._batcher = Batcher("test", execute, connections=1, timeout_ms=10_000)
+        self._batcher = Batcher("test", execute, connections=1, timeout_ms=5_000)
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
         await self._batcher.submit(0)
@@ -208,6 +208,18 @@ async def test_a_flooded_store_is_not_flooded_again() -> None:
             await cluster.advance(15_000)
         assert results.count(None) >= 20
         assert all(each is None or isinstance(each, BusyError) for each in results)
+
+
+@pytest.mark.parametrize(("factor", "seconds"), [(2, 20), pytest.param(5, 70, marks=pytest.mark.slow)])
+async def test_overload_by_turns_that_wait_before_they_write_is_shed(factor: int, seconds: int) -> None:
+    capacity = 20
+    async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=1000 // capacity)) as cluster:
+        client, numbers = cluster.client, itertools.count()
+        onset, recovery, load = (Phase(factor * capacity, each) for each in (10, 10, seconds))
+        await offer_load([lambda: client.actor(Worker, str(next(numbers))).write_later(5)], onset, recovery, load)
+        assert len(load.latencies_s) >= 0.8 * capacity * seconds, "goodput collapsed"
+        assert recovery.unknown + load.unknown == 0
+        assert len(onset.latencies_s) >= 4 * capacity
 
 
 async def test_a_read_does_not_overtake_a_throttled_write() -> None:

@@ -53,6 +53,18 @@ async def test_batches_are_bounded() -> None:
     await database.batcher.abort()
 
 
+@pytest.mark.virtual_time
+async def test_batches_shrink_while_the_database_is_slow() -> None:
+    database = Database(timeout_ms=5_000)
+    for request in "a" * 300:
+        database.batcher.submit(request)
+    for size, seconds in ((BATCH_REQUESTS_MAX, 4.9), (32, 0.01), (BATCH_REQUESTS_MAX, 0.01)):
+        response = await database.expect("a" * size)
+        await asyncio.sleep(seconds)
+        response.set_result("A" * size)
+    await database.batcher.abort()
+
+
 async def test_a_cancelled_caller_disturbs_no_other() -> None:
     database = Database()
     sent, queued, other = map(database.batcher.submit, "abc")

@@ -17,6 +17,7 @@ CPU_SAMPLE_MS_MAX = 100
 """Limits the effect of a garbage collection or a frozen process on a method's average CPU time."""
 COMMIT_SHARE_MIN = 1 / 16
 """Bounds the work that reaches the store if all turns of a method suddenly write."""
+THROUGHPUT_HALF_LIFE_MS = 1_000
 
 WINDOW_MS = 500
 WINDOW_CALLS = 20
@@ -38,6 +39,10 @@ class MethodCost:
     """Whether any turn has written to the store. None until a turn has written or ended."""
     commit_share: float = 1.0
     """A cautious estimate of the share of turns that write: 1 after each write, and lower after each other turn."""
+    commit_delay_ms: float = 0.0
+    """The average time from the start of a turn's method to its commit."""
+    writes_late: bool = False
+    """Whether turns outlast their reservation at the store before they write."""
     cpu_ms: float | None = None
     deferred_cpu_ms: float = 0.0
     """The part of `cpu_ms` that comes after a turn first suspends."""
@@ -76,6 +81,8 @@ class Ticket:
     has_queued: bool = False
     """Whether the call has waited behind another, in a mailbox or at a throttle."""
     has_committed: bool = False
+    load_ms: float = 0.0
+    """How long the actor's state is expected to take to load, until that load begins."""
     began_ms: int | None = None
     cpu_ms: int = 0
     deferred_cpu_ms: int = 0
@@ -91,17 +98,37 @@ class Ticket:
         self.has_committed = self.cost.commits = True
         self.cost.commit_share = 1.0
 
-    def is_late(self, now_ms: int, load_ms: float = 0) -> bool:
-        """Return whether the turn would miss its deadline, allowing `load_ms` for loading the actor's state.
+    def is_late(self, now_ms: int) -> bool:
+        """Return whether the turn would miss its deadline, allowing for loading the actor's state.
 
-        A call is late only if it was queued and has used over a tenth of its timeout. Other calls always run, so that
+        A call is late only if it was queued and will wait over a tenth of its timeout. Other calls always run, so that
         an overestimate gets corrected. Waiting for the network or for activation does not count as queueing.
         """
         timeout_ms = self.deadline_ms - self.issued_ms
-        if not self.has_queued or 10 * (now_ms - self.issued_ms) <= timeout_ms:
+        if not self.has_queued or 10 * (now_ms + 2 * self.load_ms - self.issued_ms) <= timeout_ms:
             return False
-        needed_ms = self.cost.estimate_duration_ms() + 2 * load_ms  # a load is wasted if its call is then shed
+        needed_ms = self.cost.estimate_duration_ms() + 2 * self.load_ms  # a load is wasted if its call is then shed
         return needed_ms > 0 and self.deadline_ms - now_ms < needed_ms + timeout_ms / 50
+
+
+@define(eq=False)
+class ThroughputMeter:
+    """Measures completions per millisecond of busy time, which does not depend on how a store batches them."""
+
+    busy_since_ms: int = 0
+    _recorded_ms: int = 0
+    _completed: float = 0.0
+    _busy_ms: float = 0.0
+
+    def record(self, now_ms: int, completed: bool) -> float:
+        """Record the end of an access, and return the recent throughput."""
+        if now_ms > self._recorded_ms:
+            weight = 0.5 ** ((now_ms - self._recorded_ms) / THROUGHPUT_HALF_LIFE_MS)
+            self._completed *= weight
+            self._busy_ms = weight * self._busy_ms + now_ms - self.busy_since_ms
+            self._recorded_ms = self.busy_since_ms = now_ms
+        self._completed += completed
+        return self._completed / (self._busy_ms + 1)  # the clock counts whole milliseconds
 
 
 @define(eq=False)

@@ -21,7 +21,7 @@ from callboard.host.common.errors import BusyError
 from callboard.host.common.invocation import Invocation
 from callboard.host.common.limits import SHED_REASONS, Stats
 from callboard.host.runtime.activation import Activation
-from callboard.host.runtime.throttles import CommitThrottle, CpuThrottle, StoreThrottle, Throttle
+from callboard.host.runtime.throttles import STORE_QUEUE_MS, CommitThrottle, CpuThrottle, StoreThrottle, Throttle
 from callboard.system import Clock
 from callboard.util.futures import fail
 
@@ -130,14 +130,20 @@ class LoadShedder:
         Raises:
             BusyError: The call was shed.
         """
+        if activation.attribute is not None and not activation.activated:
+            ticket.load_ms = self.loads.latency_ms
         if _may_commit(activation.kind, ticket.cost) and not self.commits.try_acquire(ticket, self._clock.now_ms()):
             await self.commits.acquire(ticket)
         if activation.attribute is not None and not activation.activated:
             self.commits.pin(ticket)
-            if not self.loads.try_acquire(ticket, self._clock.now_ms()):
+            # Holding back the loads of paced turns would make them begin, and then write, in bursts.
+            is_paced = self.commits.is_paced(ticket) and self.loads.latency_ms < 2 * STORE_QUEUE_MS
+            if not is_paced and not self.loads.try_acquire(ticket, self._clock.now_ms()):
                 await self.loads.acquire(ticket)
-            if ticket.waiter is not None and ticket.is_late(self._clock.now_ms(), self.loads.latency_ms):
+            ticket.load_ms = self.loads.latency_ms
+            if ticket.waiter is not None and ticket.is_late(self._clock.now_ms()):
                 raise self.reject("store")
+        ticket.load_ms = 0
 
     async def admit_batch(self, activation: Activation, batch: Turn) -> None:
         """Wait for store and CPU capacity for a batch of turns, at the priority of its first call."""
@@ -190,19 +196,21 @@ class LoadShedder:
         """Release the reservations of a turn that has ended, and record its cost if it ran."""
         if (ticket := turn.ticket) is None:
             return
-        if activation.attribute is not None or ticket.cost.commits:
+        if not ticket.has_committed and (activation.attribute is not None or ticket.cost.commits):
             self.commits.release(ticket)
         if ticket.reserved_cpu_ms:
             self.cpu.release(ticket)
         if ticket.began_ms is None:
             self.loads.release(ticket)
             return
-        if ticket.cost.commits and not ticket.has_committed:
+        if ticket.cost.commits and not ticket.has_committed and ended_ms < ticket.deadline_ms:
             ticket.cost.record_read()
         if activation.kind.methods[turn.method].streams:  # it lasts as long as its reader wants
             ticket.cost.record_cpu(ticket.cpu_ms - ticket.deferred_cpu_ms, 0)
             return
         ticket.cost.record_cpu(ticket.cpu_ms, ticket.deferred_cpu_ms)
+        if ticket.cost.writes_late and self.commits.is_flooded(ticket):  # later turns are paced, and will be faster
+            return
         duration_ms = ended_ms - ticket.began_ms
         if ended_ms < ticket.deadline_ms or duration_ms < HUNG_SHARE * ticket.timeout_ms:
             ticket.cost.durations_ms.append(duration_ms)

@@ -14,9 +14,8 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from heapq import heappop, heappush
-from statistics import median_low
 
-from callboard.host.common.demand import GAIN, MethodCost, OverloadMeter, Ticket
+from callboard.host.common.demand import GAIN, MethodCost, OverloadMeter, ThroughputMeter, Ticket
 from callboard.host.common.errors import BusyError
 from callboard.system import Clock
 from callboard.util.futures import fail
@@ -38,6 +37,12 @@ SATURATED_LATENCY = 2.5
 """A saturated store exceeds this multiple of its unloaded latency. Waiting for the previous batch only doubles it."""
 CAPACITY_TTL_MS = 60_000
 """How long the throughput of a saturated store counts as its capacity."""
+PACE_MIN, PACE_MAX = 0.9, 1.15
+"""The share of the capacity at which late writers are admitted. It starts low, so that the store's backlog drains, and
+rises over `CAPACITY_TTL_MS`, so that a store that is still slow is measured again before its capacity expires."""
+PACE_BURST_MS = 100
+FLOODED_LATENCY = 4
+"""A flooded store exceeds this multiple of the intended queue time."""
 POLL_MS = 10
 
 
@@ -180,10 +185,6 @@ class StoreThrottle(Throttle):
     while more concurrency raises throughput, and stops growing once it only adds latency.
 
     A turn reserves its place before its method runs. The reservation expires, since a method may wait indefinitely.
-
-    Until the store is saturated, its throughput is only a lower bound of its capacity. Turns that write promptly raise
-    the limit within a few round trips. Turns that first wait for something else cannot, so they are limited by the
-    capacity at the last saturation, or else admitted as if the store had not been measured.
     """
 
     def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
@@ -191,8 +192,6 @@ class StoreThrottle(Throttle):
         self.latency_ms = 0.0
         self._unloaded_latency_ms = 0.0
         self._concurrency = 0.0
-        self._capacity_per_ms = 0.0
-        self._capacity_expires_ms = -math.inf
         self._samples: deque[tuple[int, int]] = deque(maxlen=3)
         """Recent latencies and concurrencies. Their median counts, so that one locked row does not lower the limit."""
         self._in_flight = 0
@@ -201,15 +200,12 @@ class StoreThrottle(Throttle):
         """How many accesses have ended before their call's deadline."""
         self._holders: set[Ticket] = set()
         self._reservations: OrderedDict[Ticket, int] = OrderedDict()
-        self._late_methods: set[MethodCost] = set()
-        """Methods whose last reservation expired before it was used."""
         self._admitted_ms = 0
 
     def begin_access(self, ticket: Ticket | None) -> tuple[int, int, int]:
         """Begin to measure an access. Pass the result to `end_access`."""
         if ticket is not None:
-            if self._reservations.pop(ticket, None) is not None:
-                self._late_methods.discard(ticket.cost)
+            self._reservations.pop(ticket, None)
             self._holders.add(ticket)
         self._in_flight += 1
         return self._clock.now_ms(), self._in_flight, self._completed
@@ -223,15 +219,12 @@ class StoreThrottle(Throttle):
         else:  # the accesses ahead of this one may have timed out too, which is not throughput
             concurrency = min(concurrency, max(self._completed - completed_before, ACCESSES_MIN + 1))
         self._samples.append((now_ms - began_ms, concurrency))
-        latency_ms, concurrency = median_low(self._samples)
+        latency_ms, concurrency = sorted(self._samples)[(len(self._samples) - 1) // 2]
         gain = GAIN if self._concurrency else 1
         if concurrency <= ACCESSES_MIN or latency_ms < self._unloaded_latency_ms:
             self._unloaded_latency_ms += gain * (latency_ms - self._unloaded_latency_ms)
         self.latency_ms += gain * (latency_ms - self.latency_ms)
         self._concurrency += gain * (concurrency - self._concurrency)
-        if min(latency_ms, self.latency_ms) > max(SATURATED_LATENCY * self._unloaded_latency_ms, STORE_QUEUE_MS / 2):
-            self._capacity_per_ms = self._concurrency / self.latency_ms
-            self._capacity_expires_ms = now_ms + CAPACITY_TTL_MS
         if ticket is not None:
             self.release(ticket)
 
@@ -256,21 +249,22 @@ class StoreThrottle(Throttle):
     def _has_room(self, ticket: Ticket, now_ms: int) -> bool:
         if len(self._holders) + len(self._reservations) < ACCESSES_MIN:
             return True
-        queue_ms = max(min(ticket.timeout_ms / 4, STORE_QUEUE_MS), 2 * self._unloaded_latency_ms)
+        queue_ms = self._compute_queue_ms(ticket)
         if now_ms - self._admitted_ms > queue_ms:  # probe: the holders may all be waiting for locked rows
             return True
-        limit_min, expired_ms = 0.0, now_ms - min(queue_ms, STORE_QUEUE_MS) / 2
         if not self._concurrency:
-            limit_min, expired_ms = ACCESSES_INITIAL, now_ms - POLL_MS
-        elif ticket.cost in self._late_methods:
-            if now_ms < self._capacity_expires_ms:
-                limit_min = self._capacity_per_ms * queue_ms
-            else:
-                limit_min, expired_ms = ACCESSES_INITIAL * ticket.cost.commit_share, now_ms - POLL_MS
+            return self._count_places(now_ms - POLL_MS) < ACCESSES_INITIAL
+        taken = self._count_places(now_ms - min(queue_ms, STORE_QUEUE_MS) / 2)
+        return taken * self.latency_ms < self._concurrency * queue_ms
+
+    def _compute_queue_ms(self, ticket: Ticket) -> float:
+        return max(min(ticket.timeout_ms / 4, STORE_QUEUE_MS), 2 * self._unloaded_latency_ms)
+
+    def _count_places(self, expired_ms: float) -> int:
+        """Drop the reservations made up to `expired_ms`, and return how many places remain taken."""
         while self._reservations and next(iter(self._reservations.values())) <= expired_ms:
-            self._late_methods.add(self._reservations.popitem(last=False)[0].cost)
-        taken = len(self._holders) + len(self._reservations)
-        return taken * self.latency_ms < self._concurrency * queue_ms or taken < limit_min
+            self._reservations.popitem(last=False)[0].cost.writes_late = True
+        return len(self._holders) + len(self._reservations)
 
     def _take(self, ticket: Ticket, now_ms: int) -> None:
         self._reservations[ticket] = self._admitted_ms = now_ms
@@ -288,16 +282,102 @@ class StoreThrottle(Throttle):
 
 
 class CommitThrottle(StoreThrottle):
-    """Reserves capacity only for the fraction of turns that are expected to write.
+    """Also accounts for what methods do between their admission and their commit.
 
-    Otherwise a method that waits for something and rarely writes would be held back while the store is idle.
+    Only the share of turns that are expected to write reserve a place. Otherwise a method that waits for something and
+    rarely writes would be held back while the store is idle.
+
+    The store's current backlog says nothing about a turn that will write seconds later. Such turns are paced at the
+    store's capacity instead, and wait while more are pending than it can serve on time (Little's law again). Until the
+    store is saturated its capacity is unknown, and they are admitted as if it had not been measured.
     """
 
-    _expected_commits = 0.0
+    def __init__(self, resource: str, clock: Clock, reject: Callable[[str], BusyError]) -> None:
+        super().__init__(resource, clock, reject)
+        self._expected_commits = 0.0
+        self._pending: dict[MethodCost, set[Ticket]] = {}
+        """The late writers that have yet to complete their expected commit, by method."""
+        self._throughput = ThroughputMeter()
+        self._capacity_per_ms = 0.0
+        self._capacity_expires_ms = -math.inf
+        self._timed_out_ms = -math.inf
+        self._paced_until_ms = 0.0
+
+    def begin_access(self, ticket: Ticket | None) -> tuple[int, int, int]:
+        """Also measure how long the turn took to reach its commit."""
+        is_prompt = ticket in self._reservations
+        now_ms, in_flight, _ = access = super().begin_access(ticket)
+        if in_flight == 1:
+            self._throughput.busy_since_ms = now_ms
+        if ticket is not None and ticket.cost.writes_late and ticket.began_ms is not None:
+            cost, delay_ms = ticket.cost, now_ms - ticket.began_ms
+            cost.commit_delay_ms += (GAIN if cost.commit_delay_ms else 1) * (delay_ms - cost.commit_delay_ms)
+            if is_prompt and delay_ms < STORE_QUEUE_MS / 2:
+                cost.writes_late = False
+        return access
+
+    def end_access(self, ticket: Ticket | None, began_ms: int, concurrency: int, completed_before: int) -> None:
+        """Also measure the store's capacity, unless the store is fast and no late writer is pending."""
+        if self._pending or self.latency_ms > POLL_MS:
+            self._measure_capacity(ticket, began_ms)
+        else:
+            self._throughput.busy_since_ms = began_ms
+        super().end_access(ticket, began_ms, concurrency, completed_before)
+
+    def _measure_capacity(self, ticket: Ticket | None, began_ms: int) -> None:
+        now_ms = self._clock.now_ms()
+        latency_ms = min(now_ms - began_ms, self.latency_ms)
+        is_saturated = latency_ms > STORE_QUEUE_MS / 2 and latency_ms > SATURATED_LATENCY * self._unloaded_latency_ms
+        if is_saturated:
+            self._capacity_expires_ms = now_ms + CAPACITY_TTL_MS
+        if ticket is not None and now_ms >= ticket.deadline_ms:
+            self._timed_out_ms = now_ms
+        else:
+            rate = self._throughput.record(now_ms, ticket is not None)  # timers use capacity that calls cannot have
+            # The rate is only a lower bound if the store had room, or has worked for callers that are gone.
+            if rate > self._capacity_per_ms or (is_saturated and began_ms > self._timed_out_ms):
+                self._capacity_per_ms = rate
+
+    def release(self, ticket: Ticket) -> None:
+        """Give up the turn's place. Idempotent."""
+        if pending := self._pending.get(ticket.cost):
+            pending.discard(ticket)
+            if not pending:
+                del self._pending[ticket.cost]
+        super().release(ticket)
+
+    def is_paced(self, ticket: Ticket) -> bool:
+        """Return whether the turn is admitted at the store's measured capacity."""
+        return ticket.cost.writes_late and self._clock.now_ms() < self._capacity_expires_ms
+
+    def is_flooded(self, ticket: Ticket) -> bool:
+        """Return whether the store's backlog is far longer than this throttle allows for the call."""
+        return self.latency_ms > FLOODED_LATENCY * self._compute_queue_ms(ticket)
+
+    def _has_room(self, ticket: Ticket, now_ms: int) -> bool:
+        if not ticket.cost.writes_late:
+            return super()._has_room(ticket, now_ms)
+        if now_ms >= self._capacity_expires_ms:
+            taken = self._count_places(now_ms - POLL_MS)
+            return taken < ACCESSES_INITIAL * ticket.cost.commit_share or super()._has_room(ticket, now_ms)
+        queue_ms = self._compute_queue_ms(ticket)
+        if self.is_flooded(ticket) and self._in_flight > FLOODED_LATENCY * queue_ms * self._capacity_per_ms:
+            return False
+        if now_ms - self._admitted_ms > queue_ms:  # probe, as above
+            return True
+        demand = sum(len(turns) / (cost.commit_delay_ms + 2 * queue_ms) for cost, turns in self._pending.items())
+        return demand <= self._capacity_per_ms and self._paced_until_ms < now_ms + PACE_BURST_MS
 
     def _take(self, ticket: Ticket, now_ms: int) -> None:
         self._admitted_ms = now_ms
         self._expected_commits += ticket.cost.commit_share
         if self._expected_commits >= 1:
             self._expected_commits -= 1
-            super()._take(ticket, now_ms)
+            self._reservations[ticket] = now_ms
+            if ticket.cost.writes_late:
+                self._pending.setdefault(ticket.cost, set()).add(ticket)
+            if (left_ms := self._capacity_expires_ms - now_ms) > 0:
+                pace = PACE_MAX - (PACE_MAX - PACE_MIN) * left_ms / CAPACITY_TTL_MS
+                interval_ms = 1 / max(pace * self._capacity_per_ms, 1 / STORE_QUEUE_MS)
+                # Prompt writers use up the pace without waiting for it, so their debt needs a bound.
+                self._paced_until_ms = min(max(self._paced_until_ms, now_ms), now_ms + STORE_QUEUE_MS) + interval_ms

@@ -25,6 +25,10 @@ Request = TypeVar("Request")
 BATCH_REQUESTS_MAX = 128
 BATCH_BYTES_MAX = 1024 * 1024
 """A larger request forms a batch of its own."""
+_TIMEOUT_SHARE = 0.25
+"""Batches are sized to take at most this share of the timeout, at the previous batch's time per request."""
+_SLOW_BATCH_REQUESTS = 16
+"""The lowest size limit. Smaller batches would cripple a database that is slow per transaction, not per row."""
 _BUSY_BATCHES = 2
 """Batches in flight under load. More would make each smaller, and cost more CPU time per request."""
 
@@ -70,7 +74,8 @@ class Batcher(Generic[Request]):
             raises `RolledBackError`, both halves of the batch are retried. After any other error the batch may have
             committed: it is never retried, and all its requests fail with `StoreUnavailableError`.
         connections: The limit on batches in flight. No request waits while fewer requests than this are in flight.
-        timeout_ms: When a batch fails, requests that have been queued for this long fail with it.
+        timeout_ms: When a batch fails, requests that have been queued for this long fail with it. Batches that
+            take a large part of it make the next smaller.
     """
 
     def __init__(
@@ -85,6 +90,7 @@ class Batcher(Generic[Request]):
         self._execute = execute
         self._connections = connections
         self._timeout_ms = timeout_ms
+        self._batch_limit = BATCH_REQUESTS_MAX
         self._queues: dict[asyncio.AbstractEventLoop, _Queue] = {}
         """One for each event loop with work in progress: hosts in different threads may share an SQLite store."""
 
@@ -128,6 +134,7 @@ class Batcher(Generic[Request]):
         while self._may_send(queue) and (batch := self._take_batch(queue)):
             queue.in_flight.append(len(batch))
             self._start_worker(queue)
+            began_s = queue.loop.time()
             try:
                 await self._run_batch(batch)
             except asyncio.CancelledError:
@@ -140,11 +147,14 @@ class Batcher(Generic[Request]):
                 queue.failure = ""
             finally:
                 queue.in_flight.remove(len(batch))
+            elapsed_ms = max(1000 * (queue.loop.time() - began_s), 1)
+            fitting = int(len(batch) * _TIMEOUT_SHARE * self._timeout_ms / elapsed_ms)
+            self._batch_limit = min(max(fitting, _SLOW_BATCH_REQUESTS), BATCH_REQUESTS_MAX)
 
     def _take_batch(self, queue: _Queue) -> list[_Entry]:
         batch: list[_Entry] = []
         size_bytes, expired_s = 0, queue.loop.time() - self._timeout_ms / 1000
-        limit = BATCH_REQUESTS_MAX
+        limit = self._batch_limit
         if not queue.in_flight and len(queue.entries) > self._connections > 1:
             # With all callers in one batch, the host and the database would take turns instead of working in parallel.
             limit = min(limit, math.ceil(len(queue.entries) / _BUSY_BATCHES))
