@@ -173,7 +173,9 @@ class ActorService:
             if isinstance(error, NotOwnerError) and not error.at_turn:
                 error.owner = self._find_successor(request.actor_type, request.actor_id)
                 error.version = 0 if self._membership.view is None else self._membership.view.version
-            return InvokeReply(failure=encode_failure(error))
+            # The traceback's frames hold the future that holds the error. This cycle would keep each shed call in
+            # memory until a full garbage collection.
+            return InvokeReply(failure=encode_failure(error.with_traceback(None)))
         return InvokeReply(result=result)
 
     def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
@@ -242,6 +243,21 @@ async def test_uneven_arrivals_count_by_their_average(arrivals: tuple[int, ...],
         meter.started += 100
         verdicts.append(meter.is_overloaded(10_000))
     assert any(verdicts) == all(verdicts[-8:]) == overloaded
+
+
+async def test_shed_calls_are_freed_without_garbage_collection() -> None:
+    def count_errors() -> int:
+        return sum(type(each) is BusyError for each in gc.get_objects())
+
+    async with create_cluster() as cluster:
+        calls = [cluster.client.actor(Worker, str(number), timeout_ms=1_000).calculate for number in range(20)]
+        gc.disable()
+        try:
+            before, load = count_errors(), Phase(10 * CAPACITY, 1)
+            await offer_load(calls, load)
+            assert count_errors() - before < load.rejected / 10
+        finally:
+            gc.enable()
 
 
 async def test_a_fixed_number_of_callers_is_not_shed() -> None:

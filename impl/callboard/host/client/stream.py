@@ -16,6 +16,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from typing import TypeAlias
 
 from attrs import define
@@ -337,6 +338,12 @@ Reply = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
 """Runs a call, given the request, the caller's result size limit, and a sink for streamed results."""
 
 
+@lru_cache(maxsize=16)
+def _encode_rejection(reason: str) -> bytes:
+    """Return a busy reply without its call number. Protobuf merges concatenated messages."""
+    return InvokeReply(failure=Failure(kind=Failure.BUSY, text=reason)).SerializeToString()
+
+
 class _RemoteSink(Sink):
     """Sends the results of a turn to the caller's process."""
 
@@ -524,8 +531,7 @@ class ServerCallStream:
             # A `finally` block would not run if the task were cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:
-            busy = Failure(kind=Failure.BUSY, text=reason)
-            self._send(request, InvokeReply(number=request.number, failure=busy).SerializeToString())
+            self._send(request, InvokeReply(number=request.number).SerializeToString() + _encode_rejection(reason))
 
     def _on_ended(self, number: int, size: int) -> None:
         del self._running[number]
@@ -623,7 +629,7 @@ class ServerCallStream:
         self._unsent.append((payload, window))
         self._unread_bytes.take(len(payload))
         self._wakeup.set()
-        if was_within:
+        if was_within and self._unread_bytes.held > REPLY_BYTES_MAX // 2:
             self._limit_reading()
 
     def _limit_reading(self) -> None:
