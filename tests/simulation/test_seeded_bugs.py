@@ -45,6 +45,11 @@ CHANGES_AT_ELECTIONS = tuple(
     for fault in (Fault(500 + 500 * number, kind), Fault(505 + 500 * number, "elect", number))
 )
 MARKS_AT_ELECTIONS = (*ELECTIONS, *(Fault(each.at_ms - 10, "mark", 0, 2, 500) for each in ELECTIONS))
+SIDECAR_CHURN = tuple(
+    fault
+    for number in range(1, 9)
+    for fault in (Fault(300 * number, "reset_sidecar", number), Fault(310 * number, "change_types", number + 1, number))
+)
 CRASHES = tuple(Fault(500 * number, "kill_replica", number, 0, 100) for number in range(1, 6))
 
 
@@ -241,16 +246,7 @@ CASES: dict[str, tuple[str, Plan]] = {
     "unlock_without_update": ("BarrierOrder: .* gets unlock", SIDECARS),
     "acknowledgement_without_version": (
         "BarrierOrder: round .* has not acknowledged",
-        evolve(
-            SIDECARS,
-            faults=(
-                Fault(1452, "reset_sidecar", 1),
-                Fault(1636, "kill_leader", 0, 0, 449),
-                Fault(1712, "reset_sidecar", 2),
-                Fault(1929, "start_sidecar", 2),
-                Fault(1954, "stop_sidecar", 1),
-            ),
-        ),
+        evolve(SIDECARS, sidecars=5, faults=tuple(sorted(SIDECAR_CHURN + ELECTIONS, key=lambda fault: fault.at_ms))),
     ),
     "push_of_an_old_version": (
         "TableMonotonic: dapr/",
