@@ -269,4 +269,6 @@ class DrainPolicy:
         if fault is HostFault.LEASE and now_ms < self._resumed_ms + SETTLE_PERIODS * self.period_ms:
             return False  # the leader's stall delayed every lease, but only some hosts have reported that yet
         evidence = self._evidence[name]
+        if fault is HostFault.CPU and HostFault.LEASE in evidence.recent:
+            return False  # a starved host renews late before it manages to report the cause
         return now_ms >= evidence.settled_ms and fault not in evidence.recent and not self._is_late(evidence, now_ms)
