@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from ipaddress import IPv4Address, IPv4Interface
@@ -12,14 +14,14 @@ from typing import Any
 import pydantic
 import pytest
 
-from callboard.host import Actor, method
+from callboard.host import Actor, BadCallError, CallError, method
 from callboard.host.serialization.type_checks import build_codec
 from callboard.testing import ActorTestCluster
 
 
 class Cache(Actor):
     @method
-    async def touch(self, entries: dict[str, int], key: str) -> dict[str, int]:
+    async def touch(self, entries: dict[str, int], key: str) -> dict[str, Any]:
         ordered = OrderedDict(entries)
         ordered.move_to_end(key)
         return ordered
@@ -30,6 +32,43 @@ async def test_an_ordered_dict_keeps_its_order() -> None:
     entries.move_to_end("a")
     async with ActorTestCluster([Cache]) as cluster:
         assert list(await cluster.client.actor(Cache, "a").touch(entries, "b")) == ["c", "a", "b"]
+
+
+@dataclass
+class Ranking:
+    scores: Mapping[str, int] | None
+
+
+@pytest.mark.parametrize(
+    ("annotation", "wrap", "path"),
+    [
+        (list[dict[str, int]], lambda scores: [{}, scores], "[...]"),
+        (list[dict[str, int]] | None, lambda scores: (scores,), "[...]"),
+        (tuple[str, dict[str, int]], lambda scores: ("week", scores), "[...]"),
+        (dict[str, dict[str, int]], lambda scores: OrderedDict(week=scores), "[...]"),
+        (Ranking, Ranking, ".scores"),
+        (Ranking, lambda scores: {"scores": scores}, ".scores"),
+    ],
+)
+async def test_a_nested_ordered_dict_is_rejected_if_its_order_would_change(
+    annotation: Any, wrap: Callable[[Any], Any], path: str
+) -> None:
+    scores = OrderedDict(a=1, b=2)
+
+    class Board(Actor):
+        @method
+        async def swap(self, value: Any) -> Any:
+            return wrap(scores)
+
+    Board.swap.__annotations__ = {"value": annotation, "return": annotation}
+    async with ActorTestCluster([Board]) as cluster:
+        board = cluster.client.actor(Board, "a")
+        await board.swap(wrap(scores))
+        scores.move_to_end("a")
+        with pytest.raises(BadCallError, match=re.escape(f"`value{path}` is an OrderedDict")):
+            await board.swap(wrap(scores))
+        with pytest.raises(CallError, match=re.escape(f"`result{path}` is an OrderedDict")):
+            await board.swap(wrap(dict(scores)))
 
 
 @dataclass(frozen=True)

@@ -64,9 +64,6 @@ def method(function: Any = None, *, interleave: bool = False) -> Any:
     The method must be async, with annotations on all parameters and the result. An async generator annotated as
     `AsyncIterator[Item]` streams its results, which callers read with `async for`.
 
-    Convert an `OrderedDict` that is nested inside an argument or result with `dict()`, or it arrives in insertion
-    order, without the effect of `move_to_end`.
-
     Example:
         @method(interleave=True)
         async def stop(self) -> None:
@@ -227,7 +224,8 @@ class Method:
     def encode_result(self, result: Any, bytes_max: int = PAYLOAD_BYTES_MAX) -> bytes:
         """Encode a result, or raise ResultError if it does not match the annotation or exceeds `bytes_max`."""
         try:
-            own = payload = encode_message(dict(result) if isinstance(result, OrderedDict) else result)
+            result = dict(result) if isinstance(result, OrderedDict) else result
+            own = payload = encode_message(result)
         except Exception as error:
             raise self._make_result_error(describe_encoding_error(result, error)) from error
         try:

@@ -1,15 +1,15 @@
-"""Finds what an encoding leaves out: undeclared attributes, class-level defaults, time zones and unset fields."""
+"""Finds what an encoding leaves out: undeclared attributes, class-level defaults, time zones, order, unset fields."""
 
 from __future__ import annotations
 
 import inspect
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, time
 from functools import cache, lru_cache, partial
 from itertools import chain, repeat
 from operator import contains
-from typing import Any
+from typing import Any, Union
 
 from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
 
@@ -83,6 +83,25 @@ def contains_named_zone(value: Any, shape: Shape) -> bool:
 
 def _is_time(kind: Any) -> bool:
     return kind in (time, datetime) or getattr(kind, "__name__", "").endswith("Datetime")  # pydantic's AwareDatetime
+
+
+def find_reordered_dict(value: Any, shape: Shape) -> str | None:
+    """Describe an OrderedDict whose order msgspec would not keep. The text starts with its path."""
+    for path, kind, mappings in _collect([value], shape, _is_mapping, ""):
+        # msgspec reads the underlying dict, which `move_to_end` does not change.
+        if issubclass(kind, OrderedDict) and any(list(each) != list(dict.keys(each)) for each in mappings):
+            return f"{path}` is an OrderedDict, which would come back in another order: convert it with dict()"
+    return None
+
+
+def has_nested_mapping(shape: Shape) -> bool:
+    """Whether an annotation has a mapping inside a collection or an object."""
+    containers = (each for each in shape.walk() if each.kind is not Union)
+    return any(_has_kind(part.kinds, _is_mapping) for each in containers for part in each.parts.values())
+
+
+def _is_mapping(kind: Any) -> bool:
+    return is_subclass(kind, Mapping)
 
 
 @cache

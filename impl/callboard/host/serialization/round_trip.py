@@ -30,7 +30,12 @@ from callboard.host.serialization.encoding import (
     make_decoder,
     make_shallow_decoder,
 )
-from callboard.host.serialization.inspection import contains_named_zone, has_named_zone
+from callboard.host.serialization.inspection import (
+    contains_named_zone,
+    find_reordered_dict,
+    has_named_zone,
+    has_nested_mapping,
+)
 from callboard.host.serialization.type_hints import (
     ANY,
     Shape,
@@ -69,8 +74,10 @@ class Codec:
         self.encode: Callable[[Any], bytes] = encode if stored else encode_message
         self.has_objects = self.shape.has_objects
         """Whether values may have fields that only another release knows."""
-        self.needs_check = self.has_objects or any(
-            kind in (Any, time, datetime) or has_pydantic_schema(kind) for kind in self.shape.kinds
+        self.needs_check = (
+            self.has_objects
+            or has_nested_mapping(self.shape)
+            or any(kind in (Any, time, datetime) or has_pydantic_schema(kind) for kind in self.shape.kinds)
         )
         """Whether a value that matches the annotation may still change in a round trip."""
 
@@ -82,6 +89,8 @@ class Codec:
         """
         back = self.decode(self.encode(value) if payload is None else payload)
         problem = find_difference(value, back, self.shape, stored=self.stored)
+        if problem is None and not self.stored:  # in state, any OrderedDict is already a difference
+            problem = find_reordered_dict(value, self.shape)
         if problem is not None:
             raise TypeError(f"`${problem}")
 
