@@ -68,42 +68,49 @@ def main(  # noqa: PLR0917 - one parameter per option
         raise click.UsageError("--log, --shrink and --faults need --seed")
     totals = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded)
     summary = totals.summary()
-    click.echo(_format_table({name: value for name, value in summary.items() if name != "effort"}))
-    is_near = _show_effort(summary["effort"], embedded=embedded)
+    click.echo(_format_table(summary))
+    is_near = _show_effort(totals, parse_seeds(seeds))
     if update_baseline and not summary["violations"]:
-        _write_baseline(summary["effort"], embedded=embedded)
+        _write_baseline(totals.compute_effort(parse_seeds(seeds)), seeds, embedded=embedded)
         return
     sys.exit(bool(summary["violations"]) or not is_near)
 
 
-def _write_baseline(effort: Medians, *, embedded: bool) -> None:
+def _write_baseline(effort: Medians, seeds: str, *, embedded: bool) -> None:
     """Replace the baseline of one engine, with one line per kind of fault so that the diff is readable."""
     if not compare(effort, effort)[0]:
         raise click.UsageError(f"--update-baseline needs more --seeds: no kind of fault occurred {FAULTS_MIN} times")
     commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=BASELINE.parent, text=True).strip()
     baselines = json.loads(BASELINE.read_text(encoding="utf-8"))
-    baselines["embedded" if embedded else "simulated"] = {"commit": commit, "medians": effort}
+    baselines["embedded" if embedded else "simulated"] = {"commit": commit, "seeds": seeds, "medians": effort}
     sections = []
     for name, baseline in baselines.items():
         rows = ",\n".join(f'  "{kind}": {json.dumps(row)}' for kind, row in baseline["medians"].items())
-        sections.append(f' "{name}": {{"commit": "{baseline["commit"]}", "medians": {{\n{rows}\n }}}}')
+        origin = f'"commit": "{baseline["commit"]}", "seeds": "{baseline["seeds"]}"'
+        sections.append(f' "{name}": {{{origin}, "medians": {{\n{rows}\n }}}}')
     BASELINE.write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="utf-8")
     click.echo(f"updated {BASELINE.name}")
 
 
-def _show_effort(effort: Medians, *, embedded: bool) -> bool:
+def _show_effort(totals: Totals, seeds: range) -> bool:
     """Print median effort and its baseline. Return False if any median deviates too much."""
-    baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if embedded else "simulated"]
-    recorded = baseline["medians"]
+    baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if totals.embedded else "simulated"]
+    recorded, recorded_seeds = baseline["medians"], parse_seeds(baseline["seeds"])
+    # The faults of one run share its cluster and overlap, so other seeds have other medians even for the same code.
+    is_comparable = all(seed in seeds for seed in recorded_seeds)
+    effort = totals.compute_effort(recorded_seeds if is_comparable else seeds)
     click.echo("effort of a fault, median (baseline):")
     for kind, *cells in [
         ["", "retries", "connections", "bytes", "table delay (ms)"],
         *iter_effort_rows(effort, recorded),
     ]:
         click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
+    if not is_comparable:
+        click.echo(f"effort: not compared, because that needs the baseline's seeds, {baseline['seeds']}")
+        return True
     count, far = compare(effort, recorded)
     click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")
-    click.echo(f"  (medians of fewer than {FAULTS_MIN} faults are not compared)")
+    click.echo(f"  (seeds {baseline['seeds']}; medians of fewer than {FAULTS_MIN} faults are not compared)")
     for line in far:
         click.echo(f"  {line}")
     return not far

@@ -15,7 +15,7 @@ from attrs import define, field
 
 from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS, inject_bug
-from harness.simulation.effort import compute_medians
+from harness.simulation.effort import Medians, compute_medians
 from harness.simulation.goals import list_goals
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import QuietKind, draw
@@ -64,6 +64,10 @@ class Totals:
     embedded: bool = False
     results: list[Result] = field(factory=list)
 
+    def compute_effort(self, seeds: range) -> Medians:
+        """Return the median effort of the faults in the runs of `seeds`."""
+        return compute_medians(effort for each in self.results if each.seed in seeds for effort in each.efforts)
+
     def summary(self) -> dict[str, Any]:
         """Return the totals as a JSON-serializable dictionary."""
         results = self.results
@@ -88,7 +92,6 @@ class Totals:
                 *(kind.value for kind in Perturbation if not changed[kind]),
             ],
             "quiet runs": {kind.value: sum(each.quiet == kind for each in results) for kind in QuietKind},
-            "effort": compute_medians(effort for each in results for effort in each.efforts),
             "goals": {goal: rare[goal] for goal in list_goals(embedded=self.embedded)},
             "never met": [goal for goal in list_goals(embedded=self.embedded) if not rare[goal]],
             "owner_changes": sum(each.owner_changes for each in results),
