@@ -5,16 +5,19 @@ from __future__ import annotations
 import subprocess
 import sys
 import zipfile
+from functools import partial
 from pathlib import Path
 
 from harness.cluster.processes import REPOSITORY, ProcessError
 
 FIXTURES = "tests/core/feature_levels"
 """These files change whenever the replicated log's format does."""
+PROTOCOLS = ("-G^PROTOCOL_VERSION = ", "--", "impl")
+"""Git arguments that select changes to a wire protocol's version. Replicas reject peers and hosts of another version."""
 
 
-def find_oldest_compatible_commit() -> str | None:
-    """Return the last commit that changed FIXTURES, which is the oldest with this checkout's data format.
+def find_oldest_compatible_commit(checkout: Path = REPOSITORY) -> str | None:
+    """Return the oldest commit that has a checkout's data format and wire protocols.
 
     Returns:
         The abbreviated hash, or None if no commit before HEAD is compatible.
@@ -22,10 +25,12 @@ def find_oldest_compatible_commit() -> str | None:
     Raises:
         ProcessError: A git command failed.
     """
-    if not (REPOSITORY / ".git").exists() or _run("git", "status", "--porcelain", FIXTURES):
+    git = partial(_run, "git", directory=checkout)
+    if not (checkout / ".git").exists() or git("status", "--porcelain", FIXTURES) or git("diff", "HEAD", *PROTOCOLS):
         return None
-    commit = _run("git", "log", "-1", "--format=%H", "--", FIXTURES)
-    return None if commit == _run("git", "rev-parse", "HEAD") else commit[:8]
+    commit = git("log", "-1", "--format=%H", "--", FIXTURES)
+    commit = git("log", "-1", "--format=%H", f"{commit}..HEAD", *PROTOCOLS) or commit
+    return None if commit == git("rev-parse", "HEAD") else commit[:8]
 
 
 def unpack_wheel(commit: str, directory: Path) -> Path:

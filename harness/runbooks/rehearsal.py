@@ -64,7 +64,7 @@ LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolat
 OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
 """The alerts that may fire during an outage."""
 NO_EARLIER_COMMIT = (
-    "a downgrade. No earlier commit of this checkout reads today's data; `make rehearsal EARLIER=COMMIT` tries one."
+    "a downgrade. No earlier commit is compatible with this checkout; `make rehearsal EARLIER=COMMIT` tries one."
 )
 
 
@@ -480,7 +480,7 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    text = "the commit to downgrade to (default: the oldest that can read this checkout's data)"
+    text = "the commit to downgrade to (default: the oldest with this checkout's data format and wire protocols)"
     parser.add_argument("--earlier", metavar="COMMIT", help=text)
     sys.exit(
         main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or find_oldest_compatible_commit()))
