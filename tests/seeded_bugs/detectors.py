@@ -218,7 +218,8 @@ def _limited() -> Iterator[None]:
         raise KeyboardInterrupt
 
     before = signal.signal(signal.SIGVTALRM, stop)
-    signal.setitimer(signal.ITIMER_VIRTUAL, SEED_CPU_S)
+    # Repeat the signal: it can drop a task's wakeup, and closing the event loop would wait for that task forever.
+    signal.setitimer(signal.ITIMER_VIRTUAL, SEED_CPU_S, SEED_CPU_S)
     try:
         yield
     finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from itertools import product
 
 import pytest
@@ -17,6 +18,24 @@ from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, missed, run_
 def test_seeded_bug_patch_targets_exist(name: str) -> None:
     with inject_bug(BUGS[name]):
         assert BUGS[name].what
+
+
+def test_a_simulation_is_interrupted_even_if_its_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    interrupted = []
+
+    def run_forever(_plan: object) -> None:
+        for phase in ("run", "cleanup"):
+            try:
+                while any(signal.getitimer(signal.ITIMER_VIRTUAL)):  # without a timer, fail instead of hanging
+                    pass
+            except KeyboardInterrupt:
+                interrupted.append(phase)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("tests.seeded_bugs.detectors.SEED_CPU_S", 0.2)
+    monkeypatch.setattr("tests.seeded_bugs.detectors.run_plan", run_forever)
+    assert DETECTORS["simulator"](BUGS["any_epoch_may_write"], Limits(seeds=1)).found is False
+    assert interrupted == ["run", "cleanup"]
 
 
 @pytest.mark.slow
