@@ -13,7 +13,7 @@ from harness.cluster.processes import REPOSITORY, ProcessError
 FIXTURES = "tests/core/feature_levels"
 """These files change whenever the replicated log's format does."""
 PROTOCOLS = ("-G^PROTOCOL_VERSION = ", "--", "impl")
-"""Git arguments that select changes to a wire protocol's version. Replicas reject peers and hosts of another version."""
+"""Git arguments that select changes to a wire protocol's version. Processes reject any other version."""
 
 
 def find_oldest_compatible_commit(checkout: Path = REPOSITORY) -> str | None:
