@@ -32,6 +32,13 @@ def test_slow_replicas_keep_healthy_hosts_serving(name: str, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.simulated
+@pytest.mark.parametrize(("name", "seed"), [("follower/cpu/slow-1000", 3), ("follower/cpu/slow-2500", 6)])
+def test_a_stalling_follower_gets_no_host_drained(name: str, seed: int) -> None:
+    assert run_cell(CELLS[name], seed).list_misses() == []
+
+
+@pytest.mark.slow
+@pytest.mark.simulated
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_cell_catches_seeded_bug(bug: str) -> None:
     assert matrix(BUGS[bug], Limits()).found

@@ -49,7 +49,7 @@ SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
 RETRY_PAUSE_S = 0.05
 CLOSES_PER_SECOND = 10
-"""Rate at which a replica without a quorum closes host streams.
+"""Rate at which a replica that stalls or has no quorum closes host streams.
 
 The limit prevents a reconnect storm when no replica has a quorum. If one does, the remaining hosts find it by probing.
 """
@@ -66,6 +66,8 @@ GATHERED_PART_OF_TICK = 0.4
 """Fraction of a tick for which a relay batches unchanged renewals. The leader replies only once per tick."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
+STALLING = Status(Code.UNAVAILABLE, "this replica has stalled: connect to another one")
+TOO_MANY_HOSTS = Status(Code.UNAVAILABLE, "the leader has too many direct hosts: connect to a follower")
 STEPPED_DOWN = Status(Code.UNAVAILABLE, "this replica is unfit to lead and has stepped down")
 
 
@@ -85,6 +87,7 @@ class HostService:
         probes: QuorumProbes,
         has_fit_peer: Callable[[], bool],
         has_stalled: Callable[[], bool],
+        is_unfit_to_relay: Callable[[], bool],
         tls: CertificateReloader | None,
     ) -> None:
         self._group = group
@@ -100,6 +103,7 @@ class HostService:
         self._probes = probes
         self._has_fit_peer = has_fit_peer
         self._has_stalled = has_stalled
+        self._is_unfit_to_relay = is_unfit_to_relay
         self._redirect_rate = REDIRECTS_PER_SECOND
         self._no_route = ""
         """Why a stream last found no route to the leader."""
@@ -108,7 +112,7 @@ class HostService:
         self._rejected = rejected
         self._rejections = RejectionThrottle()
         self._redirected: dict[tuple[str, str], None] = {}
-        """(namespace, name) of redirected hosts. One that comes back cannot use a follower and may stay.
+        """(namespace, name) of redirected hosts. One that comes back cannot use another replica and may stay.
 
         Removed members are remembered too, because each futile redirect could cost a host its lease.
         """
@@ -138,12 +142,19 @@ class HostService:
         self._probes.close()
 
     def check_streams(self) -> None:
-        """Report streams that wait for a leader, and close some if there is no quorum. Call this once a second."""
+        """Report streams that wait for a leader, and close some that are served badly. Call this once a second."""
         if self._unrouted:
             self._contact.record_failure(self._no_route)
         if self._host_streams and not self._group.reaches_quorum():
             for host_stream in islice(self._host_streams, CLOSES_PER_SECOND):
                 host_stream.end(NO_QUORUM)
+        elif self._is_unfit_to_relay():
+            # Replies can be late enough to get a host drained, yet never so late that it looks for another replica.
+            remaining = (each for each in self._host_streams if each.host not in self._redirected)
+            for host_stream in islice(remaining, CLOSES_PER_SECOND):
+                self._redirect(host_stream, STALLING)
+        elif self._epochs.current is None and not self._has_stalled():
+            self._redirected.clear()
 
     def leader_changed(self, leader: str) -> None:
         """Reroute the streams that were relayed to a previous leader."""
@@ -331,6 +342,12 @@ class HostService:
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
         return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
 
+    def _redirect(self, host_stream: HostStream, status: Status) -> None:
+        self._redirected[host_stream.host] = None
+        if len(self._redirected) > self._settings.streams_max:
+            del self._redirected[next(iter(self._redirected))]
+        host_stream.end(status)
+
     def _shed_hosts(self) -> None:
         """Redirect excess direct hosts to followers by closing their streams, at a limited rate."""
         self._redirect_timer = None
@@ -338,10 +355,7 @@ class HostService:
         others = [each for each in own if each.host not in self._redirected][: max(0, len(own) - DIRECT_HOSTS_MAX)]
         self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 0
         for host_stream in others[: self._redirect_rate]:
-            self._redirected[host_stream.host] = None
-            if len(self._redirected) > self._settings.streams_max:
-                del self._redirected[next(iter(self._redirected))]
-            host_stream.end(Status(Code.UNAVAILABLE, "the leader has too many direct hosts: connect to a follower"))
+            self._redirect(host_stream, TOO_MANY_HOSTS)
         if len(others) > self._redirect_rate:
             self._redirect_timer = asyncio.get_running_loop().call_later(1, self._shed_hosts)
 

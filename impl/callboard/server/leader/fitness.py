@@ -139,6 +139,14 @@ class FitnessMonitor:
         """Return whether the checks have recorded a stall of the event loop in the last few seconds."""
         return self._count_recent_stalls() > 0
 
+    def is_unfit_to_relay(self) -> bool:
+        """Return whether this is a follower whose recent pauses add up to a host's reply timeout, with a fit peer."""
+        current_s = asyncio.get_running_loop().time() - self._due_s  # just after a pause, it is not recorded yet
+        paused_s = sum(late_s for late_s in (*self._lags_s, current_s) if late_s > TICK_S)
+        if self._elected or not paused_s:
+            return False
+        return paused_s > 2 * self._compute_commit_limit_s() and self.prober.has_fit_peer()
+
     async def run(self) -> None:
         """Run the checks until cancelled."""
         connected: tuple[str, ...] = ()
