@@ -10,13 +10,13 @@ Try it
   make demo                1 min  kill hosts and the leader under load
   make compare             5 min  duplicate owners and downtime of each policy
                                   DAPR_PLACEMENT=path adds Dapr's own service
-  make rehearsal         minutes  upgrades, lost disks and restores
+  make rehearsal           5 min  upgrades, lost disks and restores
   make drill                      diagnose a random fault from alerts and logs
   make serve                      one server on 127.0.0.1:50005, until Ctrl-C
   make docs              seconds  build the guide as a site
 
 Change it
-  make test               10 min  everything that must pass before a merge
+  make test               14 min  everything that must pass before a merge
   make test-slow           8 min  the tests that make test excludes
   make lint                1 min  style, types, layers, generated code
   make coverage           20 min  line and branch coverage: TESTS=
@@ -38,7 +38,7 @@ Check the specification, and the code against it
   make conformance        30 min  validate traces, with and without seeded bugs
 
 Look for bugs
-  make simulate           65 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
+  make simulate           75 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
   make fault-matrix       19 min  gray failures on virtual time: SEEDS=1-5
                                   ONLY=leader/port selects; ONLY=list; JOBS=2
   make faults              1 min  check CP membership and convergence live
@@ -51,7 +51,7 @@ Look for bugs
 Measure
   make bench               9 min  durable calls, overload; plots: .build/bench
                                   ONLY="hot overload" DB="local sqlite" RUNS=5
-  make bench-sidecars     20 min  compare with Dapr: DAPR_PLACEMENT=path
+  make bench-sidecars     15 min  compare with Dapr: DAPR_PLACEMENT=path
 
 Release
   make package           seconds  build the wheel in dist/

@@ -94,16 +94,16 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     return [
         Part("slow", "the tests that make test excludes", 8, [slow]),
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
-        Part("simulated", "simulated clusters", 33, [simulated]),
+        Part("simulated", "simulated clusters", 38, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
         Part("faults", "real clusters of every policy under faults", 17, [faults]),
         Part("controls", "seeded bugs that the fault suite must catch", 23, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
-        Part("traces", "trace validation against the specification", 15, traces),
-        Part("bugs", "every seeded bug is caught", 12, [bugs]),
+        Part("traces", "trace validation against the specification", 29, traces),
+        Part("bugs", "every seeded bug is caught", 25, [bugs]),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
-        Part("dapr", "comparison with Dapr", 20, [sidecars], needs="DAPR_PLACEMENT"),
+        Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
     ]
 
