@@ -15,6 +15,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -97,6 +98,17 @@ async def says(addresses: Sequence[str], code: int, *expected: str, flags: Seque
         raise AssertionError(f"{error}; the last answer is {last}") from None
 
 
+async def reports_blocked_port(cluster: Cluster, blocked: ServerProcess) -> bool:
+    """Return whether doctor reports only that it cannot reach `blocked`. If that one leads, the status is unknown."""
+    addresses = ["127.0.0.1:1" if each is blocked else each.address for each in cluster.servers]
+    result = await run("doctor", "--output=json", f"--address={','.join(addresses)}")
+    print(result.output)
+    findings = [each["what"] for each in json.loads(result.stdout)["findings"]]
+    findings = [each.partition(": ")[0] for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
+    expected = f"Replica {blocked.name} at 127.0.0.1:1 is connected to its peers, but its client port is unreachable"
+    return (result.exit_code, findings) == (3 if blocked is await cluster.leader() else 1, [expected])
+
+
 async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path) -> None:
     cluster = Cluster(3, directory=tmp_path)
     first, second, third = cluster.servers
@@ -110,8 +122,8 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         third.start()
         await says(cluster.addresses, 0)
 
-        blocked = r"replica-3 at \S+ is connected to its peers, but its client port is unreachable"
-        await says([*cluster.addresses[:2], "127.0.0.1:1"], 1, blocked)
+        for server in cluster.servers:
+            await wait_until(partial(reports_blocked_port, cluster, server), what=f"{server.name} is reported")
 
         moved = (first.data_dir / "identity").rename(tmp_path / "moved")
         await says(cluster.addresses, 1, r"replica-1 will lose its data when it exits")
