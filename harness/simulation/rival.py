@@ -54,7 +54,9 @@ async def take_store(world: World, for_ms: int) -> None:
 
 
 def _make_system(world: World, node: str) -> System:
-    return System(world.network.transport(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int)
+    return System(
+        world.network.transport(node), world.loop, world.random(f"{node} {world.now_ns()}"), process_id=int, cpu_s=float
+    )
 
 
 async def _serve(world: World, node: str = REPLICA) -> None:

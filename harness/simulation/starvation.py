@@ -82,7 +82,7 @@ class StarvedCluster:
         process = self.replicas[name] = Process(name)
         self.processes.append(process)
         process.processor = self.processor
-        system = System(self.network.transport(name), self.loop, self.random(name))
+        system = System(self.network.transport(name), self.loop, self.random(name), cpu_s=float)
         self.servers[name] = make_replica(
             name,
             REPLICAS,

@@ -56,7 +56,7 @@ class Datacenter:
     def _boot(self, node: str) -> System:
         self.processes[node] = Process(node)
         transport, random = self.network.transport(node), Random(next(self._seeds))
-        return System(transport, get_virtual_loop(node), random, end_process=lambda: self.kill(node))
+        return System(transport, get_virtual_loop(node), random, end_process=lambda: self.kill(node), cpu_s=float)
 
     def kill(self, nodes: str) -> None:
         for node in nodes.split():

@@ -20,6 +20,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.leader.fitness import Condition
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import compute
 from callboard.transport.identity import read_certificate
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
@@ -150,6 +151,42 @@ async def test_elections_stop_when_all_ports_are_unreachable() -> None:
         await cluster.advance(60_000)
         assert count_step_downs(cluster) <= 2
         assert any(each.leads() for each in cluster.replicas.values())
+
+
+@pytest.mark.parametrize(
+    ("cpu_percent", "busy_s", "idle_s", "step_downs"),
+    [
+        pytest.param(50, 20, 0, 0, id="burst"),
+        pytest.param(10, 3, 0, 1, id="light-load"),
+        pytest.param(50, 2, 3, 1, id="fault-outlasts-burst"),
+        pytest.param(50, 34, 0, 1, id="constant-load"),
+    ],
+)
+async def test_load_excuses_late_probes_for_a_limited_time(
+    cpu_percent: int, busy_s: int, idle_s: int, step_downs: int
+) -> None:
+    async with make_cluster() as cluster:
+
+        async def work(seconds: int) -> None:
+            for _ in range(20 * seconds):
+                compute(cpu_percent / 2)
+                await asyncio.sleep((100 - cpu_percent) / 2000)
+
+        def delay_probes(delay_ms: int) -> None:
+            """The simulated network has no accept queue, so latency stands in for it."""
+            for follower in ("replica-2", "replica-3"):
+                cluster.network.set_latency(follower, FIRST, (delay_ms, delay_ms))
+
+        await cluster.stop("host-1")
+        await work(20)  # does not count toward the limit, because probes arrive
+        delay_probes(1000)
+        await work(busy_s)
+        await cluster.advance(1000 * idle_s)
+        assert count_step_downs(cluster) == step_downs
+        delay_probes(1)
+        await work(3)
+        await cluster.advance(15_000)
+        assert (count_step_downs(cluster), list_unready(cluster)) == (step_downs, [])
 
 
 async def test_one_pause_or_one_bad_follower_deposes_nobody() -> None:

@@ -90,7 +90,9 @@ class Machine:
 
     def system(self, node: str) -> System:
         """Return the surroundings of a process, with a held wire."""
-        return System(HeldTransport(self.gate, node, self.network.transport(node)), self.loop, Random(node))
+        return System(
+            HeldTransport(self.gate, node, self.network.transport(node)), self.loop, Random(node), cpu_s=float
+        )
 
     def start(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a task. If it raises an exception, the machine fails."""

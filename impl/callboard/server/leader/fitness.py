@@ -87,7 +87,7 @@ class FitnessMonitor:
     ) -> None:
         self.problems: Problems = {}
         self.step_downs = 0
-        self.prober = PortProber(group, settings, system.transport, certificates, lambda: self._eligible)
+        self.prober = PortProber(group, settings, system, certificates, lambda: self._eligible)
         self._engine = engine
         self._group = group
         self._epochs = epochs

@@ -5,6 +5,10 @@ before it was answered promptly, so lost requests, lost replies and slow links a
 vouches for it. Only peers that the consensus engine reports as connected count, so dead peers are not mistaken for a
 blocked port. etcd reports a dead peer until its lease expires; for that long, a peer counts only if it answers probes.
 
+Probes also time out when they wait behind other work, as when a thousand clients connect at once. A step-down would
+disconnect those clients and overload the successor in turn. Probe results therefore do not age while this replica is
+busy, up to a limit.
+
 Followers learn the leader's address from the log, and each other's addresses from the replies to their probes.
 """
 
@@ -22,7 +26,8 @@ from callboard.server.group import GroupView
 from callboard.server.leader_address import resolve_own_address
 from callboard.server.requests import decode_message, make_unary_handler
 from callboard.server.settings import ServerSettings
-from callboard.transport import Channel, Code, ServerCall, Service, StatusError, Transport
+from callboard.system import System
+from callboard.transport import Channel, Code, ServerCall, Service, StatusError
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 
@@ -32,6 +37,10 @@ FOLLOWER_INTERVAL_MS = 1600
 TIMEOUT_MS = 900
 GRACE_S = 4.0
 """Time for a peer's first probe to arrive."""
+BUSY_SHARE = 0.25
+"""The share of a core above which the event loop is busy. It is low because gRPC's threads compete for the CPU."""
+BUSY_MAX_S = 30.0
+"""How much busy time a probe result can outlast, so that constant load cannot hide a faulty port."""
 ALIVE_S = 1.0
 """How long a reply counts as proof that a peer is alive. Shorter than the validity of the peer's last probe."""
 FAILURES_BEFORE_REDIAL = 5
@@ -46,6 +55,8 @@ class _Peer:
     address: str = ""
     vouches_s: float | None = None
     """How much longer it vouches for this replica's port; None while it may not know the address."""
+    excused_s: float = 0.0
+    """Busy time that was not deducted from `vouches_s` since it last vouched."""
     is_fit: bool = False
     """Whether it answered the last probe and reported no problem."""
     silent_s: float = float("inf")
@@ -55,6 +66,15 @@ class _Peer:
         if self.vouches_s is None:
             self.vouches_s = GRACE_S
 
+    def age(self, elapsed_s: float, *, is_busy: bool) -> None:
+        self.silent_s += elapsed_s
+        if self.vouches_s is None:
+            return
+        if is_busy and self.excused_s < BUSY_MAX_S:
+            self.excused_s += elapsed_s
+        else:
+            self.vouches_s -= elapsed_s
+
 
 class PortProber:
     """Sends and answers probes. `is_fit` returns whether this replica is fit to lead."""
@@ -63,13 +83,14 @@ class PortProber:
         self,
         group: GroupView,
         settings: ServerSettings,
-        transport: Transport,
+        system: System,
         certificates: CertificateReloader | None,
         is_fit: Callable[[], bool],
     ) -> None:
         self._group = group
         self._settings = settings
-        self._transport = transport
+        self._system = system
+        self._cpu_s = 0.0
         self._certificates = certificates
         self._is_fit = is_fit
         self._peers: dict[str, _Peer] = {}
@@ -99,6 +120,8 @@ class PortProber:
         connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
         for name in [each for each in self._peers if each not in connected]:
             self._peers.pop(name).task.cancel()
+        before_s, self._cpu_s = self._cpu_s, self._system.cpu_s()
+        is_busy = self._cpu_s - before_s > BUSY_SHARE * elapsed_s
         announced = self._group.state.leader_service
         for name in connected:
             if name not in self._peers:
@@ -106,9 +129,7 @@ class PortProber:
             peer = self._peers[name]
             if announced is not None and announced.replica_id == self._group.leader_id() == self._group.replica_id:
                 peer.expect_probes()
-            if peer.vouches_s is not None:
-                peer.vouches_s -= elapsed_s
-            peer.silent_s += elapsed_s
+            peer.age(elapsed_s, is_busy=is_busy)
         peers = self._peers.values()
         grace_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
         if all(peer.vouches_s is not None and peer.vouches_s <= -grace_s for peer in peers):
@@ -129,7 +150,7 @@ class PortProber:
         while True:
             if self._group.state.cluster_id and (address := self._find_address(name)):
                 expects = ReplicaIdentity(frozenset({name}))
-                channel = self._transport.dial(
+                channel = self._system.transport.dial(
                     address, message_bytes=65536, certificates=self._certificates, expects=expects
                 )
                 try:
@@ -179,7 +200,7 @@ class PortProber:
         if sender := self._peers.get(request.sender):
             sender.address = request.sender_address
             if request.vouch_ms:
-                sender.vouches_s, self.unreachable = request.vouch_ms / 1000, False
+                sender.vouches_s, sender.excused_s, self.unreachable = request.vouch_ms / 1000, 0.0, False
         reply = relays_pb2.ProbeReply(fit=self._is_fit())
         for name, peer in self._peers.items():
             if peer.address:
