@@ -140,12 +140,13 @@ async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_fir
 
 
 async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_while_others_stay() -> None:
-    async with serving() as replica, host_of(replica, "stays", Cart):
+    store = MemoryStore()
+    async with serving() as replica, host_of(replica, "stays", Cart, store=store):
 
         def scraped() -> Scrape:
             return scrape({"r1": replica.metrics.exposition().decode()})
 
-        async with host_of(replica, "leaves", Lamp):
+        async with host_of(replica, "leaves", Lamp, store=store):
             served = scraped()
         unserved, status = scraped(), build_namespace_status("default", replica.state.native["default"], None)
         for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
