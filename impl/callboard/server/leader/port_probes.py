@@ -5,7 +5,7 @@ before it was answered promptly, so lost requests, lost replies and slow links a
 vouches for it. Only peers that the consensus engine reports as connected count, so dead peers are not mistaken for a
 blocked port. etcd reports a dead peer until its lease expires; for that long, a peer counts only if it answers probes.
 
-Probes also time out when they wait behind other work, as when a thousand clients connect at once. A step-down would
+Probes also time out under high load, for example when many clients connect simultaneously. A step-down would
 disconnect those clients and overload the successor in turn. Probe results therefore do not age while this replica is
 busy, up to a limit.
 
