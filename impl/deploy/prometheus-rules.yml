@@ -132,6 +132,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replica {{ $labels.instance }} keeps retrying a failing operation. Run `callboard doctor`.
+      - alert: CallboardScheduledWorkFails # reminders and owned keys have no caller that would see an error
+        expr: callboard_namespace_failing_work{job="callboard"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled work is failing: {{ $labels.problem }}. Run `callboard doctor`."
       - alert: CallboardReplicaUnfit # certificates have their own alert
         expr: callboard_replica_unfit{job="callboard", condition!~"certificate_.*"} == 1
         for: 1m

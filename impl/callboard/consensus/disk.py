@@ -92,6 +92,11 @@ class RealDisk:
         self._directory = directory
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._descriptor)
+        self._renamed: dict[str, os.stat_result] = {}
+
+    def was_replaced(self, name: str) -> bool:
+        """Return whether another file has taken the place of one that `replace_file` returned and is still open."""
+        return not os.path.samestat((self._directory / name).stat(), self._renamed[name])
 
     def list_files(self) -> list[str]:
         """Return the file names, in any order."""
@@ -109,10 +114,12 @@ class RealDisk:
     def rename(self, old: str, new: str) -> None:
         """Rename a file atomically, replacing `new`."""
         (self._directory / old).rename(self._directory / new)
+        self._renamed[new] = (self._directory / new).stat()
 
     def remove(self, name: str) -> None:
         """Remove a file."""
         (self._directory / name).unlink()
+        self._renamed.pop(name, None)
 
     def sync_directory(self) -> None:
         """Make creations, renames and removals durable."""

@@ -186,6 +186,8 @@ class EngineStatus:
     """The shortest duration among the last few syncs."""
     disk_stalled_s: float = 0.0
     """For how many seconds a stalled sync has kept this replica out of its group; 0 if none does."""
+    data_loss: str = ""
+    """Why this replica cannot persist changes and rejects them, although it still serves reads. Usually empty."""
     needs: str = ""
     """A clause that describes the quorum requirement. Empty if that is a majority of the replicas."""
     cluster_id: str = ""

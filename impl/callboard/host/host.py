@@ -471,10 +471,7 @@ class Host:
             turns=turns,
             moved=moved,
             keys=keys,
-            problems=[
-                *self.runtime.reminders.delivery.describe_lost_attempts(),
-                *(problem for each in self.runtime.owned for problem in each.describe_problems()),
-            ],
+            problems=self.runtime.describe_problems(),
         )
 
     def apply_effect(self, effect: ConnectionEffect) -> None:

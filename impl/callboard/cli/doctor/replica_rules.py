@@ -517,7 +517,10 @@ def _check_rejected_callers(found: DiagnosticReport) -> Iterator[Finding]:
 def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
     """Yield the problems that hosts have reported to the leader."""
     for problem in found.handoff.problems if found.handoff is not None else ():
-        yield Finding(f"{problem[0].upper()}{problem[1:]}.", "Check the logs of the lost hosts for why they exited.")
+        yield Finding(
+            f"{problem[0].upper()}{problem[1:]}.",
+            "Look for the cause in the log of that host or, after a crash, of the lost hosts.",
+        )
 
 
 def _check_missing_hosts(found: DiagnosticReport) -> Iterator[Finding]:

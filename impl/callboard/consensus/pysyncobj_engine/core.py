@@ -138,7 +138,9 @@ class Core:
         self._queue: deque[Proposal] = deque()
         self._pending: dict[int, Proposal] = {}
         self._led_term: int | None = None
-        self._linearizable_reads = LinearizableReads(retry_s=self._settings.fallback_ms / 1000)
+        self._linearizable_reads = LinearizableReads(
+            retry_s=self._settings.fallback_ms / 1000, last_number=generator.randrange(codec.LARGEST // 2)
+        )
         self._receiver = snapshots.SnapshotReceiver(self._settings.snapshot_limit_bytes)
         is_congested = congested or (lambda _peer_id: False)
         try:

@@ -24,11 +24,11 @@ from callboard.consensus.interface import (
     Replacement,
     StateMachine,
 )
-from callboard.consensus.pysyncobj_engine import replace
+from callboard.consensus.pysyncobj_engine import replace, snapshots
 from callboard.consensus.pysyncobj_engine.core import Core, CoreView, JoinState
 from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.guards import RolledBackError
-from callboard.consensus.pysyncobj_engine.identity import Directory
+from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE, Directory
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, JournalCorrupt
 from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 from callboard.consensus.pysyncobj_engine.raft_library import require_supported_library
@@ -111,6 +111,7 @@ class PysyncobjEngine:
             cluster_id=self._directory.identity.cluster_id if self._directory is not None else "",
             non_voting=self._directory is not None and self._directory.identity.joining,
             disk_stalled_s=self._measure_stall_s(),
+            data_loss=self._explain_read_only(),
             syncs=core.journal.stats.syncs if core is not None else 0,
             sync_s=core.journal.stats.sync_s if core is not None else 0.0,
             last_syncs_s=min(core.journal.stats.last_s) if core is not None else 0.0,
@@ -188,6 +189,8 @@ class PysyncobjEngine:
         core = self._core
         if core is None or self._stopped:
             raise NotApplied("the engine is not running, or its group has not formed yet")
+        if loss := self._explain_read_only():
+            raise NotApplied(loss)
         future: asyncio.Future[ApplyResult | ProposalError] = asyncio.get_running_loop().create_future()
         proposal = core.propose(command, lambda outcome: resolve(future, outcome))
         self._wake.set()
@@ -210,6 +213,9 @@ class PysyncobjEngine:
         core = self._core
         if core is None or self._stopped:
             raise ReadFailed("the engine is not running, or its group has not formed yet")
+        if self._feed.current.is_local and self._explain_read_only():
+            # No other replica can be ahead. A barrier entry could trigger a snapshot, whose failure stops the engine.
+            return core.applied_index
         future: asyncio.Future[int | ReadFailed] = asyncio.get_running_loop().create_future()
         ticket = core.read_barrier(lambda outcome: resolve(future, outcome))
         self._wake.set()
@@ -378,18 +384,35 @@ class PysyncobjEngine:
             self._fail(EngineFailed(f"the disk failed: {error}"))
 
     def _persist(self) -> None:
-        """Sync the journal and check that it still exists, because writes to a deleted file succeed but are lost.
-
-        A replica without peers keeps running, because its memory is the only copy left to back up.
+        """Sync the journal. A replica with peers fails if it has lost a file, since they can restore its data.
 
         Raises:
-            OSError: The sync failed, or the journal was deleted.
+            OSError: The sync failed, or a file was lost.
         """
         assert self._core is not None
-        assert self._directory is not None
         self._core.journal.sync()
-        if len(self._directory.identity.replicas) > 1 and not (path := self._options.data_dir / JOURNAL_FILE).exists():
-            raise OSError(f"{path} was deleted, so replace this replica (see `callboard replica --help`)")
+        if self._options.peers and (loss := self._find_lost_file()):
+            raise OSError(f"{loss}, so replace this replica (see `callboard replica --help`)")
+
+    def _explain_read_only(self) -> str:
+        """Return why a replica without peers rejects changes. It keeps running: its memory is the only copy left."""
+        if self._options.peers or self._stalled_since_s is not None or not (loss := self._find_lost_file()):
+            return ""
+        return f"{loss}, so changes cannot be saved: run `callboard backup` before any restart"
+
+    def _find_lost_file(self) -> str:
+        """Describe a file that a restart would miss, if any. Writes to a deleted file succeed, but are lost."""
+        if self._core is None or not isinstance(self._disk, RealDisk):
+            return ""
+        base = self._core.journal.base
+        for name in (JOURNAL_FILE, IDENTITY_FILE, *([snapshots.file_name(base)] if base.index else [])):
+            path = self._options.data_dir / name
+            try:
+                if not path.exists() or (name == JOURNAL_FILE and self._disk.was_replaced(name)):
+                    return f"{path} was deleted or replaced"
+            except OSError as error:
+                return f"{path} is inaccessible ({error.strerror})"
+        return ""
 
     def _run_guarded(self, action: Callable[[Core], None]) -> None:
         core = self._core

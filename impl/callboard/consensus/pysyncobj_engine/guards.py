@@ -477,10 +477,10 @@ class GuardedRaft(LibraryRaft):
     def _on_timeout_now(self, node: ReplicaNode, message: codec.TimeoutNow) -> None:
         if message.term != self.term() or self.leader_id() != node.id:
             return
-        self._sequence += 1
-        self._takeover = _Takeover(message.term, self._sequence, self._clock() + self._takeover_s)
+        ping = self._generator.randrange(codec.LARGEST)  # a counter would match pongs meant for an earlier process
+        self._takeover = _Takeover(message.term, ping, self._clock() + self._takeover_s)
         for peer_id in self.connected_ids():
-            self._core.transmit(peer_id, codec.Ping(self._sequence), durable_first=False)
+            self._core.transmit(peer_id, codec.Ping(ping), durable_first=False)
 
     def _on_pong(self, node: ReplicaNode, message: codec.Pong) -> None:
         if self._takeover is not None and self._takeover.ping == message.number:

@@ -61,13 +61,15 @@ class LinearizableReads:
 
     retry_s: float
     """How long to wait for the leader's reply before resending a request."""
+    _last_number: int
+    """Starts at a random value. The leader may still answer a request of this replica's previous process, and taking
+    that reply for a newer request would allow a stale read (FollowerReads in tla/)."""
     _waiting: list[ReadTicket] = field(factory=list)
     _remote: list[_Remote] = field(factory=list)
     _at_entry: dict[int, tuple[list[ReadTicket], list[_Remote]]] = field(factory=dict)
     _empty_entry: int | None = None
     _asked: _PendingRead | None = None
     _confirmed: list[tuple[int, ReadTicket]] = field(factory=list)
-    _numbers: int = 0
 
     @property
     def waiting_count(self) -> int:
@@ -123,10 +125,10 @@ class LinearizableReads:
         self._waiting = [ticket for ticket in self._waiting if not ticket.over]
         if not self._waiting:
             return None
-        self._numbers += 1
-        self._asked = _PendingRead(self._numbers, now, self._waiting)
+        self._last_number += 1
+        self._asked = _PendingRead(self._last_number, now, self._waiting)
         self._waiting = []
-        return codec.ReadIndex(self._numbers)
+        return codec.ReadIndex(self._last_number)
 
     def on_confirmed(self, number: int, index: int) -> None:
         """Record the leader's reply: all writes acknowledged before the request are at or below `index`."""

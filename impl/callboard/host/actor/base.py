@@ -204,12 +204,13 @@ class ActorContext(ABC):
     async def delete(self) -> None:
         """Delete the stored state and all reminders when the turn commits.
 
-        The next call activates a fresh actor. The turn fails if it later changes the state, except to reset it.
+        The next call activates a fresh actor. The turn fails if the state changes before it commits, except by a reset.
+        Overlapping turns that still have unsaved changes after the deletion fail too.
 
         Raises:
             StoreError: The store operation failed.
             OutcomeUnknownError: The host no longer owns the actor.
-            RuntimeError: Called in `on_activate`, where the first call's changes would be lost.
+            RuntimeError: Called outside a turn, or in `on_activate`, where the first call's changes would be lost.
         """
 
     @abstractmethod
@@ -251,8 +252,9 @@ class ActorContext(ABC):
         """Schedule a durable call to `on_reminder`, on whichever host owns the actor at that time.
 
         The reminder is stored when the turn commits; the commit fails if the actor would have more than 100. Setting
-        the same `schedule` and payload again has no effect. A call from `on_activate` never postpones a run that is
-        due, or an unchanged repeating reminder. Delivery is at least once (see `callboard.host.runtime.reminders`).
+        a repeating reminder again with the same period or schedule and payload keeps its next due time; to restart it,
+        cancel it first. A call from `on_activate` never postpones a run that is due. Delivery is at least once (see
+        `callboard.host.runtime.reminders`).
 
         Example:
             await self.context.remind("report", schedule="0 9 * * MON-FRI Europe/Berlin")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import ClassVar, NoReturn, TypeAlias
+from typing import ClassVar, NoReturn, TypeAlias, Unpack
 
 from attrs import frozen
 
-from callboard.host.actor.base import Actor, ActorContext
+from callboard.host.actor.base import A, Actor, ActorContext
+from callboard.host.common.invocation import CallOptions
 from callboard.host.common.validation import find_name_problem, find_number_problem
 
 KeyQuery: TypeAlias = Callable[[], Awaitable[Iterable[str]] | Iterable[str]]
@@ -40,6 +41,19 @@ class OwnedKey:
     def leaving(self) -> bool:
         """Whether the key is moving, lost or no longer listed. The function should then return."""
         return self._context.leaving
+
+    def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:
+        """Return a reference to an actor on any host. Its calls are not fenced: pass `fence` if the actor needs it.
+
+        Args:
+            actor_class: The actor's class.
+            actor_id: The actor's id.
+            **options: See `CallOptions`.
+
+        Raises:
+            BadCallError: The id is invalid.
+        """
+        return self._context.actor(actor_class, actor_id, **options)
 
     async def wait_until_leaving(self) -> None:
         """Wait until `leaving` is true."""

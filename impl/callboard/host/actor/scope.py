@@ -28,6 +28,8 @@ class Scope:
     """The background task ended before its parent committed, so whatever it left running belongs to the parent."""
     deletes: bool = False
     """The actor is deleted when this scope commits."""
+    state_at_delete: bytes = b""
+    """The encoded persistent attribute when the deletion was requested."""
     undo: dict[object, Callable[[], None]] = field(factory=dict)
     """Reverts the timer changes and task starts since the last commit, by timer name or task."""
 

@@ -10,6 +10,9 @@ from callboard.host.common.limits import Stats
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.remote_errors import format_message, serialize_exception
 
+REPORT_THRESHOLD = 3
+"""Consecutive failures after which a reminder or an owned key is reported to operators."""
+
 
 class TurnFailures:
     """Handles exceptions from an actor's constructor, hooks and methods."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from itertools import islice
 
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
 from callboard.core.hosts.host_events import (
@@ -25,7 +26,7 @@ from callboard.host.client.client import Client
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.stats import TypeStats
-from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.activation import NAMED_MAX, Activation
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.context import ActivationContext, ContextServices
 from callboard.host.runtime.dispatcher import Dispatcher
@@ -171,6 +172,19 @@ class Runtime:
         if activation.closing is not DeactivationReason.LEASE:  # the host is about to release the key
             self._functions.abort_if_running(activation)
         self.handoff.handle_removal(activation)
+
+    def describe_problems(self) -> list[str]:
+        """Return operator messages about work that keeps failing and has no caller to notice it."""
+        sources = {
+            "reminders": self.reminders.delivery.describe_problems(),
+            "owned keys": (problem for each in self.owned for problem in each.describe_problems()),
+        }
+        problems: list[str] = []
+        for what, found in sources.items():
+            problems += islice(found, NAMED_MAX)
+            if next(found, None):
+                problems.append(f"more {what} are failing than the {NAMED_MAX} that are named")
+        return problems
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
         """Apply an effect of the placement protocol, if it concerns actors."""

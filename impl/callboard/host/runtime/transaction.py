@@ -21,7 +21,7 @@ from typing_extensions import override
 from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.forwarding import set_field_sources
 from callboard.host.actor.scope import Scope, check_scope, enter_scope
-from callboard.host.actor.state import MARK, StateError
+from callboard.host.actor.state import MARK, PersistentAttribute, StateError
 from callboard.host.actor.turn import Turn
 from callboard.host.common.errors import OutcomeUnknownError, StoreError, StoreUnavailableError, VersionConflictError
 from callboard.host.runtime.activation import Activation, Delivery, Transaction
@@ -49,6 +49,11 @@ def _is_unsavable(turn: Turn, error: BaseException) -> bool:
     """Return whether a turn failed because its changes were rejected, so that committing them again would fail too."""
     is_rejection = isinstance(error, StoreError) and not isinstance(error, StoreUnavailableError)
     return isinstance(error, StateError) or (turn.is_saving and is_rejection)
+
+
+def _is_default(attribute: PersistentAttribute) -> bool:
+    """Return whether the attribute has the value with which a deleted actor starts again."""
+    return attribute.encode() == attribute.declared.encode(attribute.declared.decode(None))
 
 
 class ActivationTransaction(Transaction):
@@ -79,8 +84,6 @@ class ActivationTransaction(Transaction):
         self._unread = False
         """The store has a state that the actor has not loaded, which `save` must not replace."""
         self._save_failed = False
-        self._state_at_delete: bytes | None = None
-        """The encoded attribute when a turn called `delete`, for as long as no other turn can have changed it."""
         self._retained = RetainedFields() if activation.attribute is None else activation.attribute.retained
         self._running: dict[Scope, asyncio.Event | None] = {}
         """The running methods and hooks that do not interleave, each with an event if a task waits for its end."""
@@ -111,7 +114,6 @@ class ActivationTransaction(Transaction):
         activation, scope = self._activation, Scope(self._activation.key)
         attribute = activation.attribute
         enter_scope(scope)
-        self._state_at_delete = None
         set_field_sources((self._retained, attribute))
         if turn not in activation.interleaved:
             self._running[scope] = None
@@ -232,6 +234,7 @@ class ActivationTransaction(Transaction):
     def has_changes(self) -> bool:
         scope, attribute = check_scope(self._activation.key), self._activation.attribute
         if self._activation.deleted:
+            self._check_nothing_to_save(scope)
             return False
         if self._pending or (scope is not None and (scope.deletes or scope.undo)):
             return True
@@ -267,25 +270,37 @@ class ActivationTransaction(Transaction):
             delivery.change = None  # the later change wins
 
     async def delete(self) -> None:
-        """Delete the actor when the calling turn commits, or immediately outside a turn."""
+        """Delete the actor when the calling turn commits. Raises RuntimeError outside a turn."""
         await self._leave_batch()
         self._get_store()
-        if (scope := check_scope(self._activation.key)) is not None:
-            if self._activation.attribute is not None and not self._activation.has_other_turns():
-                self._state_at_delete = self._activation.attribute.encode()
-            scope.deletes = True
-        else:
-            await self._commit(Scope(self._activation.key, deletes=True))
+        key, attribute = self._activation.key, self._activation.attribute
+        if (scope := check_scope(key)) is None:  # the decision to delete could ignore a running turn's changes
+            raise RuntimeError(f"{key} can be deleted only in a turn: use a timer, or call one of its methods")
+        scope.state_at_delete = b"" if attribute is None else attribute.encode()
+        scope.deletes = True
 
     def _check_unchanged_since_delete(self, scope: Scope | None) -> None:
-        attribute, before = self._activation.attribute, self._state_at_delete
-        if not (before and attribute and scope and scope.deletes):
+        """Fail a deletion that would discard a later change, whether this turn or an overlapping one made it."""
+        attribute = self._activation.attribute
+        if attribute is None or scope is None or not scope.deletes:
             return
-        if attribute.encode() not in (before, attribute.declared.encode(attribute.declared.decode(None))):
+        if attribute.encode() != scope.state_at_delete and not _is_default(attribute):
             raise StateError(
                 f"{attribute.declared.name} of {attribute.key} changed after `delete`, and the change would be lost: "
                 "to start over, assign a new value instead of deleting"
             )
+
+    def _check_nothing_to_save(self, scope: Scope | None) -> None:
+        """Fail a turn or task that has changes although another turn has deleted the actor."""
+        activation, attribute, delivery = self._activation, self._activation.attribute, self._activation.delivery
+        if activation.deactivates or (scope is not None and scope.deletes):
+            return
+        changes = [change for change, author in self._pending.values() if author is scope]
+        if delivery is not None and delivery.scope is scope and delivery.change is not None:
+            changes.append(delivery.change)
+        has_state = attribute is not None and attribute.has_changed() and not _is_default(attribute)
+        if has_state or any(each.reminder for each in changes):
+            raise StoreError(f"{activation.key} was deleted by another turn, so these changes were not saved")
 
     def _check_writable(self) -> Scope | None:
         key = self._activation.key
@@ -340,7 +355,6 @@ class ActivationTransaction(Transaction):
     ) -> None:
         """Commit the pending changes or, if `only` is given, just those changes and `value`."""
         activation = self._activation
-        self._check_unchanged_since_delete(scope)
         may_write = activation.attribute is not None or value is not None or only or (scope and scope.deletes)
         while may_write or self.get_reminder_changes(scope):
             async with self._lock:
@@ -350,8 +364,7 @@ class ActivationTransaction(Transaction):
                         check_scope(activation.key)
                     await self._synchronize()
                     if scope is not None or only is not None or not self._running:
-                        if not activation.deleted or value is not None or only:
-                            await self._write_changes(scope, value, only)
+                        await self._write_changes(scope, value, only)
                         break
             if delivery is None or not delivery.offers:
                 await self._wait_for_turn()
@@ -378,6 +391,10 @@ class ActivationTransaction(Transaction):
     ) -> None:
         activation, encoded = self._activation, None
         attribute, delivery = activation.attribute, activation.delivery
+        self._check_unchanged_since_delete(scope)
+        if activation.deleted and value is None and not only:
+            self._check_nothing_to_save(scope)
+            return
         if scope is not None and scope.deletes:
             try:
                 await self._write(self._build_commit(delete=True))

@@ -104,6 +104,7 @@ def _render_namespace(
             for each in list_departures(name, namespace, now_s)
             if any(departure.is_loss for departure in each.departures)
         ],
+        "problems": [] if runner is None else runner.problems(),
         "actor_types": actor_types,
         "unserved_types": views.list_unserved_types(namespace),
         "slots_waiting": views.count_waiting_slots(namespace, without_fence),

@@ -57,6 +57,8 @@ LATE_MS = 500
 """Timer lateness at which the leader considers itself paused or overloaded."""
 PROBES_MAX = 8
 """Suspected hosts of one namespace that the leader probes concurrently."""
+PROBLEMS_MAX = 50
+"""Host problems per namespace that `doctor`, the console and the metrics name."""
 TABLES_KEPT = 64
 """Cache size for encoded deltas and snapshots."""
 TABLE_BYTES_MAX = convert.MESSAGE_BYTES_MAX
@@ -220,13 +222,15 @@ class LeaderRunner:
         return () if load is None else load.moved
 
     def problems(self) -> list[str]:
-        """Return the problems in each host's latest report."""
-        return [
+        """Return the first `PROBLEMS_MAX` problems in the hosts' latest reports, and say if there are more."""
+        found = (
             f"host {member.name} of namespace {self.name}: {problem}"
             for member in self._members.values()
             if (load := self._loads.get(member.incarnation)) is not None
             for problem in load.problems
-        ]
+        )
+        shown = list(itertools.islice(found, PROBLEMS_MAX))
+        return [*shown, f"hosts of namespace {self.name} report more problems"] if next(found, None) else shown
 
     def cancel_turn(self, actor_type: str, actor_id: str) -> tuple[str, host_pb2.MovedTurn] | None:
         """Tell an actor's previous host, in its next renewal reply, to cancel the actor's turn.

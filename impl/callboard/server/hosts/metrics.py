@@ -46,6 +46,7 @@ class HostNamespaceCollector(Collector):
     def _collect_faults(self) -> Iterator[GaugeMetricFamily]:
         drained = _make_gauge("auto_drained_members", "Members that are drained automatically", "fault")
         faulty = _make_gauge("faulty_members", "Members with a persistent fault that are not drained", "fault")
+        problems = _make_gauge("failing_work", "1 while this reminder or owned key keeps failing", "problem")
         for name, runner in sorted(self._epochs.leader_runners().items()):
             namespace = self._group.state.native[name]
             drains = Counter(map(namespace.get_drain_fault, namespace.members))
@@ -53,7 +54,9 @@ class HostNamespaceCollector(Collector):
             for fault in HostFault:
                 drained.add_metric([name, fault.value], drains[fault])
                 faulty.add_metric([name, fault.value], faults[fault])
-        yield from (drained, faulty)
+            for problem in dict.fromkeys(runner.problems()):  # shortened names can coincide
+                problems.add_metric([name, problem], 1)
+        yield from (drained, faulty, problems)
 
     def _collect_host_metrics(self) -> Iterator[GaugeMetricFamily]:
         """Yield host loss and availability metrics. Leader only, since departure times come from its clock."""

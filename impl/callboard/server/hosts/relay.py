@@ -130,6 +130,7 @@ class Relay:
         self._has_stalled = has_stalled
         self._links: dict[int, Link] = {}
         self._newest = 0
+        """Never reset: a cancelled call can still deliver parts, which must not reach the streams of the next call."""
         self._writer = _Writer()
         self._running: asyncio.Task[None] | None = None
         self._asked_at_s: float | None = None
@@ -142,8 +143,7 @@ class Relay:
     def open(self, link: Link) -> int:
         """Open a stream and return its number. Send on it immediately: the leader expects ascending numbers."""
         if self._running is None:
-            writer = _Writer()
-            self._newest, self._writer = 0, writer
+            writer = self._writer = _Writer()
             self._running = asyncio.ensure_future(self._run(writer))
             self._running.add_done_callback(lambda _: writer.close())
         if self._asked_at_s is None:

@@ -1,8 +1,8 @@
 """Backs off keys that kill their process.
 
-A host stores a marker before it starts a function, and deletes it once the function has run for `STABLE_MS`. An owner
-that finds another owner's unfinished marker therefore knows that the previous start ended in a crash. A shorter run
-that ends normally, as in a move, neither counts as a crash nor resets the count.
+A host stores a marker before it starts a function, and deletes it once the function has returned or has run for
+`STABLE_MS`. An owner that finds another owner's unfinished marker therefore knows that the previous start ended in a
+crash. A shorter run that raises, or is cut short by a move, neither counts as a crash nor resets the count.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from callboard.system import System
 
 STABLE_MS = 10_000
 """A later crash does not count against a key: any other code in the process is as likely to have caused it."""
+BACKOFF_MAX_MS = 300_000
+"""Bounds the outage of a healthy key that happened to start together with a faulty one."""
 
 
 class _Marker(msgspec.Struct, frozen=True):
@@ -60,12 +62,15 @@ class CrashBackoff:
             crashed = marker.fence != fence and not marker.finished
             crashes = marker.earlier_crashes + crashed
             if crashed and marker.retry_at_ms > now_ms and not has_waited:
-                return min(marker.retry_at_ms - now_ms, self._settings.compute_crash_backoff_ms(crashes))
+                return min(marker.retry_at_ms - now_ms, self._compute_backoff_ms(crashes))
         # Jitter separates the faulty key from the healthy ones that started, and crashed, together with it.
-        backoff_ms = self._settings.compute_crash_backoff_ms(crashes + 1) * self._system.random.uniform(0.5, 1)
+        backoff_ms = self._compute_backoff_ms(crashes + 1) * self._system.random.uniform(0.5, 1)
         value = msgspec.json.encode(_Marker(fence, crashes, now_ms + int(backoff_ms)))
         await self._store.commit(Commit(key, value, expected_version=stored.version, fence=fence))
         return 0
+
+    def _compute_backoff_ms(self, crashes: int) -> int:
+        return min(self._settings.compute_crash_backoff_ms(crashes), BACKOFF_MAX_MS)
 
     async def record_survival(self, key: ActorKey, fence: int, *, is_stable: bool) -> None:
         """Record that the start did not crash, by deleting its marker or marking it finished.

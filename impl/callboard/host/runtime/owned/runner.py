@@ -87,7 +87,11 @@ class FunctionRunner:
 
         async def clear_marker() -> None:
             await asyncio.wait([task], timeout=STABLE_MS / 1000)
-            await self._crashes.record_survival(activation.key, activation.grant.fence, is_stable=not task.done())
+            # A function that was asked to leave may have returned before it reached the code that crashes.
+            is_stable = not task.done() or (
+                activation.closing is None and not task.cancelled() and task.result() is None
+            )
+            await self._crashes.record_survival(activation.key, activation.grant.fence, is_stable=is_stable)
 
         leaving = asyncio.ensure_future(activation.wait_until_closing())
         clearing = asyncio.ensure_future(clear_marker())

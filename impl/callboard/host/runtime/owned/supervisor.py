@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -13,10 +14,11 @@ from callboard.host.actor.owned import OwnedFunction
 from callboard.host.common.errors import ActorFailedError, BusyError, CallError, StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import TurnWarnings
-from callboard.host.runtime.activation import NAMED_MAX, Activation
+from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Placement
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.failures import REPORT_THRESHOLD
 from callboard.host.runtime.owned.crashes import STABLE_MS
 from callboard.host.runtime.owned.keys import KeyList
 from callboard.host.runtime.owned.runner import FunctionRunner
@@ -25,6 +27,8 @@ from callboard.util.futures import TimeLimit
 
 SCAN_SLICE = 200
 """The number of keys examined between two yields to the event loop."""
+RECOVERED_MS = 60_000
+"""A run of this length ends a series of exceptions. It exceeds common timeouts, which fail each run only slowly."""
 
 
 class KeySupervisor:
@@ -60,6 +64,8 @@ class KeySupervisor:
         self._activations: dict[str, Activation] = {}
         self.backed_off: dict[str, None] = {}
         """The keys that wait because their last owner crashed."""
+        self._raising: dict[str, str] = {}
+        """The last exception's class name, for each key whose function keeps raising."""
 
     async def start(self) -> None:
         """Wait for the first key list. A host that joined without one would stop the keys that move to it."""
@@ -109,19 +115,32 @@ class KeySupervisor:
                     await self._run_until_closing(activation)
                     await activation.closed.wait()
         finally:
-            for index in (self._tasks, self._activations, self.backed_off):
+            for index in (self._tasks, self._activations, self.backed_off, self._raising):
                 index.pop(name, None)
 
     async def _run_until_closing(self, activation: Activation) -> None:
-        name, delay_ms, crash_ms = activation.key.actor_id, 0, 0
+        name, delay_ms, crash_ms, failures = activation.key.actor_id, 0, 0, 0
+
+        def forget_failures() -> None:
+            nonlocal failures
+            failures = 0
+            self._raising.pop(name, None)
+
         while activation.closing is None:
             run = partial(self._runner.run, activation, self._definition, has_waited=crash_ms > 0)
             started_ms, crash_ms = self._clock.now_ms(), 0
+            recovery = activation.loop.call_later(RECOVERED_MS / 1000, forget_failures)
             try:
                 crash_ms = await self._executor.run_internal_turn(activation, "run", run)
             except CallError as error:  # the executor has logged and counted it
                 if not isinstance(error, ActorFailedError) or error.error_type == StoreUnavailableError.__name__:
                     delay_ms = 0  # not the function's fault
+                elif (failures := failures + 1) >= REPORT_THRESHOLD:
+                    self._raising[name] = error.error_type
+            else:
+                forget_failures()
+            finally:
+                recovery.cancel()
             if self._clock.now_ms() - started_ms >= STABLE_MS:
                 delay_ms = 0
             delay_ms = min(2 * delay_ms or self._backoff.retry_ms, self._backoff.retry_max_ms)
@@ -139,11 +158,14 @@ class KeySupervisor:
         running = sum(each in self._runner.running for each in tuple(self._activations.values()))
         return running, max(0, len(self._tasks) - running)
 
-    def describe_problems(self) -> list[str]:
-        """Return messages for operators about a failing query and keys in crash backoff."""
-        problems = [f"the key query of {self.type_name} fails: {self.keys.error}"] if self.keys.error else []
-        text = "key {:.60}/{:.60} is backed off: its last owner failed soon after starting it"
-        return problems + [text.format(self.type_name, name) for name in list(self.backed_off)[:NAMED_MAX]]
+    def describe_problems(self) -> Iterator[str]:
+        """Yield operator messages about a failing query, and about keys that keep raising or are in crash backoff."""
+        if self.keys.error:
+            yield f"the key query of {self.type_name} fails: {self.keys.error}"
+        for name, raised in self._raising.items():
+            yield f"key {self.type_name:.60}/{name:.60} keeps raising {raised:.60}"
+        for name in self.backed_off:
+            yield f"key {self.type_name:.60}/{name:.60} is backed off: its last owner failed soon after starting it"
 
     async def close(self) -> None:
         """Stop querying and restarting. Idempotent."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from typing import TypeVar
 
 from attrs import evolve
@@ -31,6 +31,7 @@ from callboard.host.runtime.activation import Activation, ActivationEndedError, 
 from callboard.host.runtime.admission import iter_slots
 from callboard.host.runtime.dispatcher import Dispatcher
 from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.failures import REPORT_THRESHOLD
 from callboard.host.runtime.reminders.queue import Name, QueueEntry, ReminderQueue
 from callboard.host.runtime.reminders.times import compute_next_ms
 from callboard.host.runtime.steady_clock import SteadyClock
@@ -44,10 +45,8 @@ log = get_logger(__name__)
 Result = TypeVar("Result")
 LONG_MS = 10_000
 """A delivery that has run for this long no longer counts towards `deliveries_max`."""
-LOST_REPORT_THRESHOLD = 3
-"""Lost attempts after which a reminder is reported to operators. Unrelated host crashes can cause a few."""
 NAMED_MAX = 10
-"""The maximum number of reminders listed in one log line or operator report."""
+"""The maximum number of reminders listed in one log line."""
 
 
 class ReminderDelivery:
@@ -142,15 +141,14 @@ class ReminderDelivery:
         """Return the number of deliveries that hold a permit, and the number that are queued or long-running."""
         return len(self._permit_holders), len(self._deliveries) - len(self._permit_holders)
 
-    def describe_lost_attempts(self) -> list[str]:
-        """Return operator messages about reminders whose hosts were repeatedly lost during delivery."""
-        lost = (
-            each
-            for each in chain(self._queue.entries.values(), self._deliveries.values())
-            if each.lost >= LOST_REPORT_THRESHOLD
-        )
-        text = "reminder {2!r:.60} of {0:.60}/{1:.60} has lost its host {3} times while its handler ran"
-        return [text.format(*entry.name, entry.lost) for entry in islice(lost, NAMED_MAX)]
+    def describe_problems(self) -> Iterator[str]:
+        """Yield operator messages about reminders that keep raising, or whose hosts keep being lost."""
+        name = "reminder {2!r:.60} of {0:.60}/{1:.60}".format
+        for entry in chain(self._queue.entries.values(), self._deliveries.values()):
+            if entry.lost >= REPORT_THRESHOLD:
+                yield f"{name(*entry.name)} has lost its host {entry.lost} times while its handler ran"
+            elif entry.raised and entry.failures >= REPORT_THRESHOLD:
+                yield f"{name(*entry.name)} keeps raising {entry.raised:.60}"
 
     def _on_delivery_done(self, done: asyncio.Task[None]) -> None:
         entry = self._deliveries.pop(done)
@@ -162,22 +160,25 @@ class ReminderDelivery:
             log.warning("reminder delivery failed; deferred to the next store scan", error=repr(error))
 
     async def _deliver(self, entry: QueueEntry) -> None:
-        name, failures, lost = entry.name, 0, 0
+        name, failures, lost, raised = entry.name, 0, 0, ""
         try:
             next_ms = await self._deliver_in_turn(entry)
         except NotOwnerError:  # this host may not serve the actor now, or not any more
-            failures, lost = entry.failures, entry.lost
+            failures, lost, raised = entry.failures, entry.lost, entry.raised
             next_ms = self._clock.wall_ms() + self._settings.retry_ms
         except CallError as error:
             failures = entry.failures + 1
             next_ms = self._clock.wall_ms() + self._compute_backoff_ms(failures)
             if isinstance(error, ActorFailedError):  # the runtime has logged what the actor raised
+                raised = error.error_type
                 with self._track_store_use(entry):
                     await self._reset_crash_count(self._attempts.pop(entry, None))
             else:
                 self._log_failure(str(entry), error)
         if next_ms is not None:
-            self._queue.schedule(name, entry.slot, next_ms, failures=failures, lost=lost, again=entry.again)
+            self._queue.schedule(
+                name, entry.slot, next_ms, failures=failures, lost=lost, again=entry.again, raised=raised
+            )
 
     def _log_failure(self, what: str, error: Exception) -> None:
         """Warn at most once a minute, since a store outage fails every delivery."""

@@ -21,6 +21,7 @@ class QueueEntry:
 
     Attributes:
         failures: Consecutive failed deliveries on this host.
+        raised: The class name of the exception with which the actor failed the last delivery, if it did.
         lost: Consecutive attempts that were lost with their hosts.
         again: The reminder's token, if `due_ms` overrides an incorrect stored time.
     """
@@ -31,6 +32,7 @@ class QueueEntry:
     failures: int = 0
     lost: int = 0
     again: str = ""
+    raised: str = ""
     permit_since_s: float = 0.0
 
     def __str__(self) -> str:
@@ -66,7 +68,7 @@ class ReminderQueue:
         self._closed = False
 
     def schedule(
-        self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, again: str = ""
+        self, name: Name, slot: int, due_ms: int, *, failures: int = 0, lost: int = 0, again: str = "", raised: str = ""
     ) -> None:
         """Schedule a check at `due_ms`, if this host owns the slot and no later scan would find the reminder in time.
 
@@ -75,9 +77,10 @@ class ReminderQueue:
         if name in self.entries and self.entries[name].due_ms <= due_ms:
             return
         self.entries.pop(name, None)
-        if (name[0], slot) not in self._window.slots or (due_ms >= self._window.horizon_ms and not lost and not again):
+        is_left_to_scan = due_ms >= self._window.horizon_ms and not (failures or lost or again)
+        if (name[0], slot) not in self._window.slots or is_left_to_scan:
             return
-        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, again)
+        self.entries[name] = QueueEntry(name, due_ms, slot, failures, lost, again, raised)
         heapq.heappush(self._heap, (due_ms, name))
         if len(self._heap) > 2 * len(self.entries):  # most items are outdated due times, up to hours ahead
             self._heap = sorted({each for each in self._heap if not self._is_outdated(*each)})

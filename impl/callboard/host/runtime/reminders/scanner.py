@@ -13,7 +13,8 @@ from callboard.core.state.slot_records import slot_of
 from callboard.host.common.limits import ReminderSettings
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.admission import Placement, iter_slots
-from callboard.host.runtime.reminders.delivery import LOST_REPORT_THRESHOLD, ReminderDelivery
+from callboard.host.runtime.failures import REPORT_THRESHOLD
+from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.host.runtime.reminders.queue import Name, ReminderQueue, ScanWindow
 from callboard.host.runtime.reminders.times import recompute_due_ms
 from callboard.host.runtime.steady_clock import SteadyClock
@@ -165,7 +166,7 @@ class ReminderScanner:
             return
         pause_ms = self._settings.compute_crash_backoff_ms(lost)
         self._queue.schedule(name, slot, max(reminder.due_at_ms, self._clock.wall_ms() + pause_ms), lost=lost)
-        if lost >= LOST_REPORT_THRESHOLD and name in self._queue.entries:
+        if lost >= REPORT_THRESHOLD and name in self._queue.entries:
             text = "hosts were repeatedly lost while running this reminder; its handler may be crashing the process"
             log.error(text, actor=str(reminder.key), reminder=reminder.name, times=lost, next_ms=pause_ms)
 

@@ -108,8 +108,10 @@ class Reminders:
                 return evolve(reminder, due_at_ms=reminder.due_at_ms + 1)
             if delivery.change is not None or delivery.scope is check_scope(activation.key):
                 return reminder
-        if activation.activated and (reminder.schedule is None or activation.transaction.in_doubt):
+        if activation.activated and not (reminder.schedule or reminder.period_ms):
             return reminder
+        if activation.activated and activation.transaction.in_doubt:  # a late commit could change what is read below
+            await activation.transaction.synchronize()
         stored, plan = await self._find(activation, reminder.name), attrgetter("period_ms", "schedule", "payload")
         if stored is None:
             return reminder

@@ -115,6 +115,7 @@ function render() {
   replace($("replicas"), view.replicas.map(replica));
   note("doubt", view.doubt && `This view may be stale: ${view.doubt}`);
   note("restore", view.restore_awaited && `${view.seen_by} is not accepting hosts: ${view.restore_awaited}`);
+  note("problems", space?.problems?.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join("\n"));
 
   options($("namespaces"), view.namespaces.map((each) => [each.name, `${each.name} (${count(each.hosts, "host")})`]), space?.name);
   $("namespaces").parentElement.hidden = view.namespaces.length < 2;
