@@ -11,7 +11,7 @@ from callboard.core.state.slot_records import HostNamespace
 from callboard.host.common.demand import OverloadMeter
 from callboard.host.runtime.throttles import StoreThrottle
 from callboard.host.runtime.transaction import ActivationTransaction
-from callboard.host.stores import postgres
+from callboard.host.stores import postgres_schema
 from callboard.host.stores.base import StateStore
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.server.hosts.service import HostService
@@ -74,7 +74,7 @@ def delete_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None
 @bug("SeenIsStored")
 def forget_unused_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
     """PostgreSQL's `forget_unused` removes the state of an actor whose id was deleted and then used again."""
-    patched.setattr(postgres, "_LOCK_UNUSED", postgres._LOCK_UNUSED.replace("value IS NULL", "TRUE"))
+    patched.setattr(postgres_schema, "FUNCTIONS", postgres_schema.FUNCTIONS.replace("a.value IS NULL", "TRUE"))
 
 
 @bug()

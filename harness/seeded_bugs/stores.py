@@ -104,6 +104,8 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
         connection.execute(lower, (commit.fence, key.namespace, key.actor_type, key.actor_id))
         return in_file(store, evolve(commit, expected_version=version, fence=0), connection)
 
+    patched.setattr(MemoryStore, "_check_write", MemoryStore._check)
+    patched.setattr(SqliteStore, "_require_token", lambda *_: None)
     patched.setattr(MemoryStore, "commit", commit_in_memory)
     patched.setattr(SqliteStore, "_apply_commit", commit_in_file)
 

@@ -118,7 +118,8 @@ async def run_sql(store: StateStore, script: str) -> None:
             file.executescript(script)
     else:
         assert isinstance(store, PostgresStore)
-        await store._pool.execute(script)
+        async with store._borrow_connection() as session:
+            await session.execute(script)
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
@@ -242,11 +243,11 @@ async def test_a_store_stays_usable_after_the_next_release_opens_it(
     running = await connect()
     tables = ("callboard_store", "callboard_actor", "callboard_reminder", "callboard_floor")
     with monkeypatch.context() as release:
-        release.setattr(f"callboard.host.stores.{kind}.FORMAT", 2)
+        release.setattr(sqlite if kind == "sqlite" else postgres_schema, "FORMAT", 2)
         release.setattr(sqlite, "_ADDED", [(table, "invented", "TEXT") for table in tables])
-        release.setattr(postgres, "LACKS_SCHEMA", "SELECT true")
+        release.setattr(postgres_schema, "REVISION", postgres_schema.REVISION + 1)
         added = "".join(f"ALTER TABLE {table} ADD invented TEXT;" for table in tables)
-        release.setattr(postgres, "SCHEMA", postgres_schema.SCHEMA + added)
+        release.setattr(postgres_schema, "FUNCTIONS", postgres_schema.FUNCTIONS + added)
         await connect()
     for number, store in enumerate((running, await connect())):
         key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
@@ -540,9 +541,10 @@ async def test_a_write_that_affects_no_row_fails_the_commit(connect: Connect, ta
         with closing(sqlite3.connect(store.path)) as file:
             file.execute(f"CREATE TRIGGER skip BEFORE INSERT ON {table} BEGIN SELECT RAISE(IGNORE); END")
     elif isinstance(store, PostgresStore):
-        await store._pool.execute(
+        await run_sql(
+            store,
             "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
-            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()"
+            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()",
         )
     change = ReminderChange("r", Reminder(KEY, "r", 1, None, b"", "t"))
     with pytest.raises(StoreUnavailableError, match="affected 0 rows"):

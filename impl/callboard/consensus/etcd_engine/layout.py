@@ -92,7 +92,7 @@ class Manifest:
     sha256: bytes
 
 
-FORMAT = 3
+FORMAT = 4
 """The layout version. Replicas reject a prefix with any other version."""
 
 

@@ -177,10 +177,6 @@ def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedSt
     """Allow the namespace to take over the next joining host's store, and force all members to rejoin."""
     name = command.namespace
     namespace = evolve(state.native[name], stores=(), restored_store_id="", may_take_store=True)
-    if namespace.policy is not Policy.EXCLUSIVE:
-        return state, CommandResult(
-            ResultCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
-        )
     removals = tuple(Removal(member.name, member.incarnation) for member in namespace.members.values())
     batch = CommitHostBatch(state.epoch, name, removals=removals, reason="an operator ran take-store")
     after, result = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)

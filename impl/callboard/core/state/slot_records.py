@@ -60,6 +60,10 @@ class _KeyedHashes(dict[str, Callable[[], "hashlib.blake2b"]]):
 _KEYED = _KeyedHashes()
 
 
+UNFENCED = " unfenced"
+"""Marks the owner token of an `eventual` namespace, whose hosts have no fencing tokens."""
+
+
 @frozen
 class StoreOwnership:
     """Records which cluster owns a namespace's data in a state store.
@@ -74,6 +78,11 @@ class StoreOwnership:
     owner: str = ""
     fence: int = 0
     lease_ms: int = 0
+
+    @property
+    def is_unfenced(self) -> bool:
+        """Whether the owner is an `eventual` namespace, so that hosts may write without a fencing token."""
+        return UNFENCED in self.owner
 
 
 @frozen
@@ -366,6 +375,8 @@ class HostNamespace:
     @property
     def store_id(self) -> str:
         """The ID of the namespace's state store. Empty if it has none."""
+        if self.policy is not Policy.EXCLUSIVE:  # each host may have its own store
+            return ""
         return self.stores[-1].store_id if self.stores else self.restored_store_id
 
     @property

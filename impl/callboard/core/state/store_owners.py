@@ -8,6 +8,9 @@ they serve. Switching back to an earlier store needs no wait, unless another clu
 Taking over another cluster's store requires an operator, because that cluster may still be running. A cluster reclaims
 its own store automatically when a namespace is recreated, and after a database failover, which may lose tokens.
 
+An `eventual` namespace claims its stores too, with a record that is marked unfenced. Only such a record lets hosts
+write without a token, so a change of policy in either direction fences off leftover hosts (`FencingHasNoBypass`).
+
 No stored value can block a takeover: `generation_after` always finds a generation, and leases are bounded.
 """
 
@@ -23,6 +26,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState, ResultC
 from callboard.core.state.slot_records import (
     EARLIER_HOSTS,
     LEASE_MS_MAX,
+    UNFENCED,
     HostMember,
     HostNamespace,
     HostRecord,
@@ -125,7 +129,7 @@ def find_ownership(namespace: HostNamespace, host: HostRecord) -> StoreOwnership
     if owned is None or host.store_floor is None:
         return None
     leases_ms = [each.lease_ms for each in namespace.tombstones.values()]
-    return evolve(owned.floor, lease_ms=max([namespace.settings.lease_ms, *leases_ms]))
+    return evolve(owned.floor, lease_ms=max([owned.floor.lease_ms, *leases_ms]))
 
 
 def parse_owner_cluster(ownership: StoreOwnership) -> str:
@@ -133,10 +137,15 @@ def parse_owner_cluster(ownership: StoreOwnership) -> str:
     return _parse_token(ownership.owner).partition("/")[0]
 
 
+def is_shared(policy: Policy, found: StoreOwnership) -> bool:
+    """Return whether a host can use the store without a claim: `eventual` namespaces do not exclude each other."""
+    return policy is Policy.EVENTUAL and found.is_unfenced
+
+
 def find_store_owner_problem(name: str, namespace: HostNamespace, host: HostRecord) -> str | None:
     """Return why the namespace needs an operator's command to use the host's store, as one line, or None."""
     owned, found = _find_owned_store(namespace, host), host.store_floor
-    if found is None or not host.store_id:
+    if found is None or not host.store_id or is_shared(namespace.policy, found):
         return None
     cluster_id = parse_owner_cluster(found)
     is_foreign = cluster_id not in {"", namespace.cluster_id}
@@ -170,15 +179,18 @@ def claim_stores(
         `state.next_incarnation` represents the previous cluster's hosts. The caller must then remove all members.
     """
     namespace = state.native[command.namespace]
-    if namespace.policy is not Policy.EXCLUSIVE:
-        return namespace
     for host in command.upserts:
-        if host.store_floor is None or not host.store_id:
+        if host.store_floor is None or not host.store_id or is_shared(namespace.policy, host.store_floor):
             continue
         problem = find_store_problem(namespace.policy, members, host)
         problem = problem or find_store_owner_problem(command.namespace, namespace, host)
         if problem is not None:
             return CommandResult(ResultCode.CONFLICT, detail=problem)
+        owner = f"{namespace.cluster_id}/{state.epoch_holder}/{state.applied_index}"
+        if namespace.policy is Policy.EVENTUAL:
+            if _find_owned_store(namespace, host) is None:
+                namespace = _claim_unfenced(namespace, host.store_id, host.store_floor, owner)
+            continue
         last, found = namespace.stores[-1] if namespace.stores else None, host.store_floor.owner
         if (
             last is not None
@@ -186,9 +198,19 @@ def claim_stores(
             and (FAILOVER not in found or found == last.former_owner)
         ):
             continue
-        owner = f"{namespace.cluster_id}/{state.epoch_holder}/{state.applied_index}"
         namespace = _claim_store(namespace, host.store_id, host.store_floor, owner, state.next_incarnation)
     return namespace
+
+
+def _claim_unfenced(namespace: HostNamespace, store_id: str, found: StoreOwnership, owner: str) -> HostNamespace:
+    """Claim a store in a generation that nobody has tokens for. The policy promises no single owner, so nothing waits."""
+    generation = generation_after(
+        found.fence >> COUNTER_BITS, namespace.fence >> COUNTER_BITS, owner, has_failed_over=FAILOVER in found.owner
+    )
+    # The next exclusive owner still has to wait for the leases of the last one.
+    lease_ms = max(found.lease_ms, namespace.settings.lease_ms)
+    owned = OwnedStore(store_id, StoreOwnership(owner + UNFENCED, generation << COUNTER_BITS, lease_ms), found.owner)
+    return evolve(namespace, stores=(*namespace.stores, owned)[-STORES_KEPT:], may_take_store=False)
 
 
 def _claim_store(

@@ -50,7 +50,7 @@ from callboard.core.hosts.host_events import (
 from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
 from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
 from callboard.core.state.slot_records import HostRecord, StoreOwnership
-from callboard.core.state.store_owners import FAILOVER, parse_owner_cluster
+from callboard.core.state.store_owners import FAILOVER, is_shared, parse_owner_cluster
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.common.logs import MismatchLog, get_logger
@@ -190,7 +190,7 @@ class HostRunner:
         if not self._has_joined and self.connection.over is not None:
             await self.stop()
             raise HostRefusedError(self.connection.over.reason)
-        if self._store is not None and self.protocol.policy is Policy.EXCLUSIVE:
+        if self._store is not None:
             self._schedule_poll(self._store)
 
     async def leave(self, timeout_ms: int) -> bool:
@@ -346,7 +346,7 @@ class HostRunner:
             ownership = await self._retry_store(
                 partial(find_ownership, self._store, self.protocol, self._system.clock.wall_ms())
             )
-            if ownership is not None and self._ownership is not None:
+            if self._ownership is not None:
                 self._has_lost_store = (
                     ownership.owner != self._ownership.owner or parse_owner_cluster(ownership) != self.cluster_id
                 )
@@ -459,7 +459,7 @@ class HostRunner:
             if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):
                 text = "another placement cluster took the state store"
                 return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
-            self._ownership = event.welcome.store_floor
+            self._ownership = event.welcome.store_floor or self.protocol.record.store_floor
         return event
 
     def _schedule_poll(self, store: StateStore) -> None:
@@ -484,8 +484,12 @@ class HostRunner:
         found = await self._try_store(read, "the state store is not responding")
         if isinstance(found, Exception) or found.owner == expected.owner or process != self.protocol.record.process:
             return
+        if is_shared(self.protocol.policy, found):
+            return
         if FAILOVER in found.owner:
             self.handle(Evicted("the database of the state store has failed over, and may lack commits"))
+        elif found.is_unfenced != expected.is_unfenced:
+            self.handle(Evicted("the state store was taken by a namespace with another policy"))
         else:
             self.handle(Evicted(f"the state store was taken by cluster {parse_owner_cluster(found)!r}"))
 

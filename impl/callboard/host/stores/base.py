@@ -45,6 +45,7 @@ REMINDERS_PER_ACTOR_MAX = 100
 PAGE_MAX = 1000
 SCHEDULE_BYTES_MAX = 255
 TIME_MAX_MS = 1 << 62
+TOKEN_REQUIRED = "the namespace has policy exclusive in this store, so a write without a fencing token is rejected"  # noqa: S105
 
 SqlValue: TypeAlias = str | bytes | int | None
 
@@ -251,14 +252,17 @@ class StateStore(Protocol):
 
     All hosts of an exclusive namespace must share one store; the placement service compares their store ids.
 
-    Implementations must compare fencing tokens as `callboard.host.stores.base.find_fence_error` does. A `fence` of 0 is
-    not checked. Any operation may raise the errors below. A failed operation changes nothing, not even the stored
-    token, except that the outcome is unknown after `StoreUnavailableError`.
+    Implementations must compare fencing tokens as `callboard.host.stores.base.find_fence_error` does. A `fence` of 0
+    means no token. `commit` and `save_reminder` accept it only if the namespace has no ownership record or an unfenced
+    one. The other operations always accept it, for maintenance scripts.
+
+    Any operation may raise the errors below. A failed operation changes nothing, not even the stored token, except that
+    the outcome is unknown after `StoreUnavailableError`.
 
     Raises:
         StoreUnavailableError: The store could not complete the operation.
         StoreTakenError: The token's generation differs from that of the namespace's ownership record (0 without one).
-        StaleFenceError: The store has seen a higher token for the actor in this generation.
+        StaleFenceError: The store has seen a higher token for the actor in this generation, or requires a token.
         StoreError: A key or value exceeds the limits.
     """
 
@@ -551,6 +555,11 @@ def find_fence_error(key: ActorKey, fence: int, newest: int, min_fence: int) -> 
     return None
 
 
+def make_missing_token_error(key: ActorKey) -> StaleFenceError:
+    """Build the error for a write with token 0 to a namespace whose ownership record is not unfenced."""
+    return StaleFenceError(f"{key}: {TOKEN_REQUIRED}")
+
+
 def make_conflict_error(key: ActorKey, version: int, expected: int) -> VersionConflictError:
     """Build the error for a version mismatch."""
     return VersionConflictError(f"{key} has version {version}, not {expected}")
@@ -597,7 +606,7 @@ class MemoryStore(StateStore):
     async def commit(self, commit: Commit) -> int:
         check_commit(commit)
         key = commit.key
-        self._check(key, commit.fence)
+        self._check_write(key, commit.fence)
         present = self._values.get(key, Stored(None, 0))
         if present.version != commit.expected_version:
             raise make_conflict_error(key, present.version, commit.expected_version)
@@ -631,7 +640,7 @@ class MemoryStore(StateStore):
     @override
     async def save_reminder(self, reminder: Reminder, *, fence: int, replaces: str | None = None) -> bool:
         check_reminder(reminder)
-        self._check(reminder.key, fence)
+        self._check_write(reminder.key, fence)
         of_actor = self._reminders.get(reminder.key, {})
         present = of_actor.get(reminder.name)
         if replaces is None and present is None and len(of_actor) >= REMINDERS_PER_ACTOR_MAX:
@@ -679,6 +688,11 @@ class MemoryStore(StateStore):
                 wanted = reminder.due_at_ms < query.due_before_ms or reminder.set_ms > query.set_after_ms
                 if wanted and (query.after is None or reminder.place > query.after):
                     yield reminder
+
+    def _check_write(self, key: ActorKey, fence: int) -> None:
+        if not fence and (ownership := self._ownerships.get(key.namespace)) and not ownership.is_unfenced:
+            raise make_missing_token_error(key)
+        self._check(key, fence)
 
     def _check(self, key: ActorKey, fence: int) -> None:
         ownership = self._ownerships.get(key.namespace, StoreOwnership())

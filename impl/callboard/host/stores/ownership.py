@@ -11,7 +11,7 @@ from attrs import evolve
 from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.messages import Welcome
 from callboard.core.state.slot_records import LEASE_MS_MAX, StoreOwnership
-from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, find_ownership_problem
+from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, find_ownership_problem, is_shared
 from callboard.core.state.versions import COUNTER_BITS, Policy, latest_generation
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import StateStore
@@ -19,8 +19,8 @@ from callboard.host.stores.base import StateStore
 log = get_logger(__name__)
 
 
-async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) -> StoreOwnership | None:
-    """Return the store's ownership record for a joining host's hello, or None unless the policy is exclusive.
+async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) -> StoreOwnership:
+    """Return the store's ownership record for a joining host's hello.
 
     Out-of-range values are replaced by the maximum, so that the cluster can still take over the store. `wall_ms` is the
     current Unix time.
@@ -28,8 +28,6 @@ async def find_ownership(store: StateStore, host: HostProtocol, wall_ms: int) ->
     Raises:
         StoreError: The store operation failed.
     """
-    if host.policy is not Policy.EXCLUSIVE:
-        return None
     found = await store.get_ownership(host.namespace)
     if len(found.owner) > OWNER_LENGTH_MAX:  # corrupt; truncate it so that a cluster can replace it
         shorter = evolve(found, owner=found.owner[:OWNER_LENGTH_MAX])
@@ -72,10 +70,10 @@ async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome)
         StoreError: The store operation failed.
     """
     found, wanted = host.record.store_floor, welcome.store_floor
-    if found is None or wanted is None or found == wanted:
+    if found is None or wanted is None or found == wanted or is_shared(host.policy, found):
         return True
     is_ours = await store.set_ownership(host.namespace, wanted, replaces=found.owner)
-    if is_ours and found.owner not in {"", wanted.owner}:
+    if is_ours and host.policy is Policy.EXCLUSIVE and found.owner not in {"", wanted.owner}:
         wait_s = max(found.lease_ms, wanted.lease_ms) / 1000
         text = (
             f"actors wait up to {wait_s:g} s for former leases, because the state store comes from before a restore, "

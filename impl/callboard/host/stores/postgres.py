@@ -6,8 +6,8 @@ import asyncio
 import os
 import re
 import secrets
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, LiteralString, cast
 from urllib.parse import SplitResult, parse_qsl, urlsplit
@@ -20,6 +20,7 @@ from callboard.core.state.slot_records import StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreNotYetError, StoreUnavailableError
 from callboard.host.common.validation import SettingError, find_number_problem
+from callboard.host.stores import postgres_schema as schema
 from callboard.host.stores.base import (
     PAGE_MAX,
     UNUSED_KEPT_MS,
@@ -43,19 +44,17 @@ from callboard.host.stores.base import (
     check_retention,
     find_fence_error,
     make_conflict_error,
+    make_missing_token_error,
     make_reminder_limit_error,
     render_sql,
 )
 from callboard.host.stores.batching import Batcher, RolledBackError
-from callboard.host.stores.postgres_schema import LACKS_SCHEMA, NOW_MS, SCHEMA, TOO_MANY_REMINDERS
+from callboard.host.stores.postgres_pool import PostgresPool
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
-FORMAT = 1
-"""The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
 SERVER_VERSION_MIN = 14
 """Older servers do not report that they have become read-only, so a host could keep reading from a former primary."""
-_LOCK = 0x63616C6C62  # serializes schema setup, since concurrent CREATE TABLE IF NOT EXISTS can fail
 _NO_DSN = (
     "dsn is not a valid database URL: in a password, write / as %2F, ? as %3F, # as %23 and % as %25; "
     "a port is a number up to 65535"
@@ -67,6 +66,8 @@ _FAILOVER = f"CASE f.history WHEN callboard_history() THEN '' ELSE '{FAILOVER}' 
 _SEARCH_TIMEOUT_MS = 300_000
 """Timeout for finding a namespace's highest fencing token, which is needed only until it has an ownership record."""
 _LOCK_POLL_MS = 50
+_SILENCE_MAX_MS = 5000
+"""How long the server keeps a silent host's transaction. Less than the default lease, even if `timeout_ms` is longer."""
 _SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
 """SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
 _UPDATE_STATE = """
@@ -74,29 +75,13 @@ UPDATE callboard_actor SET value = coalesce($4, value), version = version + 1, u
 WHERE ctid = (
     SELECT ctid FROM callboard_actor WHERE (namespace, type, id, version) = ($1, $2, $3, $5) FOR UPDATE SKIP LOCKED
 ) AND (namespace, type, id) = ($1, $2, $3)
-    AND ($6::bigint = 0 OR (fence = $6 AND $6 >> 32 = callboard_floor_of($1) >> 32))
+    AND CASE $6::bigint WHEN 0 THEN NOT callboard_requires_token($1)
+        ELSE fence = $6 AND $6 >> 32 = callboard_floor_of($1) >> 32 END
 RETURNING 'done' AS outcome, fence, fence AS floor"""
 _LIST_ROWS = (
     "SELECT type, id FROM callboard_actor WHERE namespace = $1 AND (type, id) > ($2, $3) ORDER BY 1, 2 LIMIT $4"
 )
-_LOCK_UNUSED = f"""
-SELECT type, id FROM unnest($2::text[], $3::text[]) AS page (type, id), LATERAL (
-    SELECT FROM callboard_actor a WHERE (a.namespace, a.type, a.id) = ($1, page.type, page.id)
-        AND value IS NULL AND used_ms <= {NOW_MS} - $4 FOR UPDATE SKIP LOCKED
-) locked"""  # noqa: S608
-_FORGET = """
-WITH removed AS (
-    DELETE FROM callboard_actor a USING unnest($2::text[], $3::text[], $4::int[]) AS unused (type, id, position)
-    WHERE (a.namespace, a.type, a.id) = ($1, unused.type, unused.id) AND NOT EXISTS (
-        SELECT FROM callboard_reminder r
-        WHERE (r.namespace, r.type, r.position, r.id) = ($1, unused.type, unused.position, unused.id)
-    ) RETURNING a.type, unused.position, a.fence, a.version
-), kept AS (
-    INSERT INTO callboard_forgotten AS f (namespace, type, position, generation, fence, version)
-    SELECT $1, type, position, fence >> 32, max(fence), max(version) FROM removed GROUP BY 2, 3, 4 ORDER BY 2, 3, 4
-    ON CONFLICT (namespace, type, position, generation) DO UPDATE
-        SET fence = greatest(f.fence, excluded.fence), version = greatest(f.version, excluded.version)
-) SELECT count(*) FROM removed"""
+_FORGET = "SELECT callboard_forget($1, $2, $3, $4, $5)"
 _encode_json = msgspec.json.Encoder(enc_hook=str.__str__).encode  # the hook converts subclasses of str
 _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unfinished, set_ms"
 _sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary="decode('{}', 'hex')")
@@ -142,9 +127,9 @@ class _Session:
     """
 
     def __init__(self, connection: Any, timeout_ms: int) -> None:
-        self._borrow_connection = connection
+        self._connection = connection
         self._timeout_ms = timeout_ms
-        self._in_transaction = self._is_terminated = False
+        self.in_transaction = self._is_terminated = False
         self.execute = partial(self._run, "execute")
         self.fetch = partial(self._run, "fetch")
         self.fetchrow = partial(self._run, "fetchrow")
@@ -154,7 +139,7 @@ class _Session:
         timeout_ms = timeout_ms or self._timeout_ms
         try:
             async with TimeLimit(timeout_ms / 1000):
-                return await getattr(self._borrow_connection, how)(statement, *arguments)
+                return await getattr(self._connection, how)(statement, *arguments)
         except (TimeoutError, asyncio.CancelledError) as error:
             # Terminate before the next event loop iteration, in which asyncpg would send its cancel request.
             self.terminate()
@@ -164,30 +149,21 @@ class _Session:
 
     def is_read_only(self) -> bool:
         """Whether the server has reported that it accepts no writes, as PostgreSQL 14 and later do with any reply."""
-        import asyncpg
-
-        try:
-            settings = self._borrow_connection.get_settings()
-        except asyncpg.InterfaceError:  # the pool has taken a broken connection back
-            return False
-        return getattr(settings, "default_transaction_read_only", "off") == "on"
+        return getattr(self._connection.get_settings(), "default_transaction_read_only", "off") == "on"
 
     def terminate(self) -> None:
         """Close the connection without waiting for the server."""
-        import asyncpg
-
         self._is_terminated = True
-        with suppress(asyncpg.InterfaceError):  # the pool has taken a broken connection back
-            self._borrow_connection.terminate()
+        self._connection.terminate()
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
         """Run the block in a transaction, reusing the current one if there is one."""
-        if self._in_transaction:
+        if self.in_transaction:
             yield
             return
         await self.execute("BEGIN ISOLATION LEVEL READ COMMITTED")  # override the database's default
-        self._in_transaction = True
+        self.in_transaction = True
         try:
             yield
         except Exception:
@@ -201,15 +177,15 @@ class _Session:
             self.terminate()
             raise
         finally:
-            self._in_transaction = False
+            self.in_transaction = False
         await self.execute("COMMIT")
 
 
 class PostgresStore(StateStore):
     """A state store in PostgreSQL 14 or newer, for hosts on multiple machines. Requires `callboard[postgres]`.
 
-    The first host to open the store creates its tables. Concurrent loads, commits and reminder operations are batched
-    into one statement and one commit, but checked individually.
+    The first host of each release creates or updates the store's tables and functions. Concurrent loads, commits and
+    reminder operations are batched into one statement and one commit, but checked individually.
 
     After a database failover, the store rejects all fencing tokens until the hosts have rejoined, which they do
     automatically. Calls then wait for the longest lease recorded in the store. After shortening a namespace's lease,
@@ -226,7 +202,7 @@ class PostgresStore(StateStore):
 
     Args:
         dsn: A URL such as "postgresql://user@host/database". The password may come from PGPASSWORD or a password file.
-        connections_max: The size of this host's connection pool.
+        connections_max: The size of this host's connection pool. If the server refuses more, the open ones are shared.
         timeout_ms: The timeout for connecting and for each statement. An operation waits for a free connection for as
             long as the database keeps responding on the others.
 
@@ -252,16 +228,19 @@ class PostgresStore(StateStore):
         self._timeout_ms = timeout_ms
         self._lock_timeout_ms = timeout_ms - timeout_ms // 10
         """Shorter than the statement timeout, so that the database reports the cause and the connection survives."""
-        self._limits_ms = {"lock_timeout": self._lock_timeout_ms, "idle_in_transaction_session_timeout": timeout_ms}
-        """PostgreSQL settings. The idle transaction timeout releases the row locks of a frozen or dead host."""
-        self._pool: Any = None
-        self._spare: Any = None
-        """An idle connection that stays checked out: returning it would delay each reply by several loop iterations."""
+        self._silence_ms = min(timeout_ms, _SILENCE_MAX_MS)
+        self._settings = {
+            "lock_timeout": str(self._lock_timeout_ms),
+            "idle_in_transaction_session_timeout": str(self._silence_ms),  # releases a frozen or dead host's row locks
+            **schema.PLANNER_SETTINGS,
+        }
+        self._pool: PostgresPool | None = None
         self._pooler = False
         """Whether a pooler may assign a different session to each transaction."""
         self._waiting = Permits("store accesses", WAITING_MAX)
-        self._connections = Permits("database connections", connections_max)
         self._batcher = Batcher(self.name, self._execute_batch, connections=connections_max, timeout_ms=timeout_ms)
+        self._reads = Batcher(self.name, self._execute_reads, connections=connections_max, timeout_ms=timeout_ms)
+        """Fetches the values that batches have deferred."""
         self._lock_waits = Permits("connections that wait for row locks", connections_max // 2)
         """Further accesses to locked rows poll instead, so that batches always find a connection."""
         self._responded_s = 0.0
@@ -327,27 +306,32 @@ class PostgresStore(StateStore):
             if self._pooler:  # it may have far fewer server connections than this pool has clients
                 self._lock_waits.limit = min(self._lock_waits.limit, 1)
         try:
-            async with self._open_transaction() as connection:
-                return await self._prepare_schema(connection)
+            if (store_id := await self._read_id()) is None:
+                await self._migrate()
+                store_id = await self._read_id()
+            assert store_id is not None, "migrated"
+            return store_id
         except BaseException:
             if not was_open:
                 await self.close()
             raise
 
-    async def _connect(self) -> Any:
+    async def _connect(self) -> PostgresPool:
         """Create the connection pool, and use _MARK to detect whether it connects through a pooler."""
         import asyncpg
 
         name = {"application_name": "callboard"}
-        settings = {**name, **{limit: str(ms) for limit, ms in self._limits_ms.items()}, _MARK: "direct"}
+        settings = {**name, **self._settings, _MARK: "direct"}
         settings["default_transaction_isolation"] = "read committed"  # for single statements
+        # A partition can cut a query short after it has taken locks. No other timeout applies in that state.
+        settings.update(tcp_user_timeout=str(self._silence_ms), tcp_keepalives_idle="1", tcp_keepalives_interval="1")
         not_yet = (asyncpg.CannotConnectNowError, asyncpg.TooManyConnectionsError)
         try:
             with suppress(asyncpg.ProtocolViolationError):
                 pool, self._pooler = await self._create_pool(server_settings=settings)
                 if not self._pooler:
                     return pool
-                await pool.close()
+                pool.close()
             pool, self._pooler = await self._create_pool(server_settings=name, statement_cache_size=0)
         except (OSError, asyncpg.TargetServerAttributeNotMatched, *not_yet) as error:
             raise StoreNotYetError(f"store {self.name}: {self._describe_connect_error(error)}") from None
@@ -355,48 +339,63 @@ class PostgresStore(StateStore):
             raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
         return pool
 
-    async def _create_pool(self, **options: Any) -> tuple[Any, bool]:
+    async def _create_pool(self, **options: Any) -> tuple[PostgresPool, bool]:
         """Return a new pool, and whether its sessions lack _MARK."""
         import asyncpg
 
-        async def keep(_connection: Any) -> None:
-            """Skip asyncpg's reset, an extra statement without a timeout. The store leaves no session state."""
-
         seconds = self._timeout_ms / 1000
-        # With a minimum size, asyncpg logs a traceback for every connection attempt during an outage.
-        sizes = {"min_size": 0, "max_size": self._connections_max}
-        # After a failover the address may still lead to a standby. The pool would keep such a connection forever.
-        options["target_session_attrs"] = "read-write"
-        pool = await asyncpg.create_pool(self._dsn, reset=keep, timeout=seconds, **sizes, **options)
+
+        async def connect() -> Any:
+            try:
+                # After a failover the address may still lead to a standby. The pool would keep such a connection.
+                return await asyncpg.connect(self._dsn, timeout=seconds, target_session_attrs="read-write", **options)
+            except TimeoutError as error:
+                raise TimeoutError(self._describe_connect_error(error)) from None
+
+        pool = PostgresPool(self.name, connect, self._connections_max)
+        connection = await pool.acquire()
         try:
-            return pool, await pool.fetchval("SELECT current_setting($1, true)", _MARK, timeout=seconds) != "direct"
+            return pool, await connection.fetchval(
+                "SELECT current_setting($1, true)", _MARK, timeout=seconds
+            ) != "direct"
         except BaseException:
-            pool.terminate()
+            pool.close()
             raise
+        finally:
+            pool.release(connection)
 
     def _describe_connect_error(self, error: BaseException) -> str:
         slow = isinstance(error, TimeoutError)
         return f"the server did not accept a connection within {self._timeout_ms} ms" if slow else _format_error(error)
 
-    async def _prepare_schema(self, connection: _Session) -> str:
-        version = await connection.fetchval("SELECT current_setting('server_version_num')::int / 10000")
+    async def _read_id(self) -> str | None:
+        """Return the store's id, or None if its schema needs a migration."""
+        async with self._borrow_connection() as connection:
+            version, exists, is_outdated = await connection.fetchrow(
+                "SELECT current_setting('server_version_num')::int / 10000, to_regclass('callboard_store') IS NOT NULL, "
+                f"{schema.LACKS_TABLES} OR {schema.STORED_REVISION} < {schema.REVISION}"
+            )
+            row = await connection.fetchrow("SELECT id, format FROM callboard_store") if exists else None
         if version < SERVER_VERSION_MIN:
             text = f"the server runs PostgreSQL {version}; callboard needs {SERVER_VERSION_MIN} or newer"
             raise StoreUnavailableError(f"store {self.name}: {text}")
-        await connection.execute("SELECT pg_advisory_xact_lock($1)", _LOCK)
-        if await connection.fetchval(LACKS_SCHEMA):
-            await connection.execute(SCHEMA)
-        row = await connection.fetchrow("SELECT id, format FROM callboard_store")
-        if row is None:
-            row = await connection.fetchrow(
-                "INSERT INTO callboard_store (id, format) VALUES ($1, $2) RETURNING id, format",
-                f"postgres-{secrets.token_hex(8)}",
-                FORMAT,
-            )
-        if row["format"] > FORMAT:
-            text = f"store {self.name} has format {row['format']}; this callboard knows formats up to {FORMAT}"
+        if row is not None and row["format"] > schema.FORMAT:
+            text = f"store {self.name} has format {row['format']}; this callboard knows formats up to {schema.FORMAT}"
             raise StoreUnavailableError(text)
-        return str(row["id"])
+        return None if row is None or is_outdated else str(row["id"])
+
+    async def _migrate(self) -> None:
+        import asyncpg
+
+        async with self._borrow_connection() as connection:
+            try:
+                await connection.execute(schema.build_migration(f"postgres-{secrets.token_hex(8)}"))
+            except asyncpg.InsufficientPrivilegeError as error:
+                raise StoreUnavailableError(
+                    f"store {self.name} needs schema revision {schema.REVISION}, which this role cannot install "
+                    f"({_format_error(error)}). To migrate, run `await PostgresStore(dsn).open()` once with the role "
+                    "that owns the callboard tables and functions. Running hosts can stay up"
+                ) from None
 
     async def ping(self, _namespace: str, /) -> None:
         """Make one round trip to the server, on a temporary connection if the whole pool is in use.
@@ -406,7 +405,7 @@ class PostgresStore(StateStore):
         """
         import asyncpg
 
-        if not self._connections.exhausted:
+        if not self._get_pool().permits.exhausted:
             async with self._borrow_connection() as session:
                 await session.execute("SELECT 1")
             return
@@ -486,14 +485,12 @@ class PostgresStore(StateStore):
         check_retention(after_ms)
         removed, after = 0, ("", "")
         while True:
-            async with self._open_transaction() as connection:
+            async with self._borrow_connection() as connection:
                 page = await connection.fetch(_LIST_ROWS, namespace, *after, PAGE_MAX)
                 if not page:
                     return removed
-                # Two statements: the second must see every reminder that was committed before the rows were locked.
-                rows = await connection.fetch(_LOCK_UNUSED, namespace, *zip(*page, strict=True), after_ms)
-                if actors := [(*row, ActorKey(namespace, *row).position) for row in rows]:
-                    removed += await connection.fetchval(_FORGET, namespace, *zip(*actors, strict=True))
+                actors = [(*row, ActorKey(namespace, *row).position) for row in page]
+                removed += await connection.fetchval(_FORGET, namespace, *zip(*actors, strict=True), after_ms)
             after = tuple(page[-1])
 
     @override
@@ -558,7 +555,10 @@ class PostgresStore(StateStore):
             row = await (self._batcher.submit(request, size_bytes) if batched else self._execute_alone(request))
             if row["outcome"] == "locked" and not self._lock_waits.exhausted:
                 with self._lock_waits.hold():
-                    row = await self._execute_alone(request)
+                    if await self._can_spare_connection():
+                        row = await self._execute_alone(request)
+            while row["outcome"] == "deferred":
+                row = await self._reads.submit(request)
             if row["outcome"] == "locked":
                 now_s = asyncio.get_running_loop().time()
                 deadline_s = deadline_s or now_s + self._lock_timeout_ms / 1000
@@ -571,11 +571,18 @@ class PostgresStore(StateStore):
                 assert row["outcome"] != "stale", "the database and `find_fence_error` apply the same rule"
                 return row
 
+    async def _can_spare_connection(self) -> bool:
+        """Return whether batches would keep a connection beside those that wait for locks, even on a full server."""
+        with self._translate_errors():
+            return await self._get_pool().try_reach(self._lock_waits.held + 1)
+
     def _compare(self, key: ActorKey, fence: int, row: Any) -> None:
         problem = find_fence_error(key, fence, row["fence"], row["floor"])
         if fence and row["floor"] < 0:
             text = f"store {self.name} has failed over, and may have lost fencing tokens: hosts are rejoining"
             problem = StaleFenceError(f"{key}: {text}")
+        elif not fence and row["outcome"] == "stale":
+            problem = make_missing_token_error(key)
         if problem is not None:
             self.rejected += 1
             raise problem
@@ -583,6 +590,10 @@ class PostgresStore(StateStore):
     async def _execute_batch(self, requests: list[_Request]) -> Any:
         async with self._borrow_connection() as connection:
             return await self._send(connection, requests, waits=False)
+
+    async def _execute_reads(self, requests: list[_Request]) -> Any:
+        async with self._borrow_connection() as connection:
+            return await connection.fetch("SELECT * FROM callboard_read($1)", _encode_requests(requests))
 
     async def _execute_alone(self, request: _Request) -> Any:
         """Wait for the row lock, and send COMMIT only while holding it, so that no later write can come first."""
@@ -596,7 +607,12 @@ class PostgresStore(StateStore):
         import asyncpg
 
         try:
-            if len(requests) == 1 and (rows := await _try_update(connection, requests[0])):
+            # In a transaction, a failed attempt could keep its row lock during the next statement (see `schema`).
+            if (
+                len(requests) == 1
+                and not connection.in_transaction
+                and (rows := await _try_update(connection, requests[0]))
+            ):
                 return rows
             fields = _encode_requests(requests)
             states = b"".join([each.state for each in requests if each.state])
@@ -605,7 +621,7 @@ class PostgresStore(StateStore):
             rejected = error.severity_en == "ERROR" or isinstance(error, asyncpg.DataError)  # by server or driver
             if not rejected or error.sqlstate.startswith(_SERVER_FAILURES):
                 raise
-            if error.sqlstate == TOO_MANY_REMINDERS:
+            if error.sqlstate == schema.TOO_MANY_REMINDERS:
                 raise RolledBackError(make_reminder_limit_error(requests[0].key)) from None
             if isinstance(error, asyncpg.LockNotAvailableError) and not waits:
                 raise RolledBackError({"outcome": "locked"}) from None
@@ -613,74 +629,52 @@ class PostgresStore(StateStore):
 
     # -- connections -------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def _borrow_connection(self) -> AsyncIterator[_Session]:
+    def _get_pool(self) -> PostgresPool:
+        if self._pool is None:
+            raise StoreUnavailableError(f"store {self.name} is not open")
+        return self._pool
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
         import asyncpg
 
+        try:
+            yield
+        except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
+            raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
+
+    @asynccontextmanager
+    async def _borrow_connection(self) -> AsyncIterator[_Session]:
         if self._waiting.exhausted:
             raise StoreUnavailableError(f"store {self.name}: {self._waiting.held} operations are already queued")
-        self._waiting.take()
-        loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        try:
-            async with self._connections.reserve(), self._acquire(began_s) as session:
+        with self._waiting.hold(), self._translate_errors():
+            pool, loop = self._get_pool(), asyncio.get_running_loop()
+            connection = await pool.acquire(partial(self._check_responsive, loop.time()))
+            session = _Session(connection, self._timeout_ms)
+            try:
                 if not self._pooler:
                     yield session
                 else:
                     async with session.transaction():
-                        limits = (f"SET LOCAL {limit} = {ms:d}" for limit, ms in self._limits_ms.items())
-                        await session.execute("; ".join(limits))
+                        settings = (f"SET LOCAL {name} = {value}" for name, value in self._settings.items())
+                        await session.execute("; ".join(settings))
                         yield session
-            self._responded_s = loop.time()
-        except RolledBackError:
-            self._responded_s = loop.time()
-            raise
-        except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
-            raise StoreUnavailableError(f"store {self.name}: {_format_error(error)}") from None
-        finally:
-            self._waiting.release()
+                self._responded_s = loop.time()
+            except RolledBackError:
+                self._responded_s = loop.time()
+                raise
+            finally:
+                # After a switchover the former primary may keep running. Only new connections find the writable server.
+                if not connection.is_closed() and session.is_read_only():
+                    pool.expire()
+                pool.release(connection)
 
-    @asynccontextmanager
-    async def _acquire(self, began_s: float) -> AsyncIterator[_Session]:
-        """Take an idle connection or open a new one. `began_s` is when the operation started waiting."""
-        pool = self._pool
-        if pool is None:
-            raise StoreUnavailableError(f"store {self.name} is not open")
+    def _check_responsive(self, began_s: float) -> None:
+        """Fail an operation that has waited for a connection since `began_s`, if the server has been silent too long."""
+        size = self._get_pool().permits.limit
         if asyncio.get_running_loop().time() - max(began_s, self._responded_s) >= self._timeout_ms / 1000:
-            text = f"all {self._connections_max} connections of the pool were busy for {self._timeout_ms} ms"
+            text = f"all {size} connections of the pool were busy for {self._timeout_ms} ms"
             raise StoreUnavailableError(f"store {self.name}: {text}, and the server responded on none")
-        try:
-            connection = await self._take_spare(pool) or await pool.acquire()
-        except TimeoutError as error:
-            raise TimeoutError(self._describe_connect_error(error)) from None
-        session = _Session(connection, self._timeout_ms)
-        succeeded = False
-        try:
-            yield session
-            succeeded = True
-        finally:
-            # After a switchover the former primary may keep running. Only new connections look for the writable server.
-            if session.is_read_only():
-                session.terminate()
-                succeeded = False
-                await pool.expire_connections()
-                if spare := await self._take_spare(pool):
-                    spare.terminate()
-            if succeeded and self._spare is None and pool is self._pool:
-                self._spare = connection
-            else:
-                await pool.release(connection, timeout=self._timeout_ms / 1000)
-
-    async def _take_spare(self, pool: Any) -> Any:
-        """Return the spare connection, or None if there is none or it has broken."""
-        import asyncpg
-
-        spare, self._spare = self._spare, None
-        with suppress(asyncpg.InterfaceError):  # the pool has taken a broken connection back
-            if spare is None or not spare.is_closed():
-                return spare
-            await pool.release(spare)
-        return None
 
     @asynccontextmanager
     async def _open_transaction(self) -> AsyncIterator[_Session]:
@@ -694,12 +688,9 @@ class PostgresStore(StateStore):
         pool, self._pool = self._pool, None
         try:
             await self._batcher.abort()
-            async with TimeLimit(self._timeout_ms / 1000):
-                if spare := await self._take_spare(pool):
-                    await pool.release(spare)
-                await pool.close()
-        except TimeoutError:
-            pool.terminate()
+            await self._reads.abort()
+        finally:
+            pool.close()
 
 
 async def _try_update(connection: _Session, request: _Request) -> Any:
@@ -737,6 +728,8 @@ def _describe_request(request: _Request) -> dict[str, object]:
     }
     if request.expected is not None:
         fields["expected"] = request.expected
+    else:
+        fields["may_defer"] = True
     if request.state is not None:
         fields["state_bytes"] = len(request.state)
     if request.changes:

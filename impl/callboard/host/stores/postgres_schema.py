@@ -1,21 +1,40 @@
-"""The tables and server-side functions of `PostgresStore`."""
+"""The tables and server-side functions of `PostgresStore`.
+
+A host can pause at any moment, and its row locks must not outlast its lease. PostgreSQL times out a session that is
+idle in a transaction, but not one that waits to send a result, or for the second half of an extended query. So all work
+under row locks is one statement, which is the last of its transaction and whose result fits into the socket buffers.
+"""
 
 from __future__ import annotations
 
-from callboard.host.stores.base import REMINDERS_PER_ACTOR_MAX
+from callboard.core.state.slot_records import UNFENCED
+from callboard.host.stores.base import REMINDERS_PER_ACTOR_MAX, TOKEN_REQUIRED
 
+FORMAT = 1
+"""The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
+REVISION = 1
+"""Raise this with each change to `FUNCTIONS`. Older hosts will call the new functions, so keep them compatible."""
+PLANNER_SETTINGS = {"enable_seqscan": "off", "jit": "off"}
+"""Sessions cache their plans, so a scan that suited a small table would stay while the table grows. A scan that cannot
+be avoided now looks so expensive that it would be JIT-compiled."""
+_USE_INDEXES = " ".join(f"SET {name} = {value}" for name, value in PLANNER_SETTINGS.items())
+"""For functions that run in the application's sessions."""
+_LOCK = 0x63616C6C62  # serializes schema setup, since concurrent CREATE TABLE IF NOT EXISTS can fail
+_INLINE_BYTES_MAX = 16 * 1024
+"""How much state and reminder data a batch returns while it holds row locks."""
 TOO_MANY_REMINDERS = "CB001"
 """An SQLSTATE of `callboard_batch`."""
 _BATCH_LOCK_TIMEOUT_MS = 10
 """Bounds the waits that SKIP LOCKED cannot avoid, such as for a row that another transaction is inserting."""
 _LOADED_BYTES_MAX = 8 * 1024 * 1024
-"""Once a batch has loaded this much state, its remaining loads are deferred."""
+"""Once a batch has loaded this much state, its remaining loads wait for the next one."""
 NOW_MS = "floor(date_part('epoch', statement_timestamp()) * 1000)::bigint"
 _ACTOR = "(a.namespace, a.type, a.id) = (request.namespace, request.type, request.id)"
 _READ_ACTOR = f"SELECT a.fence, a.version INTO fence, version FROM callboard_actor a WHERE {_ACTOR}"  # noqa: S608
 _POSITION = "(r.namespace, r.type, r.position) = (request.namespace, request.type, request.position)"
 _REMINDERS = f"callboard_reminder r WHERE {_POSITION} AND r.id = request.id"
 _CHANGED_REMINDER = f"{_POSITION} AND (r.id, r.name, r.token) = (request.id, change.name, coalesce(if_token, r.token))"
+_REMINDER_FIELDS = "json_build_array(r.due_ms, r.period_ms, r.token, r.schedule, r.attempts, r.unfinished, r.set_ms)"
 _SUPPRESSED = (
     "RAISE EXCEPTION '%/%/%: a write affected 0 rows instead of 1, and was rolled back', "
     "request.namespace, request.type, request.id"
@@ -65,14 +84,14 @@ RETURNS TABLE (outcome TEXT, fence BIGINT, floor BIGINT, version BIGINT, value B
 LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     request RECORD; stored BOOLEAN; raises BOOLEAN; state BYTEA; floor_namespace TEXT; ignored TEXT;
-    state_start INTEGER := 1; loaded_bytes INTEGER := 0; last_used_ms BIGINT;
+    state_start INTEGER := 1; loaded_bytes INTEGER := 0; last_used_ms BIGINT; size INTEGER;
 BEGIN
     IF NOT waits THEN
         ignored := set_config('lock_timeout', '{_BATCH_LOCK_TIMEOUT_MS}', true);
     END IF;
     FOR request IN SELECT * FROM json_to_recordset(requests) AS (
         kind TEXT, namespace TEXT, type TEXT, id TEXT, position INTEGER, fence BIGINT,
-        expected BIGINT, state_bytes INTEGER, name TEXT, changes JSON[]
+        expected BIGINT, state_bytes INTEGER, name TEXT, changes JSON[], may_defer BOOLEAN
     ) LOOP
         state := substr(states, state_start, request.state_bytes);
         state_start := state_start + coalesce(request.state_bytes, 0);
@@ -83,7 +102,6 @@ BEGIN
                 IF loaded_bytes > {_LOADED_BYTES_MAX} THEN outcome := 'retry'; EXIT access; END IF;
                 SELECT a.fence, a.version, a.value, a.used_ms INTO fence, version, value, last_used_ms
                     FROM callboard_actor a WHERE {_ACTOR};
-                loaded_bytes := loaded_bytes + coalesce(length(value), 0);
             END IF;
             IF request.kind <> 'load' OR (FOUND AND request.fence NOT IN (0, fence)) THEN
                 value := NULL;
@@ -113,6 +131,9 @@ BEGIN
             IF request.fence <> 0 AND (
                 request.fence >> 32 <> floor >> 32 OR (request.fence >> 32 = fence >> 32 AND request.fence < fence)
             ) THEN outcome := 'stale'; EXIT access; END IF;
+            IF request.fence = 0 AND (request.expected IS NOT NULL OR request.changes[1] ->> 'token' IS NOT NULL) THEN
+                IF callboard_requires_token(request.namespace) THEN outcome := 'stale'; EXIT access; END IF;
+            END IF;
             IF request.expected <> version THEN outcome := 'conflict'; EXIT access; END IF;
 
             -- 3. Write the row.
@@ -143,8 +164,7 @@ BEGIN
             IF request.changes IS NOT NULL THEN
                 IF NOT callboard_change_reminders(request) THEN outcome := 'unchanged'; END IF;
             ELSIF request.kind = 'load_reminder' THEN
-                SELECT r.payload,
-                        json_build_array(r.due_ms, r.period_ms, r.token, r.schedule, r.attempts, r.unfinished, r.set_ms)
+                SELECT r.payload, {_REMINDER_FIELDS}
                     INTO value, reminder FROM {_REMINDERS} AND r.name = request.name;
             ELSIF request.kind = 'delete' THEN
                 DELETE FROM {_REMINDERS};
@@ -152,6 +172,40 @@ BEGIN
                 IF FOUND THEN {_SUPPRESSED}; END IF;
             END IF;
         END;
+        IF value IS NOT NULL THEN
+            size := length(value) + coalesce(octet_length(reminder::text), 0);
+            IF outcome <> 'done' THEN
+                value := NULL;
+            ELSIF request.may_defer AND loaded_bytes + size > {_INLINE_BYTES_MAX} THEN
+                outcome := 'deferred'; value := NULL; reminder := NULL;
+            ELSE
+                loaded_bytes := loaded_bytes + size;
+            END IF;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+CREATE OR REPLACE FUNCTION callboard_read(requests JSON)
+RETURNS TABLE (outcome TEXT, fence BIGINT, floor BIGINT, version BIGINT, value BYTEA, reminder JSON)
+LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
+DECLARE request RECORD; loaded_bytes INTEGER := 0;
+BEGIN
+    FOR request IN SELECT * FROM json_to_recordset(requests) AS (
+        kind TEXT, namespace TEXT, type TEXT, id TEXT, position INTEGER, fence BIGINT, name TEXT
+    ) LOOP
+        outcome := 'deferred'; value := NULL; reminder := NULL;
+        IF loaded_bytes <= {_LOADED_BYTES_MAX} THEN
+            IF request.kind = 'load' THEN
+                SELECT a.fence, a.version, a.value INTO fence, version, value FROM callboard_actor a WHERE {_ACTOR};
+            ELSE
+                SELECT coalesce((SELECT a.fence FROM callboard_actor a WHERE {_ACTOR}), 0),
+                        r.payload, {_REMINDER_FIELDS}
+                    INTO fence, value, reminder FROM {_REMINDERS} AND r.name = request.name;
+            END IF;
+            outcome := CASE WHEN FOUND AND request.fence IN (0, fence) THEN 'done' ELSE 'retry' END;
+            floor := callboard_floor_of(request.namespace);
+            loaded_bytes := loaded_bytes + coalesce(length(value), 0);
+        END IF;
         RETURN NEXT;
     END LOOP;
 END $$;
@@ -160,8 +214,11 @@ END $$;
 
 `states` is the concatenation of the new states. The outcomes `stale`, `conflict`, `locked` and `retry` change nothing.
 They are decided before the first write, so a batch needs no subtransactions, which slow down the whole server when a
-transaction has more than 64. `unchanged` is a success in which no reminder change took effect."""
-SCHEMA = f"""
+transaction has more than 64. `unchanged` is a success in which no reminder change took effect.
+
+`deferred` is a load that has recorded its token, but whose result is too large to send under row locks. The host gets
+it from `callboard_read`, which takes none. Older hosts do not know this outcome, and do not set `may_defer`."""
+_HISTORY_FUNCTIONS = """
 CREATE OR REPLACE FUNCTION callboard_system_id() RETURNS TEXT LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
     -- IMMUTABLE, so that a session reads the control file once instead of at each commit.
@@ -171,6 +228,9 @@ CREATE OR REPLACE FUNCTION callboard_history() RETURNS TEXT LANGUAGE plpgsql AS 
 BEGIN
     RETURN callboard_system_id() || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8);
 END $$;
+"""
+TABLES = f"""
+{_HISTORY_FUNCTIONS}
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS callboard_actor (
     namespace TEXT COLLATE "C" NOT NULL, type TEXT COLLATE "C" NOT NULL, id TEXT COLLATE "C" NOT NULL,
@@ -197,6 +257,14 @@ ALTER TABLE callboard_reminder
     ADD IF NOT EXISTS unfinished INTEGER NOT NULL DEFAULT 0, ADD IF NOT EXISTS set_ms BIGINT NOT NULL DEFAULT 0;
 ALTER TABLE callboard_store ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
 ALTER TABLE callboard_floor ADD IF NOT EXISTS history TEXT NOT NULL DEFAULT callboard_history();
+"""
+"""Adds only what is missing, and only what older releases can ignore (see `FORMAT`)."""
+FUNCTIONS = f"""
+{_HISTORY_FUNCTIONS}
+CREATE OR REPLACE FUNCTION callboard_requires_token(actor_namespace TEXT) RETURNS BOOLEAN LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN EXISTS (SELECT FROM callboard_floor WHERE namespace = actor_namespace AND strpos(owner, '{UNFENCED}') = 0);
+END $$;
 CREATE OR REPLACE FUNCTION callboard_floor_of(actor_namespace TEXT) RETURNS BIGINT LANGUAGE plpgsql AS $$
 BEGIN
     RETURN coalesce(
@@ -207,7 +275,7 @@ BEGIN
 END $$;
 CREATE OR REPLACE FUNCTION callboard_fence_check(
     actor_namespace TEXT, actor_type TEXT, actor_id TEXT, ours BIGINT, actor_position INTEGER
-) RETURNS VOID LANGUAGE plpgsql AS $$
+) RETURNS VOID LANGUAGE plpgsql {_USE_INDEXES} AS $$
 DECLARE newest BIGINT; accepted BIGINT;
 BEGIN
     -- Lock first: if forget_unused is removing the row, the insert must see what that leaves behind.
@@ -222,6 +290,9 @@ BEGIN
     IF newest = 0 THEN
         SELECT coalesce(max(fence), 0) INTO newest FROM callboard_forgotten
             WHERE (namespace, type, position, generation) = (actor_namespace, actor_type, actor_position, ours >> 32);
+    END IF;
+    IF ours = 0 AND callboard_requires_token(actor_namespace) THEN
+        RAISE EXCEPTION '%/%/%: {TOKEN_REQUIRED}', actor_namespace, actor_type, actor_id;
     END IF;
     accepted := callboard_floor_of(actor_namespace);
     IF ours > 0 AND accepted < 0 THEN
@@ -240,7 +311,7 @@ CREATE OR REPLACE FUNCTION callboard_commit(
     expected BIGINT, state BYTEA, deletes INTEGER, reminder TEXT, if_token TEXT,
     next_due_ms BIGINT, next_set_ms BIGINT, next_token TEXT, next_period_ms BIGINT, next_schedule TEXT,
     next_payload BYTEA
-) RETURNS VOID LANGUAGE plpgsql AS $$
+) RETURNS VOID LANGUAGE plpgsql {_USE_INDEXES} AS $$
 DECLARE matches BOOLEAN;
 BEGIN
     IF expected IS NOT NULL THEN
@@ -281,9 +352,33 @@ BEGIN
         END IF;
     END IF;
 END $$;
+CREATE OR REPLACE FUNCTION callboard_forget(
+    actor_namespace TEXT, types TEXT[], ids TEXT[], positions INTEGER[], after_ms BIGINT, OUT forgotten BIGINT
+) LANGUAGE plpgsql AS $$
+BEGIN
+    -- Two statements: the second must see every reminder that was committed before the rows were locked.
+    SELECT array_agg(page.type), array_agg(page.id), array_agg(page.position) INTO types, ids, positions
+        FROM unnest(types, ids, positions) AS page (type, id, position), LATERAL (
+            SELECT FROM callboard_actor a WHERE (a.namespace, a.type, a.id) = (actor_namespace, page.type, page.id)
+                AND a.value IS NULL AND a.used_ms <= {NOW_MS} - after_ms FOR UPDATE SKIP LOCKED
+        ) locked;
+    WITH removed AS (
+        DELETE FROM callboard_actor a USING unnest(types, ids, positions) AS unused (type, id, position)
+        WHERE (a.namespace, a.type, a.id) = (actor_namespace, unused.type, unused.id) AND NOT EXISTS (
+            SELECT FROM callboard_reminder r
+            WHERE (r.namespace, r.type, r.position, r.id) = (actor_namespace, unused.type, unused.position, unused.id)
+        ) RETURNING a.type, unused.position, a.fence, a.version
+    ), kept AS (
+        INSERT INTO callboard_forgotten AS f (namespace, type, position, generation, fence, version)
+        SELECT actor_namespace, type, position, fence >> 32, max(fence), max(version) FROM removed
+            GROUP BY 2, 3, 4 ORDER BY 2, 3, 4
+        ON CONFLICT (namespace, type, position, generation) DO UPDATE
+            SET fence = greatest(f.fence, excluded.fence), version = greatest(f.version, excluded.version)
+    ) SELECT count(*) INTO forgotten FROM removed;
+END $$;
 {_BATCH_FUNCTIONS}
 """  # noqa: S608
-"""Adds only what is missing, and only what older releases can ignore (see `postgres.FORMAT`).
+"""Replacing these locks no table, so it can happen while other hosts serve.
 
 A database's history is its system identifier plus its timeline, which changes when a standby is promoted. An ownership
 record (`callboard_floor`) is valid only in the history that wrote it. In any other, `callboard_floor_of` returns -1,
@@ -296,6 +391,27 @@ one.
 `callboard_fence_check` writes its row even if the token is unchanged. Under REPEATABLE READ, this fails a newer host
 that was waiting for the row. With only a lock, that host would continue without seeing the older host's last commit.
 """
-LACKS_SCHEMA = "SELECT to_regproc('callboard_batch') IS NULL OR to_regclass('callboard_store') IS NULL"
-"""Checks for the newest schema object, and for a table that an operator may have dropped to start over. Only the first
-host of a release that extends the schema needs DDL privileges."""
+LACKS_TABLES = "to_regproc('callboard_batch') IS NULL OR to_regclass('callboard_store') IS NULL"
+"""Checks for a function as new as the newest column, and for a table that an operator may have dropped to start over."""
+STORED_REVISION = (
+    "coalesce(substring(obj_description(to_regclass('callboard_store'), 'pg_class') FROM '^revision ([0-9]+)')::int, 0)"
+)
+
+
+def build_migration(store_id: str) -> str:
+    """Return one statement that brings a database up to this release. `store_id` is used only for a new store."""
+    return f"""
+DO $migration$ BEGIN
+    PERFORM pg_advisory_xact_lock({_LOCK});
+    LOCK pg_catalog.pg_description IN ACCESS SHARE MODE;  -- refreshes the catalog cache after the wait
+    IF {LACKS_TABLES} THEN
+        {TABLES}
+        COMMENT ON TABLE callboard_store IS NULL;
+    END IF;
+    IF {STORED_REVISION} < {REVISION} THEN
+        {FUNCTIONS}
+        COMMENT ON TABLE callboard_store IS 'revision {REVISION}';
+    END IF;
+    INSERT INTO callboard_store (id, format)
+        SELECT '{store_id}', {FORMAT} WHERE NOT EXISTS (SELECT FROM callboard_store);
+END $migration$"""  # noqa: S608

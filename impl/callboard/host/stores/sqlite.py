@@ -16,11 +16,12 @@ from typing import LiteralString, TypeVar
 
 from typing_extensions import override
 
-from callboard.core.state.slot_records import StoreOwnership
+from callboard.core.state.slot_records import UNFENCED, StoreOwnership
 from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.stores.base import (
     PAGE_MAX,
     REMINDERS_PER_ACTOR_MAX,
+    TOKEN_REQUIRED,
     UNUSED_KEPT_MS,
     WAITING_MAX,
     ActorKey,
@@ -42,6 +43,7 @@ from callboard.host.stores.base import (
     check_row_count,
     find_fence_error,
     make_conflict_error,
+    make_missing_token_error,
     make_reminder_limit_error,
     render_sql,
     select_changes,
@@ -65,6 +67,7 @@ _NEW_REMINDERS = (
 )
 _NEW_FORGOTTEN = "callboard_forgotten WHERE (namespace, type, position) = (NEW.namespace, NEW.type, NEW.position)"
 _TOKEN_MATCHES = f"(NEW.if_token IS NULL OR NEW.if_token IN (SELECT token FROM {_NEW_REMINDERS} AND name = NEW.name))"  # noqa: S608
+_FENCED_NAMESPACES = f"callboard_floor WHERE instr(owner, '{UNFENCED}') = 0"
 _SCHEMA = f"""
 CREATE TABLE IF NOT EXISTS callboard_store (id TEXT NOT NULL, format INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS callboard_actor (
@@ -103,6 +106,9 @@ CREATE TRIGGER callboard_fence_checked INSTEAD OF INSERT ON callboard_fence_chec
         SELECT NEW.namespace, NEW.type, NEW.id, NEW.fence, coalesce(max(version), 0), {_NOW_MS} FROM {_NEW_FORGOTTEN}
         ON CONFLICT DO UPDATE SET fence = excluded.fence, used_ms = excluded.used_ms WHERE excluded.fence > 0;
 END;
+CREATE TRIGGER callboard_token_required INSTEAD OF INSERT ON callboard_fence_check WHEN NEW.fence = 0 BEGIN
+    SELECT RAISE(ABORT, '{TOKEN_REQUIRED}') FROM {_FENCED_NAMESPACES} AND namespace = NEW.namespace;
+END;
 DROP VIEW IF EXISTS callboard_finish;
 DROP VIEW IF EXISTS callboard_commit;
 CREATE VIEW callboard_commit (
@@ -131,8 +137,8 @@ WHEN NEW.version IS NULL AND {_TOKEN_MATCHES} BEGIN
         WHERE NEW.token IS NOT NULL AND changes() <> 1;
 END;
 """  # noqa: S608
-"""The counterpart of `postgres_schema.SCHEMA`, which explains `callboard_forgotten`."""
-_LACKS_SCHEMA = "SELECT count(*) < 2 FROM sqlite_master WHERE name IN ('callboard_forgotten', 'callboard_store')"
+"""The counterpart of `postgres_schema`, which explains `callboard_forgotten`."""
+_LACKS_SCHEMA = "SELECT count(*) < 2 FROM sqlite_master WHERE name IN ('callboard_token_required', 'callboard_store')"
 """Checks for the newest schema object, and for a table that an operator may have dropped to start over."""
 _READ_ACTOR = """
 SELECT value, version, a.fence, f.fence FROM (SELECT ? AS namespace, ? AS type, ? AS id)
@@ -322,6 +328,7 @@ class SqliteStore(StateStore):
 
     def _apply_commit(self, commit: Commit, connection: sqlite3.Connection) -> int:
         key = commit.key
+        self._require_token(connection, key, commit.fence)
         _, version, newest = self._check_fence(connection, key, commit.fence)
         if version != commit.expected_version:
             raise make_conflict_error(key, version, commit.expected_version)
@@ -364,6 +371,12 @@ class SqliteStore(StateStore):
             lambda connection: tuple(row[0] for row in connection.execute(select, place)), begin="BEGIN"
         )
 
+    def _require_token(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> None:
+        is_fenced = f"SELECT 1 FROM {_FENCED_NAMESPACES} AND namespace = ?"  # noqa: S608
+        if not fence and connection.execute(is_fenced, (key.namespace,)).fetchone():
+            self.rejected += 1
+            raise make_missing_token_error(key)
+
     def _check_fence(self, connection: sqlite3.Connection, key: ActorKey, fence: int) -> tuple[bytes | None, int, int]:
         """Check and record `fence`, and return the actor's value, version and latest token."""
         identity = (key.namespace, key.actor_type, key.actor_id)
@@ -396,6 +409,7 @@ class SqliteStore(StateStore):
 
         def save(connection: sqlite3.Connection) -> bool:
             key = reminder.key
+            self._require_token(connection, key, fence)
             self._check_fence(connection, key, fence)
             present = _parse_reminder(connection, key, reminder.name)
             if replaces is not None and (present is None or present.token != replaces):

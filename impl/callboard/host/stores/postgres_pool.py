@@ -1,0 +1,127 @@
+"""A connection pool that shrinks to what a full server allows.
+
+asyncpg's own pool cannot: after a refused connection, it dials again instead of handing out its idle connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from callboard.host.common.logs import get_logger
+from callboard.util.log_throttle import LogThrottle
+from callboard.util.permits import Permits
+
+log = get_logger(__name__)
+
+GROW_AGAIN_S = 1.0
+"""How long the pool stays at its size after the server has refused a connection."""
+IDLE_S = 300.0
+"""Connections that were not needed for this long are closed, to leave room for other clients."""
+
+
+class PostgresPool:
+    """Opens asyncpg connections on demand, and reuses the most recently released one first.
+
+    Attributes:
+        permits: One for each borrower. The limit is below `size_max` while the server is full.
+    """
+
+    def __init__(self, name: str, connect: Callable[[], Awaitable[Any]], size_max: int) -> None:
+        self.permits = Permits("database connections", size_max)
+        self._name = name
+        self._connect = connect
+        self._size_max = size_max
+        self._open: set[Any] = set()
+        """The connections that may be reused, whether idle or borrowed."""
+        self._idle: deque[tuple[Any, float]] = deque()
+        """Connections with their release times, oldest first."""
+        self._full_until_s = 0.0
+        self._refusals = LogThrottle(after_s=0)
+        self._closed = False
+
+    async def acquire(self, check: Callable[[], None] = lambda: None) -> Any:
+        """Borrow a connection until `release`. `check` runs after each wait, and may raise to give up."""
+        if self.permits.limit < self._size_max and _now_s() >= self._full_until_s:
+            self.permits.limit += 1
+            self._full_until_s = _now_s() + GROW_AGAIN_S
+        connection = None
+        while connection is None:
+            await self.permits.acquire()
+            try:
+                check()
+                connection = self._take_idle() or await self._grow()
+            finally:
+                if connection is None:
+                    self.permits.release()
+        return connection
+
+    def release(self, connection: Any) -> None:
+        """Return a borrowed connection, which may have broken."""
+        now_s = _now_s()
+        if self._closed or connection.is_closed() or connection not in self._open:
+            self._discard(connection)
+        else:
+            self._idle.append((connection, now_s))
+        while self._idle and now_s - self._idle[0][1] > IDLE_S:
+            self._discard(self._idle.popleft()[0])
+        self.permits.release()
+
+    async def try_reach(self, size: int) -> bool:
+        """Open one more connection if fewer than `size` are open, and return whether there are enough."""
+        if len(self._open) < size and self.permits.held + len(self._idle) < self.permits.limit:
+            with self.permits.hold():
+                connection = await self._grow()
+            if connection is not None:
+                self.permits.take()
+                self.release(connection)
+        return len(self._open) >= size
+
+    def expire(self) -> None:
+        """Close the idle connections now, and the borrowed ones when they are released."""
+        self._open.clear()
+        while self._idle:
+            self._discard(self._idle.pop()[0])
+
+    def close(self) -> None:
+        """Close all connections. Statements that are running fail."""
+        self._closed = True
+        self._idle.clear()
+        for connection in list(self._open):
+            self._discard(connection)
+
+    def _take_idle(self) -> Any:
+        while self._idle:
+            connection, _ = self._idle.pop()
+            if not connection.is_closed():
+                return connection
+            self._discard(connection)
+        return None
+
+    async def _grow(self) -> Any:
+        """Return a new connection, or None if the server refuses it and the existing ones have to do."""
+        import asyncpg
+
+        try:
+            connection = await self._connect()
+        except asyncpg.PostgresError as error:  # poolers do not use PostgreSQL's code for "too many connections"
+            if not self._open:
+                raise
+            self.permits.limit, self._full_until_s = len(self._open), _now_s() + GROW_AGAIN_S
+            if self._refusals.record_failure(_now_s()):
+                text = "the database refused another connection; sharing the open ones"
+                log.warning(text, store=self._name, connections=len(self._open), reason=str(error))
+            return None
+        self._open.add(connection)
+        self.permits.limit = self._size_max
+        return connection
+
+    def _discard(self, connection: Any) -> None:
+        self._open.discard(connection)
+        connection.terminate()
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
