@@ -14,7 +14,6 @@ from attrs import Factory, define, field
 from callboard.core.state.versions import Policy
 from callboard.host import ActorFailedError, CallError, CallSettings, Router
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.transport import StatusError
 from harness.checkers.activations import DEFINITE
 from harness.checkers.history import Outcome, Phase, Recorder
@@ -99,7 +98,7 @@ async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
 
 def was_not_executed(error: StatusError) -> bool:
     """Return whether this error guarantees that the replica changed nothing."""
-    return not error.sent or ONLY_THE_LEADER in error.text or NOTHING_CHANGED in error.text
+    return error.had_no_effect
 
 
 @define

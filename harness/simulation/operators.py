@@ -11,7 +11,6 @@ from attrs import define, field
 
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, slot_of
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.transport import StatusError
 from harness.checkers.history import Outcome
 from harness.simulation.actors import KINDS
@@ -57,7 +56,7 @@ async def change(world: World, method: str, **fields: Any) -> bool | None:
         try:
             reply = await ask(world, next(addresses), method, request)
         except StatusError as error:
-            may_be_done |= error.sent and NOTHING_CHANGED not in error.text and ONLY_THE_LEADER not in error.text
+            may_be_done |= not error.had_no_effect
             if not may_be_done:
                 world.unchanged.append(request_id)
             await asyncio.sleep(0.1)

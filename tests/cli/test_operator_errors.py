@@ -31,11 +31,10 @@ from callboard.cli.printing import format_timestamp, print_reply
 from callboard.consensus.interface import ReadFailed
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
-from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError
+from callboard.transport import OK, Code, Reason, ServerCall, Service, Status, StatusError
 from harness.cluster.processes import REPOSITORY
 from tests.core.log_driver import two_namespaces
 from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, serving
@@ -125,18 +124,18 @@ async def test_an_unanswered_change_can_be_retried_with_its_request_id(code: Cod
 
 
 async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> None:
-    replies = list[str]()
+    replies = list[Reason | None]()
 
     async def fails(_request: bytes, _call: ServerCall) -> bytes:
-        raise StatusError(Code.UNAVAILABLE, replies.pop(0))
+        raise Status(Code.UNAVAILABLE, "any wording", replies.pop(0)).error()
 
     service = Service(SERVICE, unary={"MarkHost": fails})
     async with served(service) as first, served(service) as second:
         command = ["cordon", "h1", "--before-start", f"--address=127.0.0.1:{first.port},127.0.0.1:{second.port}"]
-        for both in itertools.product(("Socket closed", NOTHING_CHANGED, ONLY_THE_LEADER), repeat=2):
+        for both in itertools.product((None, Reason.NOT_APPLIED, Reason.NOT_LEADER), repeat=2):
             replies[:] = both
             result = await asyncio.to_thread(CliRunner().invoke, main, command)
-            assert (result.exit_code, "may have been made" in result.output) == (3, "Socket closed" in both), both
+            assert (result.exit_code, "may have been made" in result.output) == (3, None in both), both
 
 
 async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> None:

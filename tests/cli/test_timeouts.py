@@ -20,7 +20,6 @@ from callboard.cli.dependent import wrap_command
 from callboard.cli.main import main
 from callboard.cli.types import DurationMs
 from callboard.protos.generated import admin_pb2
-from callboard.util.addresses import format_redirect
 
 
 @pytest.mark.parametrize(
@@ -49,7 +48,7 @@ def test_a_command_retries_until_the_group_responds(module: Any, wait: Any, monk
 def test_resize_reports_its_wait_once_and_does_not_wait_for_a_retired_group(
     first: object, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended = admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited=format_redirect(("b:1",)))
+    ended = admin_pb2.StatusReply(leader="r1", epoch=1, admission=admin_pb2.ADMISSION_MOVED)
     monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
     monkeypatch.setattr(time, "sleep", Mock())
     with pytest.raises(query.RejectedError, match="the group at a:1 was retired"):

@@ -46,7 +46,6 @@ from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.hosts.tables import diff
 from callboard.core.state.slot_records import HandoffSettings, HostRecord, StoreOwnership
 from callboard.core.state.versions import Policy
-from callboard.util.addresses import format_redirect
 from tests.core.host_driver import view
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")
@@ -103,8 +102,8 @@ class Driver:
         (hello,) = self.of(SendHello)
         return hello.hello
 
-    def end(self, reason: str = "", **how: bool) -> None:
-        self.event(Disconnected(self.number, reason, **how))
+    def end(self, reason: str = "", moved_to: tuple[str, ...] = (), **how: bool) -> None:
+        self.event(Disconnected(self.number, reason, moved_to=moved_to, **how))
 
     def welcome(self, incarnation: int = 7, times: HandoffSettings = TIMES) -> None:
         self.event(WelcomeReceived(self.number, Welcome(incarnation, 1, Policy.EXCLUSIVE, 2, times)))
@@ -184,7 +183,7 @@ def test_a_host_follows_its_cluster_to_other_addresses_immediately() -> None:
     driver.dial()
     driver.end()
     driver.dial()
-    driver.end(format_redirect(["m1:1"]))
+    driver.end(moved_to=("m1:1",))
     assert driver.connection.next_deadline_ms() == driver.now_ms + FIRST_PAUSE_MS
     assert driver.dial().address == "m1:1"
 
@@ -217,7 +216,7 @@ def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer
             if address in new:
                 dialled.add(address)
             else:
-                replicas.follow(format_redirect(new))
+                replicas.follow(tuple(new))
         assert dialled == set(new)
 
 
@@ -225,7 +224,7 @@ def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
     """Seed 2097 of the simulator: the new group was not ready yet, and the pauses grew at the former replicas."""
     driver, dials = Driver(), []
     driver.dial()
-    driver.end(format_redirect(("m1:1", "m2:1")))
+    driver.end(moved_to=("m1:1", "m2:1"))
     for _ in range(8):
         ended_ms = driver.now_ms
         dials.append((driver.dial().address, (driver.now_ms - ended_ms) / FIRST_PAUSE_MS))
@@ -240,7 +239,7 @@ def test_repeated_redirects_do_not_pin_a_host_to_one_replica(first: int) -> None
     new = ("m1:1", "m2:1", "m3:1")
     replicas, dialled = ReplicaAddresses(("r1:1", "r2:1", "r3:1"), first), set()
     for _ in new:
-        replicas.follow(format_redirect(new))
+        replicas.follow(tuple(new))
         dialled.add(replicas.next(avoid="r1:1"))
     assert dialled == set(new)
 
@@ -253,13 +252,13 @@ def test_hosts_cycle_through_replicas_in_both_directions() -> None:
 
 @pytest.mark.parametrize(("first", "begins", "again"), [(5, "o:1", "m:1"), ((1 << 16) + 1, "o:1", "n:1")])
 def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str) -> None:
-    replicas, text = ReplicaAddresses(("a:1", "m:1"), first), format_redirect(("m:1", "n:1", "o:1"))
-    assert replicas.follow("overloaded") is False
-    assert replicas.follow(text) is True
+    replicas, moved = ReplicaAddresses(("a:1", "m:1"), first), ("m:1", "n:1", "o:1")
+    assert replicas.follow(()) is False
+    assert replicas.follow(moved) is True
     assert replicas.addresses == ("m:1", "n:1", "o:1", "a:1")
     assert replicas.former == {"a:1"}
     assert replicas.next() == begins
-    assert replicas.follow(text) is False
+    assert replicas.follow(moved) is False
     assert replicas.next() == again
 
 

@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown, ProposalError
 from callboard.core.state.slot_records import HandoffSettings, HostMark
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, run_logged
+from callboard.server.admin.changes import run_logged
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.shared_log import LogTimes
-from callboard.transport import Code, StatusError
+from callboard.transport import Code, Reason, Status, StatusError
 from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, report_of, serving, sidecar, until
 from tests.support.cart import Cart
 
@@ -89,7 +89,7 @@ async def test_nothing_changed_is_reported_only_when_certain(
         failing.setattr(replica.engine, "propose", propose)
         rejected = await callboard(replica, "cordon", "h1", "--before-start", "--namespace=carts")
     assert rejected.exit_code != 0
-    assert (NOTHING_CHANGED in rejected.output) == isinstance(error, NotApplied), rejected.output
+    assert ("nothing was changed" in rejected.output) == isinstance(error, NotApplied), rejected.output
 
 
 async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
@@ -176,7 +176,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, m
     [
         (asyncio.CancelledError(), True),
         (StatusError(Code.UNAVAILABLE, "the outcome is unknown"), True),
-        (StatusError(Code.UNAVAILABLE, NOTHING_CHANGED), False),
+        (Status(Code.UNAVAILABLE, "any wording", Reason.NOT_APPLIED).error(), False),
         (StatusError(Code.NOT_FOUND, "no namespace shop"), False),
     ],
 )

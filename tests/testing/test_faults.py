@@ -16,8 +16,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
-from callboard.transport import StatusError
-from callboard.util.addresses import format_redirect
+from callboard.transport import Code, Reason, Status, StatusError
 from tests.server.support import LONG_TIMEOUTS
 from tests.support.cart import Cart
 
@@ -83,7 +82,8 @@ async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypat
 
     async def rejected(_: TableWatch, address: str) -> None:
         dials.append((address, asyncio.get_running_loop().time()))
-        raise StatusError("UNAVAILABLE", "not ready" if address == "new:1" else format_redirect(("new:1",)))
+        moved = Status(Code.UNAVAILABLE, "any wording", Reason.MOVED, ("new:1",))
+        raise StatusError("UNAVAILABLE", "not ready") if address == "new:1" else moved.error()
 
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         watch = cluster.client.tables

@@ -30,7 +30,7 @@ from callboard.cli.types import DurationMs, Label, Name
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.admin.service import NO_QUORUM
+from callboard.transport import Reason
 
 _NAMESPACE = click.option("--namespace", default="default", show_default=True, type=Name(), help="Namespace to act on.")
 _REQUEST_ID = click.option(
@@ -494,7 +494,7 @@ def handoff(namespace: str, output: str, **options: Any) -> None:
             make_unary_call("Handoff", request, admin_pb2.HandoffReply, options), options
         )
     except UnknownError as error:
-        if NO_QUORUM not in error.message:
+        if Reason.NO_QUORUM not in error.reasons:
             raise
         text = "cannot list handoffs: no majority of the replicas is running and connected. Run `callboard doctor`"
         raise UnknownError(text) from None

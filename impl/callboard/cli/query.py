@@ -7,7 +7,7 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
@@ -30,20 +30,19 @@ from callboard.core.state.host_history import DEPARTURES_MAX, FLAPS
 from callboard.core.state.versions import Version
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import LEADER_NOT_KNOWN, NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import explain_fault
-from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
+from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, Reason, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles, check_certificate_dates
-from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice, parse_redirect
+from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice
 from callboard.util.futures import TimeLimit
 
 _WAIT = DurationMs("1ms", "1h")
 
-_NOT_DONE = (ONLY_THE_LEADER, NOTHING_CHANGED)
+_NEEDS_LEADER = frozenset({Reason.NOT_LEADER, Reason.NO_LEADER})
 """Markers, shared with the server, of errors after which the request definitely had no effect."""
 
 Reply = TypeVar("Reply")
@@ -63,13 +62,15 @@ class UnknownError(click.ClickException):
 
     Attributes:
         may_be_done: Whether a replica may have executed the request.
+        reasons: The reason codes of the replicas; None for each that gave none.
     """
 
     exit_code = 3
 
-    def __init__(self, message: str, *, may_be_done: bool = False) -> None:
+    def __init__(self, message: str, *, may_be_done: bool = False, reasons: Collection[Reason | None] = ()) -> None:
         super().__init__(message)
         self.may_be_done = may_be_done
+        self.reasons = reasons
 
 
 def _warn_of_expiry(_context: click.Context, _option: click.Parameter, certificate: Path | None) -> Path | None:
@@ -231,6 +232,7 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
         click.UsageError: The TLS files are unusable.
     """
     problems: dict[str, list[str]] = {}  # error message -> addresses
+    reasons: set[Reason | None] = set()
     may_be_done = False
     followers: list[str] = []
     slow: list[str] = []
@@ -241,28 +243,29 @@ def call_cluster(call: Call[Reply], options: dict[str, Any], *, waits: bool = Tr
                 _call_replica(address, call if is_first_try else retry_connect(call, options), options)
             )
         except StatusError as error:
-            code, text = error.code, " ".join(error.text.split())
+            code, reason, text = error.code, error.status.reason, " ".join(error.text.split())
             if error.failure is ConnectFailure.TIMEOUT and is_first_try and waits:
                 slow.append(address)
                 continue
             if code is Code.UNIMPLEMENTED:
                 text = "the server is not a callboard replica, or runs an older version"
-            elif ONLY_THE_LEADER not in text and code not in NO_REPLY:
+            elif reason not in _NEEDS_LEADER and code not in NO_REPLY:
                 raise RejectedError(f"{address}: {code}: {text}") from None
-            elif error.sent and not any(words in text for words in _NOT_DONE):
+            elif not error.had_no_effect:
                 may_be_done = True
-            elif ONLY_THE_LEADER in text:
+            elif reason in _NEEDS_LEADER:
                 followers.append(address)
+            reasons.add(reason)
             problems.setdefault(add_advice(text), []).append(address)
     causes = "; ".join(f"{', '.join(addresses)}: {text}" for text, addresses in problems.items())
-    if all(ONLY_THE_LEADER in text for text in problems):
+    if reasons <= _NEEDS_LEADER:
         advice = "Pass all replica addresses with --address"
-        if all(text.endswith(LEADER_NOT_KNOWN) for text in problems):
+        if reasons == {Reason.NO_LEADER}:
             advice = "Retry after the election; if no leader is elected, run `callboard doctor`"
-        raise UnknownError(f"cannot reach the leader: {causes}. {advice}")
-    if all(parse_redirect(text) for text in problems):
-        raise UnknownError(f"{causes}. Pass the new addresses with --address", may_be_done=may_be_done)
-    raise UnknownError(f"no replica is available: {causes}", may_be_done=may_be_done)
+        raise UnknownError(f"cannot reach the leader: {causes}. {advice}", reasons=reasons)
+    if reasons == {Reason.MOVED}:
+        raise UnknownError(f"{causes}. Pass the new addresses with --address", reasons=reasons)
+    raise UnknownError(f"no replica is available: {causes}", may_be_done=may_be_done, reasons=reasons)
 
 
 def _find_leader(followers: Sequence[str], options: dict[str, Any]) -> Iterator[str]:

@@ -145,7 +145,7 @@ class TableWatch:
             except (StatusError, TableError, DecodeError, ValueError, TimeoutError) as error:
                 reason = error.text if isinstance(error, StatusError) else str(error)
                 self.last_error = f"{address}: {add_advice(reason) or 'silent'}"
-                if isinstance(error, StatusError) and self._replicas.follow(error.text):
+                if isinstance(error, StatusError) and self._replicas.follow(error.status.addresses):
                     failures = 0
                 if isinstance(error, TimeoutError):
                     candidates = [each for each in self._replicas.addresses if each != address]

@@ -9,6 +9,7 @@ from callboard.server.leader.epoch import restore_awaited
 from callboard.server.leader_address import resolve_leader_address
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
+from callboard.transport import Code, Reason, Status
 
 
 class GroupView:
@@ -67,3 +68,12 @@ class GroupView:
     def restore_awaited(self) -> str | None:
         """Return why joins and changes are blocked pending a restore, or None."""
         return restore_awaited(self.state, self._settings)
+
+    def check_open(self) -> Status | None:
+        """Return the status with which to reject hosts, routers and operators, if the group accepts none."""
+        awaited, successor = self.restore_awaited(), self.state.successor
+        if awaited is None:
+            return None
+        if successor is None:
+            return Status(Code.UNAVAILABLE, awaited, Reason.NOT_APPLIED)
+        return Status(Code.UNAVAILABLE, awaited, Reason.MOVED, successor.addresses)

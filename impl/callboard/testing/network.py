@@ -559,7 +559,7 @@ class _Call:
 
     def _make_error(self) -> StatusError:
         assert self.status is not None
-        return StatusError(self.status.code, self.status.text, sent=self._sent)
+        return self.status.error(sent=self._sent)
 
     async def _wait_for_event(self) -> None:
         """Wait until something arrives."""

@@ -48,16 +48,37 @@ class Code(StrEnum):
     UNAUTHENTICATED = "UNAUTHENTICATED"
 
 
+class Reason(StrEnum):
+    """Why a replica did not execute a request. Clients decide by this, because messages change between releases.
+
+    Every reason means that the request had no effect. Without one, a request that got no reply may have been applied.
+    """
+
+    NOT_LEADER = "NOT_LEADER"
+    """Only the leader can execute it, and another replica leads."""
+    NO_LEADER = "NO_LEADER"
+    """Only the leader can execute it, and the replica knows none."""
+    NO_QUORUM = "NO_QUORUM"
+    MOVED = "MOVED"
+    """The cluster has moved to the replicas at `Status.addresses`."""
+    NOT_APPLIED = "NOT_APPLIED"
+    """Any other cause."""
+
+
 @frozen
 class Status:
-    """The final status of a call. `code` also accepts a code's name."""
+    """The final status of a call. `code` also accepts a code's name, and `text` is only for people."""
 
     code: Code = field(converter=Code)
     text: str = ""
+    reason: Reason | None = None
+    addresses: tuple[str, ...] = ()
 
-    def error(self) -> StatusError:
-        """Return this status as an exception for a handler to raise."""
-        return StatusError(self.code, self.text)
+    def error(self, *, sent: bool = True, failure: ConnectFailure | None = None) -> StatusError:
+        """Return this status as an exception. See `StatusError` for the arguments."""
+        error = StatusError(self.code, self.text, sent=sent, failure=failure)
+        error.status = self
+        return error
 
 
 OK = Status(Code.OK)
@@ -83,7 +104,7 @@ class StatusError(Exception):
     """A non-OK call status, raised by a handler and re-raised in the client.
 
     Attributes:
-        status: The code and message.
+        status: What the server sent. Use `Status.error` to include a reason.
         sent: False if the call definitely did not reach the server.
         failure: Why the client could not connect, if known. Not sent over the network.
     """
@@ -103,6 +124,11 @@ class StatusError(Exception):
     def text(self) -> str:
         """The status message."""
         return self.status.text
+
+    @property
+    def had_no_effect(self) -> bool:
+        """Whether the request never reached the server, or the server has said why it did not execute it."""
+        return not self.sent or self.status.reason is not None
 
 
 # -- servers -------------------------------------------------------------------------------------------------------

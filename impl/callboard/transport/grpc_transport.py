@@ -18,6 +18,7 @@ from attrs import define, field
 from callboard.transport import (
     Code,
     ConnectFailure,
+    Reason,
     Rejected,
     ServerLimits,
     Service,
@@ -42,7 +43,7 @@ from callboard.transport.listener import AddressNotYetError, check_can_bind
 from callboard.transport.tls import CertificateReloader, Certificates
 from callboard.transport.tls_terminator import TlsTerminator
 from callboard.transport.tunnels import Tunnels
-from callboard.util.addresses import join_host_port, parse_host_port
+from callboard.util.addresses import join_host_port, parse_host_port, parse_host_ports
 from callboard.util.forks import mark_grpc_used
 from callboard.util.futures import TimeLimit, await_shielded
 from callboard.util.permits import Permits
@@ -64,6 +65,8 @@ METHODS_END_MS = 1_000
 CONNECT_MS = 1_000
 """Connection timeout for unary calls."""
 NO_CONNECTION = "timed out connecting to the server"
+REASON_KEY, ADDRESSES_KEY = "callboard-reason", "callboard-addresses-bin"
+"""Trailing metadata for `Status.reason` and the comma-separated `Status.addresses`."""
 NEVER_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed")
 """gRPC error messages that guarantee the request was never sent."""
 _LAST_ATTEMPT = re.compile(
@@ -305,7 +308,7 @@ class _ServerCall:
         """
         await self.wait_headers_sent()
         try:
-            await self._context.abort(grpc.StatusCode[status.code], status.text)
+            await self._context.abort(grpc.StatusCode[status.code], status.text, _encode_reason(status))
         except grpc.aio.InternalError:
             log.debug("a call ended before its status could be sent: %s %r", status.code, status.text)
             raise asyncio.CancelledError from None
@@ -618,7 +621,26 @@ def wake_writers(call: Any) -> None:
 
 
 async def _read_error(call: grpc.aio.StreamStreamCall[Any, Any]) -> StatusError:
-    return _to_status_error(grpc.aio.AioRpcError(await call.code(), details=await call.details()))
+    trailers = await call.trailing_metadata()
+    return _to_status_error(
+        grpc.aio.AioRpcError(await call.code(), trailing_metadata=trailers, details=await call.details())
+    )
+
+
+def _encode_reason(status: Status) -> tuple[tuple[str, str | bytes], ...]:
+    if status.reason is None:
+        return ()
+    return (REASON_KEY, status.reason.value), (ADDRESSES_KEY, ",".join(status.addresses).encode())
+
+
+def _decode_reason(error: grpc.aio.AioRpcError) -> tuple[Reason | None, tuple[str, ...]]:
+    """Return the reason and addresses in the trailing metadata. An unknown or malformed reason counts as none."""
+    trailers: dict[Any, Any] = dict(iter(error.trailing_metadata() or ()))
+    try:
+        addresses = trailers.get(ADDRESSES_KEY, b"").decode()
+        return Reason(trailers.get(REASON_KEY, "")), parse_host_ports(addresses) if addresses else ()
+    except ValueError:
+        return None, ()
 
 
 def _to_status_error(error: grpc.aio.AioRpcError) -> StatusError:
@@ -627,7 +649,8 @@ def _to_status_error(error: grpc.aio.AioRpcError) -> StatusError:
     failure = ConnectFailure.CLIENT_CERTIFICATE if _CLIENT_REJECTED.search(text) else None
     for pattern, meaning in _REASONS.items():
         text = re.sub(pattern, meaning, text)
-    return StatusError(error.code().name, _LAST_ATTEMPT.sub("", text), sent=not never_sent, failure=failure)
+    status = Status(error.code().name, _LAST_ATTEMPT.sub("", text), *_decode_reason(error))
+    return status.error(sent=not never_sent, failure=failure)
 
 
 class GrpcTransport:

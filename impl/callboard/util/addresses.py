@@ -50,21 +50,9 @@ def join_host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host and not host.startswith("[") else f"{host}:{port}"
 
 
-_MOVED = "the cluster moved into another group of replicas: "
-
-
 def format_redirect(addresses: Iterable[str]) -> str:
-    """Return the status message with which a retired group redirects clients to its successor."""
-    return _MOVED + ",".join(addresses)
-
-
-def parse_redirect(text: str) -> tuple[str, ...]:
-    """Return the addresses in a `format_redirect` message, or an empty tuple for any other text."""
-    before, _, addresses = text.partition(_MOVED)
-    try:
-        return parse_host_ports(addresses) if addresses and not before else ()
-    except ValueError:
-        return ()
+    """Return the message that tells operators where a retired group's cluster has moved."""
+    return f"the cluster moved into another group of replicas: {','.join(addresses)}"
 
 
 def add_advice(reason: str) -> str:

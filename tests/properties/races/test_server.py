@@ -30,7 +30,6 @@ from callboard.core.state.table_view import TableView, build_view, empty_view
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.hosts import relay
 from callboard.server.leader.proposer import ProposalLimits, Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
@@ -190,7 +189,7 @@ class Changes(Group):
         except StatusError as error:
             if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
                 raise AssertionError(f"request {number} is refused for what is not true") from error
-            self.rejections[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
+            self.rejections[number] += error.had_no_effect
         else:
             assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
 

@@ -438,7 +438,7 @@ class Connection:
         self._forward_to_host(end, now_ms)
         lasted = stream.is_welcomed and now_ms - stream.dialled_ms > LONGEST_PAUSE_MS
         was_former = self.address in self.replicas.former
-        if self.replicas.follow(end.reason) or lasted:
+        if self.replicas.follow(end.moved_to) or lasted:
             self._pause_ms = FIRST_PAUSE_MS
         self._dial_ms = now_ms + round((FIRST_PAUSE_MS if was_former else self._pause_ms) * (1 - self.random() / 2))
         if not was_former:

@@ -55,12 +55,14 @@ class Disconnected:
         reason: The error message, from the replica if it sent one.
         is_rejection: Whether the replica would reject a retry too.
         is_reached: Whether a replica may have received a message.
+        moved_to: The addresses of the replicas to which the cluster has moved, if it has.
     """
 
     connection: int
     reason: str = ""
     is_rejection: bool = False
     is_reached: bool = True
+    moved_to: tuple[str, ...] = ()
 
 
 @frozen

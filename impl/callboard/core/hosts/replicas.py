@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from callboard.util.addresses import parse_redirect
-
 
 def find_cluster_mismatch(reached: str, expected: str) -> str | None:
     """Return a one-line error if a connection has reached the wrong cluster. An empty `expected` matches any."""
@@ -66,9 +64,8 @@ class ReplicaAddresses:
         self.cluster_id, self._foreign = cluster_id, {}
         return is_foreign
 
-    def follow(self, text: str) -> bool:
-        """Follow a redirect in a replica's status message, and return whether its addresses are new."""
-        moved = parse_redirect(text)
+    def follow(self, moved: tuple[str, ...]) -> bool:
+        """Follow a redirect, if `moved` has any addresses, and return whether they are new."""
         if not moved:
             return False
         if self.addresses[: len(moved)] == moved:

@@ -377,7 +377,8 @@ class HostRunner:
         except StatusError as error:
             # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.
             awaits_store = self._has_lost_store and error.code is Code.FAILED_PRECONDITION
-            return Disconnected(dial.connection, error.text, error.code in FINAL and not awaits_store, error.sent)
+            is_rejection = error.code in FINAL and not awaits_store
+            return Disconnected(dial.connection, error.text, is_rejection, error.sent, error.status.addresses)
         finally:
             self._outgoing = None
             writing.cancel()

@@ -49,7 +49,7 @@ from callboard.server.leader.manager import EpochManager
 from callboard.server.logs import get_logger
 from callboard.server.settings import READ_BARRIER_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
-from callboard.transport import Code, StatusError
+from callboard.transport import Code, Reason, Status, StatusError
 from callboard.transport.identity import Identity, OperatorIdentity
 from callboard.util.addresses import parse_host_port
 
@@ -59,20 +59,11 @@ log = get_logger(__name__)
 RESULTS_KEPT = 1024
 """Size of the in-memory response cache."""
 
-ONLY_THE_LEADER = "only the leader can"
-"""Prefix of a follower's rejection. The CLI matches it and tries the next address."""
-
-LEADER_NOT_KNOWN = "the leader is unknown"
-"""Suffix of that rejection when no leader is known."""
-
-NOTHING_CHANGED = "nothing was changed"
-"""Prefix of an error for a request that had no effect and can be retried."""
-
 
 def make_not_leader_error(leader: str | None, what: str) -> StatusError:
     """Build the error that a follower returns for the leader-only action `what`."""
-    text = f"{ONLY_THE_LEADER} {what}; {f'the leader is {leader}' if leader else LEADER_NOT_KNOWN}"
-    return StatusError(Code.FAILED_PRECONDITION, text)
+    text = f"only the leader can {what}; the leader is {leader or 'unknown'}"
+    return Status(Code.FAILED_PRECONDITION, text, Reason.NOT_LEADER if leader else Reason.NO_LEADER).error()
 
 
 def identify_operator(peer: Identity | None) -> str:
@@ -96,7 +87,7 @@ async def run_logged(operator: str, change: Callable[[Any], Awaitable[Message]],
         log_change(operator, request, "cancelled by the caller; the change may still be applied")
         raise
     except StatusError as error:
-        if error.code is Code.UNAVAILABLE and not error.text.startswith(NOTHING_CHANGED):
+        if error.code is Code.UNAVAILABLE and not error.had_no_effect:
             log_change(operator, request, error.text)
         raise
     log_change(operator, request, reply.text if isinstance(reply, admin_pb2.ChangeReply) else "")
@@ -239,9 +230,8 @@ class AdminChanges:
         leader_epoch = self._epochs.current
         if leader_epoch is None:
             raise make_not_leader_error(self._group.leader_id(), "change this")
-        awaited = self._group.restore_awaited()
-        if awaited is not None:
-            raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {awaited}")
+        if rejection := self._group.check_open():
+            raise evolve(rejection, text=f"nothing was changed: {rejection.text}").error()
         if len(request.request_id) > REQUEST_ID_LENGTH_MAX:
             text = f"request_id has {len(request.request_id)} characters; the limit is {REQUEST_ID_LENGTH_MAX}"
             raise StatusError(Code.INVALID_ARGUMENT, text)
@@ -291,7 +281,7 @@ class AdminChanges:
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
         except (NotApplied, ReadFailed) as error:
-            raise StatusError(Code.UNAVAILABLE, f"{NOTHING_CHANGED}: {error}") from None
+            raise Status(Code.UNAVAILABLE, f"nothing was changed: {error}", Reason.NOT_APPLIED).error() from None
         except ProposalError as error:
             raise StatusError(Code.UNAVAILABLE, f"the outcome is unknown: {error}; it is safe to retry") from None
         if not result.succeeded:

@@ -30,12 +30,21 @@ from callboard.server.leader.manager import EpochManager
 from callboard.server.requests import Request, decode_message, make_unary_handler, read_request
 from callboard.server.settings import READ_BARRIER_TIMEOUT_MS, ServerSettings
 from callboard.system import Clock
-from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, UnaryMethod, read_first_message
+from callboard.transport import (
+    OK,
+    Code,
+    Reason,
+    ServerCall,
+    Service,
+    Status,
+    StatusError,
+    UnaryMethod,
+    read_first_message,
+)
 from callboard.transport.identity import READERS, OperatorIdentity
 from callboard.version import VERSION
 
 SERVICE = "callboard.admin.v1.Admin"
-NO_QUORUM = "no linearizable read"
 CHUNK_BYTES = 256 * 1024
 LIST_BYTES = 4 * 1024 * 1024
 """Page size for member lists."""
@@ -346,9 +355,8 @@ class AdminService:
 
     def _require_restored(self) -> None:
         """Raise StatusError while a restore is pending, since the state is empty or partial."""
-        awaited = self._group.restore_awaited()
-        if awaited is not None:
-            raise StatusError(Code.UNAVAILABLE, awaited)
+        if rejection := self._group.check_open():
+            raise rejection.error()
 
     async def _confirm(self, linearizable: bool) -> None:
         if not linearizable:
@@ -356,4 +364,4 @@ class AdminService:
         try:
             await self._engine.read_barrier(timeout_ms=READ_BARRIER_TIMEOUT_MS)
         except ReadFailed as error:
-            raise StatusError(Code.UNAVAILABLE, f"{NO_QUORUM}: {error}") from None
+            raise Status(Code.UNAVAILABLE, f"no linearizable read: {error}", Reason.NO_QUORUM).error() from None

@@ -247,14 +247,14 @@ class HostService:
         Returns:
             A rejection if the IDs conflict, a redirect if the caller has no ID and the cluster has moved, or None.
         """
-        state, awaited = self._group.state, self._group.restore_awaited()
+        state, rejection = self._group.state, self._group.check_open()
         # A pending restore will change the cluster ID.
-        if state.cluster_id in {"", expected} or (awaited is not None and state.successor is None):
+        if state.cluster_id in {"", expected} or (rejection is not None and state.successor is None):
             return None
         if mismatch := self._group.find_cluster_mismatch(expected):
             end = Status(Code.ABORTED, mismatch)
-        elif awaited is not None:
-            end = Status(Code.UNAVAILABLE, awaited)
+        elif rejection is not None:
+            end = rejection
         else:
             return None
         await call.write(reply(cluster_id=state.cluster_id).SerializeToString())
@@ -293,9 +293,9 @@ class HostService:
             to retry.
         """
         self._contact.address = ""
-        awaited = self._group.restore_awaited()
-        if awaited is not None:
-            return Status(Code.UNAVAILABLE, awaited)
+        rejection = self._group.check_open()
+        if rejection is not None:
+            return rejection
         cluster_id = self._group.state.cluster_id
         if cluster_id and (mismatch := self._group.find_cluster_mismatch(hello.cluster_id)):
             return Status(Code.ABORTED, mismatch)  # this replica has learned its id since the stream began
@@ -405,8 +405,7 @@ class HostService:
         """Return an error status if this replica cannot serve tables."""
         if self._epochs.stopped:
             return SHUTTING_DOWN
-        awaited = self._group.restore_awaited()
-        return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
+        return self._group.check_open()
 
     def _encode_staleness(self, namespace: HostNamespace) -> bytes:
         """Encode every WatchUpdate field except the table."""
@@ -421,9 +420,9 @@ class HostService:
         return update.SerializeToString()
 
     def _get_namespace(self, name: str) -> HostNamespace:
-        state, awaited = self._group.state, self._group.restore_awaited()
-        if awaited is not None:
-            raise StatusError(Code.UNAVAILABLE, awaited)
+        state, rejection = self._group.state, self._group.check_open()
+        if rejection is not None:
+            raise rejection.error()
         if name in state.namespaces:
             raise StatusError(Code.FAILED_PRECONDITION, f"namespace {name} is for sidecars")
         if name not in state.native:
