@@ -96,11 +96,6 @@ async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
         raise
 
 
-def was_not_executed(error: StatusError) -> bool:
-    """Return whether this error guarantees that the replica changed nothing."""
-    return error.had_no_effect
-
-
 @define
 class Key:
     """A workload key and its usage counts."""
@@ -303,7 +298,7 @@ class Callers:
                     await self._ask(source, replica, "MarkHost", request)
                 except StatusError as error:
                     last = str(error)
-                    if not was_not_executed(error):
+                    if not error.had_no_effect:
                         raise
                 else:
                     return

@@ -23,7 +23,7 @@ from callboard.transport import Code, StatusError, StreamCall
 from harness.checkers.history import Outcome
 from harness.checkers.membership import MEMBERS, NOT_SENT
 from harness.cluster.processes import ADMIN, HOST, open_channel
-from harness.faults.callers import Caller, Callers, NotExecutedError, was_not_executed
+from harness.faults.callers import Caller, Callers, NotExecutedError
 from harness.faults.schedules import CALL_TIMEOUT_MS
 
 PAUSE_S = (0.2, 0.7)
@@ -128,7 +128,7 @@ class MembershipWorkload:
             async with open_channel(self.callers.cluster.replicas[replica].address) as channel:
                 return await channel.unary(ADMIN + method, request.SerializeToString(), timeout_ms=CALL_TIMEOUT_MS)
         except StatusError as error:
-            if was_not_executed(error):
+            if error.had_no_effect:
                 raise NotExecutedError(f"{'' if error.sent else NOT_SENT}{error}") from None
             raise
 

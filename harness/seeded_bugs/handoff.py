@@ -69,7 +69,7 @@ def grant_ignores_pending(patched: pytest.MonkeyPatch) -> None:
         for kind in kinds:
             table, grants = self.namespace.tables[kind], self.namespace.grants[kind]
             for slot in self.list_owned(kind, incarnation):
-                if holding.slots.get(kind, {}).get(slot) != (table.since[slot], grants.fences[slot], NO_ACTORS):
+                if holding.slots.get(kind, {}).get(slot) != (table.since[slot], grants.fences[slot], 0):
                     yield kind, slot, table.since[slot], grants.fences[slot]
 
     patched.setattr(SlotIndex, "iter_granted", granted)

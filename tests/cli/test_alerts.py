@@ -195,11 +195,16 @@ async def test_unhealthy_host_alerts() -> None:
         | {f'callboard_host_call_attempts_total{labels},to="{to}"}}': 50 * minute for to in ("local", "remote")}
         | {f"callboard_host_call_retries_total{labels}}}": 50 * minute}
         | {'process_start_time_seconds{instance="r",job="callboard"}': minute, 'up{job="callboard"}': 1}
-        | {'callboard_leading{job="callboard"}': 1}
+        | {'callboard_leading{job="callboard"}': 1, 'callboard_namespace_failing_work{job="callboard"}': 1}
         for minute in range(12)
     ]
     expected = {"CallboardHostDown", "CallboardHostCertificate", "CallboardCallsFail", "CallboardReplicaRestarts"}
-    assert find_firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
+    assert find_firing_after(others) == {
+        *expected,
+        "CallboardCallsUnanswered",
+        "CallboardHostUnhealthy",
+        "CallboardScheduledWorkFails",
+    }
 
 
 async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.core.hosts.grants import RETAINED_BYTES_MAX
 from callboard.core.hosts.host import RETAIN_AFTER_MS, HostPhase
 from callboard.core.hosts.host_events import (
     CancelTurn,
@@ -26,7 +25,7 @@ from callboard.core.hosts.host_events import (
     TurnScope,
     TurnsLeft,
 )
-from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors, SlotRun
+from callboard.core.hosts.messages import RETAINED_BYTES_MAX, HeldSpan, Renewal, RetainedActors, SlotRun
 from callboard.core.state.versions import Policy
 from tests.core.host_driver import (
     ADMIT_MS,

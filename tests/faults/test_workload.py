@@ -26,7 +26,7 @@ from callboard.core.state.versions import Policy
 from callboard.host import ActorFailedError, BusyError, Host, OutcomeUnknownError
 from callboard.protos.convert import encode_delta
 from callboard.protos.generated import host_pb2
-from callboard.transport import Code, StatusError
+from callboard.transport import Code, Reason, Status, StatusError
 from harness.checkers.activations import check_one_turn
 from harness.checkers.history import Outcome, Phase, Recorder
 from harness.checkers.membership import MEMBERS
@@ -34,7 +34,7 @@ from harness.checkers.verdict import Verdict
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import DEADLINE_S, wait_until
 from harness.faults import witness
-from harness.faults.callers import Caller, Callers, Key, NotExecutedError, call_actor, was_not_executed
+from harness.faults.callers import Caller, Callers, Key, NotExecutedError, call_actor
 from harness.faults.cluster import FaultCluster
 from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis.disk import lose_tail
@@ -222,15 +222,16 @@ def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("error", "not_done"),
     [
-        (StatusError(Code.FAILED_PRECONDITION, "only the leader can change this; the leader is replica-2"), True),
-        (StatusError(Code.UNAVAILABLE, "nothing was changed: the proposal was dropped"), True),
+        (Status(Code.FAILED_PRECONDITION, "", Reason.NOT_LEADER).error(), True),
+        (Status(Code.UNAVAILABLE, "", Reason.NOT_APPLIED).error(), True),
+        (StatusError(Code.UNAVAILABLE, "nothing was changed"), False),
         (StatusError(Code.UNAVAILABLE, "Connection refused", sent=False), True),
         (StatusError(Code.UNAVAILABLE, "the outcome is unknown: timed out"), False),
         (StatusError(Code.DEADLINE_EXCEEDED, "Deadline Exceeded"), False),
     ],
 )
 def test_definite_replica_rejections_are_classified(error: StatusError, *, not_done: bool) -> None:
-    assert was_not_executed(error) is not_done
+    assert error.had_no_effect is not_done
 
 
 @pytest.mark.parametrize("ended", ["", "right", "lease", "incarnation"])

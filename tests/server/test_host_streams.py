@@ -242,5 +242,5 @@ async def test_a_stream_cannot_act_for_another_host_while_no_leader_is_known() -
 
     runner = HostStream(cast("ServerCall", call), waiting_max=1, contact=LeaderContact(), changes=ChangeNotifier())
     hello = host_pb2.Hello(namespace="n", name="h")
-    status = await runner.serve(hello, check=lambda _: None, attach=nobody_leads)
+    status = await runner.serve(hello, check=lambda _: None, attach=nobody_leads, large_messages=asyncio.Lock())
     assert status == Status(Code.INVALID_ARGUMENT, "host name changed from h to h2 on one stream")

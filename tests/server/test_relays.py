@@ -38,6 +38,8 @@ class Heard:
 
     def repeat_reply(self, number: int) -> None: ...
 
+    def confirm_flush(self) -> None: ...
+
     def end(self, status: Status) -> None:
         self.ended = status
 
@@ -57,9 +59,12 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
             return 0 if runner is None else runner.stream_count()
 
         relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20), lambda: False)
+        used: set[int] = set()
         for _ in range(2):  # the second time in a new call
             links = [Heard() for _ in range(count)]
             numbers = [relay.open(link) for link in links]
+            assert used.isdisjoint(numbers), "a late part of the first call would reach a stream of the second"
+            used.update(numbers)
             for number, link in zip(numbers, links, strict=True):
                 relay.send(number, link, hello())
             await until(lambda: streams() == count, "the leader has every host stream")

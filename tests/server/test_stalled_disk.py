@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
@@ -15,7 +16,7 @@ from click.testing import CliRunner
 
 from callboard.cli.main import main
 from callboard.consensus.disk import DirectoryLock
-from callboard.consensus.interface import EngineStartError, ProposalError
+from callboard.consensus.interface import EngineStartError, NotApplied, ProposalError
 from callboard.consensus.pysyncobj_engine import engine
 from callboard.core.state.commands import CreateNamespace, Request, encode_request
 from callboard.core.state.slot_records import HandoffSettings
@@ -127,6 +128,24 @@ async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path
             await write(leader)
         for each in followers:
             assert "journal was deleted" in await each.wait_failed()
+
+
+@pytest.mark.parametrize("loss", ["deleted journal", "replaced journal", "deleted directory"])
+async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_path: Path) -> None:
+    async with serving(on_disk(tmp_path / "data")) as replica:
+        journal = replica.settings.engine.directory() / "journal"
+        if loss == "deleted directory":
+            shutil.rmtree(journal.parent)
+        else:
+            journal.rename(tmp_path / "moved")
+            if loss == "replaced journal":
+                shutil.copy(tmp_path / "moved", journal)
+        with pytest.raises(NotApplied, match="callboard backup"):
+            await write(replica)
+        assert "journal was deleted or replaced" in str(replica.explain_not_ready())
+        command = ["backup", str(tmp_path / "backup"), f"--address=127.0.0.1:{replica.grpc_port}"]
+        result = await asyncio.to_thread(CliRunner().invoke, main, command)
+        assert result.exit_code == 0, result.output
 
 
 async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:

@@ -16,13 +16,16 @@ EXTENDS Naturals, Sequences
 CONSTANTS MaxIndex, MaxReads
 
 VARIABLES
-  appended,     \* leader: the index of its last entry
-  committed,    \* leader: the commit index
-  attached,     \* leader: the requests that wait for an entry
-  toLeader,     \* link: request numbers
-  toFollower,   \* link: commit indexes, each with the numbers that it answers
-  number,       \* follower: its last request number
-  read          \* follower: the current read
+  \* @owner: server
+  appended,     \* the index of the leader's last entry
+  committed,    \* its commit index
+  attached,     \* the requests that wait for an entry
+  \* @owner: network
+  toLeader,     \* request numbers
+  toFollower,   \* commit indexes, each with the numbers that it answers
+  \* @owner: follower
+  number,       \* its last request number
+  read          \* the current read
 
 vars == <<appended, committed, attached, toLeader, toFollower, number, read>>
 
@@ -34,12 +37,14 @@ Init ==
     /\ toLeader = <<>> /\ toFollower = <<>>
     /\ number = 0 /\ read = Idle
 
+\* @actor: server
 Write ==
     /\ appended < MaxIndex
     /\ appended' = appended + 1
     /\ UNCHANGED <<committed, attached, toLeader, toFollower, number, read>>
 
-\* The follower sends ReadIndex.
+\* A client begins a read, and the follower sends ReadIndex.
+\* @actor: environment
 BeginRead ==
     /\ read = Idle /\ number < MaxReads
     /\ number' = number + 1
@@ -48,6 +53,7 @@ BeginRead ==
     /\ UNCHANGED <<appended, committed, attached, toFollower>>
 
 \* The leader receives ReadIndex.
+\* @actor: server
 Attach ==
     /\ toLeader # <<>> /\ appended < MaxIndex
     /\ appended' = appended + 1
@@ -56,6 +62,7 @@ Attach ==
     /\ UNCHANGED <<committed, toFollower, number, read>>
 
 \* The leader commits an entry, and sends ReadIndexReply for its requests.
+\* @actor: server
 Commit ==
     /\ committed < appended
     /\ committed' = committed + 1
@@ -65,6 +72,7 @@ Commit ==
     /\ UNCHANGED <<appended, toLeader, number, read>>
 
 \* The follower applies an entry, and accepts a reply that has its number.
+\* @actor: follower
 Receive ==
     /\ toFollower # <<>>
     /\ toFollower' = Tail(toFollower)
@@ -72,11 +80,13 @@ Receive ==
                THEN [read EXCEPT !.state = "answered", !.index = Head(toFollower).index] ELSE read
     /\ UNCHANGED <<appended, committed, attached, toLeader, number>>
 
+\* @actor: follower
 EndRead ==
     /\ read.state = "answered"
     /\ read' = Idle
     /\ UNCHANGED <<appended, committed, attached, toLeader, toFollower, number>>
 
+\* @actor: environment
 Restart ==
     /\ read' = Idle /\ toLeader' = <<>> /\ toFollower' = <<>>
     /\ UNCHANGED number

@@ -330,6 +330,8 @@ def encode_renewal(renewal: Renewal) -> host_pb2.Renewal:
         requests=encode_held(renewal.requests),
         retained=[to_message(host_pb2.SlotActors, each) for each in renewal.retained],
         health=None if renewal.health == _NO_REPORT else to_message(host_pb2.HealthReport, renewal.health),
+        parts_before=renewal.parts_before,
+        parts_after=renewal.parts_after,
     )
 
 
@@ -348,6 +350,8 @@ def decode_renewal(message: host_pb2.Renewal) -> Renewal:
         leaving=message.leaving,
         retained=_decode_retained(message.retained, "retained"),
         health=_decode_health(message.health) if message.HasField("health") else _NO_REPORT,
+        parts_before=message.parts_before,
+        parts_after=message.parts_after,
     )
 
 
@@ -494,6 +498,11 @@ def _check_slot_bits(number: int) -> int:
 # -- envelopes: dispatching here keeps the server and host independent of message types --------------------
 
 
+def get_renewal(message: host_pb2.HostMessage) -> host_pb2.Renewal:
+    """Return the renewal, or the part of one, that a message carries."""
+    return message.renewal_part if message.HasField("renewal_part") else message.renewal
+
+
 def decode_leader_event(
     stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False
 ) -> MessageFromHost | None:
@@ -501,8 +510,8 @@ def decode_leader_event(
     match message.WhichOneof("message"):
         case "hello":
             return HelloReceived(stream_id, decode_hello(message.hello, by_relay=by_relay))
-        case "renewal":
-            return RenewalReceived(stream_id, decode_renewal(message.renewal))
+        case "renewal" | "renewal_part":
+            return RenewalReceived(stream_id, decode_renewal(get_renewal(message)))
         case "deregistration":
             return DeregistrationReceived(stream_id, from_message(Deregistration, message.deregistration))
         case "table_request":
@@ -531,6 +540,8 @@ def encode_host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
     match effect:
         case SendHello(_, hello):
             return host_pb2.HostMessage(hello=encode_hello(hello))
+        case SendRenewal(_, renewal) if renewal.parts_before or renewal.parts_after:
+            return host_pb2.HostMessage(renewal_part=encode_renewal(renewal))
         case SendRenewal(_, renewal):
             return host_pb2.HostMessage(renewal=encode_renewal(renewal))
         case SendDeregistration(_, deregistration):

@@ -16,8 +16,10 @@ async def check_reuse(store: StateStore, key: ActorKey, writes: Iterable[str]) -
     """Apply `writes`, then require that cleanup keeps a live actor's state, version and reminders."""
     stored, reminders = await store.load(key, 0), set(await list_actor_reminders(store, key))
     value, version, reminder = stored.value, stored.version, Reminder(key, "again", 1, None, b"", "token")
+    ownership = await store.get_ownership(key.namespace)
+    fence = ownership.fence | 0xFFFF_FFFF if ownership.owner else 0  # the generation's highest token
     for write in writes:
-        commit = Commit(key, expected_version=version, fence=0)
+        commit = Commit(key, expected_version=version, fence=fence)
         if write == "delete":
             commit, value, reminders = evolve(commit, delete=True), None, set()
         elif write == "save":

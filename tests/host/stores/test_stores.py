@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +16,7 @@ import asyncpg
 import pytest
 from attrs import asdict, evolve
 
+from callboard.core.state.slot_records import UNFENCED
 from callboard.host import (
     ActorKey,
     Commit,
@@ -35,6 +36,7 @@ from callboard.host import (
 )
 from callboard.host.common.validation import SettingError
 from callboard.host.stores import postgres, postgres_schema, sqlite
+from callboard.host.stores.base import Finish
 from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
@@ -88,6 +90,31 @@ def connect(
 async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect) -> None:
     await scenario(connect)
     await check_reuse(await connect(), KEY, ("delete", "save"))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_writes_need_a_token_unless_the_owner_is_unfenced(connect: Connect) -> None:
+    store, former = await connect(), ""
+    reminder = Reminder(KEY, "r", 1, None, b"", "t")
+
+    async def write(how: str) -> None:
+        commit = Commit(KEY, b"v", expected_version=(await store.load(KEY, 0)).version, fence=0)
+        if how == "reminder":
+            await store.save_reminder(reminder, fence=0)
+        elif how == "finish" and isinstance(store, SqliteStore | PostgresStore):
+            actor = SimpleNamespace(**asdict(KEY), fence=0, _begin_finish=lambda: Finish(commit, None))
+            await run_sql(store, store.finish(actor))
+        else:
+            await store.commit(commit)
+
+    for generation, owner in enumerate(["a", "b" + UNFENCED, "c", "d" + UNFENCED]):
+        ownership = StoreOwnership(owner, generation << 32, 1)
+        assert await store.set_ownership(KEY.namespace, ownership, replaces=former)
+        for how in ("commit", "reminder", "finish"):
+            with nullcontext() if ownership.is_unfenced else pytest.raises(Exception, match="without a fencing token"):
+                await write(how)
+        await store.delete_reminder(KEY, "r", fence=0)  # as maintenance scripts do
+        former = owner
 
 
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])

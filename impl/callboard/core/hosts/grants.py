@@ -7,14 +7,19 @@ from collections.abc import Iterable, Mapping
 from attrs import define, field
 
 from callboard.core.hosts.host_events import HeldGrant
-from callboard.core.hosts.messages import HeldSpan, RetainedActors, SlotRun
+from callboard.core.hosts.messages import (
+    ITEMS_MAX,
+    RETAINED_BYTES_MAX,
+    HeldSpan,
+    RetainedActors,
+    SlotRun,
+    count_id_bytes,
+)
 from callboard.core.hosts.slot_index import NO_ACTORS, Slot, exclude_actors, merge_held_runs, merge_slot_runs
 from callboard.core.state.table_view import TableView
 
-REQUESTS_MAX = 2000
+REQUESTS_MAX = ITEMS_MAX
 """Maximum number of spans requested in one renewal. The rest follow once these are granted."""
-RETAINED_BYTES_MAX = 2 * 1024 * 1024
-"""Maximum total size of retained actor IDs, plus 8 bytes each. They must all fit in one renewal."""
 
 
 @define(eq=False)
@@ -105,7 +110,7 @@ class HeldGrants:
             `RETAINED_BYTES_MAX`.
         """
         key, kept = (grant.actor_type, grant.slot), frozenset(actor_ids)
-        size = self._retained_bytes + _count_bytes(kept) - _count_bytes(self.retained.get(grant, NO_ACTORS))
+        size = self._retained_bytes + count_id_bytes(kept) - count_id_bytes(self.retained.get(grant, NO_ACTORS))
         if grant in self.retained:
             self._retained_bytes, self.retained[grant] = size, kept
             if not kept:
@@ -213,7 +218,3 @@ class HeldGrants:
         del self.live[key[0]][key[1]]
         self.without.pop(key, None)
         self.unreported[key] = None
-
-
-def _count_bytes(actor_ids: frozenset[str]) -> int:
-    return sum(len(each.encode("utf-8", "surrogatepass")) + 8 for each in actor_ids)

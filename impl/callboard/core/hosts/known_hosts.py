@@ -18,7 +18,7 @@ from operator import attrgetter
 from attrs import define, evolve, field
 
 from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms, renew_every_ms
-from callboard.core.hosts.messages import HeldSpan, Renewal, SlotRun
+from callboard.core.hosts.messages import RETAINED_BYTES_MAX, HeldSpan, Renewal, SlotRun
 from callboard.core.hosts.slot_index import NO_ACTORS, ReportedGrants, SlotIndex, exclude_actors, merge_held_runs
 from callboard.core.hosts.tables import find_runs
 from callboard.core.state.commands import ConfirmClear, EntryBudget, FenceSpan, RaiseFences, RemoveTombstones, SlotSpan
@@ -73,6 +73,8 @@ class KnownHost:
     deregistration: bool = False
     grants: tuple[HeldSpan, ...] | None = None
     snapshot_from_ms: int = 0
+    _draft: tuple[int, int, ReportedGrants] | None = None
+    """For a report that arrives in parts: its number, how many parts have arrived, and what they add up to."""
 
     @property
     def holding_known(self) -> bool:
@@ -82,6 +84,7 @@ class KnownHost:
     def on_connected(self, stream_id: int, connection: int) -> None:
         """Record a new connection, on which the first report must be a full one."""
         self.stream_id, self.connection, self.holding_number = stream_id, connection, 0
+        self._draft = None
 
     def may_request_snapshot(self, now_ms: int, tick_ms: int) -> bool:
         """Rate-limit snapshot requests to two per tick, and return whether this one is allowed."""
@@ -90,16 +93,43 @@ class KnownHost:
         self.snapshot_from_ms = now_ms + tick_ms // 2
         return True
 
-    def apply_report(self, renewal: Renewal) -> bool:
-        """Apply a renewal's report and return whether anything changed. A delta against a lost renewal is ignored."""
-        self.last_number = renewal.number
+    def _find_base(self, renewal: Renewal) -> ReportedGrants | None:
+        """Return the grants that a message changes, or None if a renewal or part that it builds on was lost."""
+        if renewal.parts_before:
+            draft = self._draft
+            return draft[2] if draft and draft[:2] == (renewal.number, renewal.parts_before) else None
         if renewal.base_number == 0:
-            self.holding = ReportedGrants()
-        elif renewal.base_number != self.holding_number:
+            return ReportedGrants()
+        return self.holding if renewal.base_number == self.holding_number else None
+
+    def find_retention_problem(self, renewal: Renewal) -> str | None:
+        """Return a one-line error if the message would leave the host with more retained actors than it can have."""
+        base = self._find_base(renewal)
+        size = 0 if base is None else base.count_bytes_after(renewal.retained)
+        # A later part may still remove the actors that this one replaces.
+        if size > RETAINED_BYTES_MAX * (2 if renewal.parts_after else 1):
+            return f"retained actors have {size} bytes; the limit is {RETAINED_BYTES_MAX}"
+        return None
+
+    def collect_part(self, renewal: Renewal) -> None:
+        """Keep a part that is not the last of its report. It has no effect until `apply_report` gets the last."""
+        base, self._draft = self._find_base(renewal), None
+        if base is not None:
+            draft = base.copy() if base is self.holding else base
+            draft.change(renewal.taken, renewal.dropped)
+            draft.retain(renewal.retained)
+            self._draft = renewal.number, renewal.parts_before + 1, draft
+
+    def apply_report(self, renewal: Renewal) -> bool:
+        """Apply a renewal's report and return whether anything changed. A delta against a lost message is ignored."""
+        self.last_number = renewal.number
+        base, self._draft = self._find_base(renewal), None
+        if base is None:
             self.holding_number = 0
             return False
         said = renewal.taken or renewal.dropped or renewal.retained
-        changed = bool(renewal.base_number == 0 or said or renewal.version != self.version)
+        changed = bool(base is not self.holding or said or renewal.version != self.version)
+        self.holding = base
         self.holding.change(renewal.taken, renewal.dropped)
         self.holding.retain(renewal.retained)
         self.holding_number = renewal.number
@@ -493,11 +523,24 @@ def find_renewal_problem(renewal: Renewal, namespace: HostNamespace) -> str | No
     """Return a one-line error if the renewal is invalid, otherwise None."""
     if renewal.version > namespace.version.wire:
         return f"table version {renewal.version} is above the newest, {namespace.version.wire}"
-    named: tuple[HeldSpan | SlotRun, ...] = (*renewal.taken, *renewal.dropped, *renewal.requests)
+    retained = (SlotRun(each.actor_type, each.slot, 1) for each in renewal.retained if each.actor_ids)
+    held: tuple[HeldSpan | SlotRun, ...] = (*renewal.taken, *retained)
+    named: tuple[HeldSpan | SlotRun, ...] = (*held, *renewal.dropped, *renewal.requests)
     for each in named:
         if each.first < 0 or each.count < 1 or each.first + each.count > namespace.slots:
             last = each.first + each.count - 1
             return f"slots {each.first} to {last} are not within 0 to {namespace.slots - 1}"
         if each.actor_type not in namespace.tables:
             return f"no actor type {each.actor_type[:255]}"
+    # A host holds only slots that it owns, or that wait for its release. Without this check, each host could make the
+    # leader keep a record of every slot.
+    for each in held:
+        owners = namespace.tables[each.actor_type].owners[each.first : each.first + each.count]
+        if owners.count(renewal.incarnation) < each.count:
+            grants = namespace.grants.get(each.actor_type)
+            for slot, owner in enumerate(owners, each.first):
+                if owner != renewal.incarnation and not (
+                    grants and renewal.incarnation in grants.pending.get(slot, ())
+                ):
+                    return f"slot {slot} of {each.actor_type} belongs to another host"
     return None

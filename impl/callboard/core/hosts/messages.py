@@ -13,7 +13,10 @@ timer.
 
 from __future__ import annotations
 
-from attrs import field, frozen
+from collections.abc import Collection
+from typing import Any
+
+from attrs import evolve, field, frozen
 from attrs.validators import ge
 
 from callboard.core.state.slot_records import HandoffSettings, HostFault, HostRecord, StoreOwnership
@@ -21,6 +24,15 @@ from callboard.core.state.versions import Policy
 
 NO_INCARNATION = 0
 """The incarnation number of a process that has not joined yet."""
+ITEMS_MAX = 2000
+"""The most spans, or slots with retained actors, in one list of a host's message."""
+RETAINED_BYTES_MAX = 2 * 1024 * 1024
+"""The most that one host may retain, as measured by `count_id_bytes`."""
+
+
+def count_id_bytes(actor_ids: Collection[str]) -> int:
+    """Return the total size of the IDs, plus 8 bytes each."""
+    return len("".join(actor_ids).encode("utf-8", "surrogatepass")) + 8 * len(actor_ids)
 
 
 @frozen
@@ -125,6 +137,8 @@ class Renewal:
             the same connection: remove `dropped`, then overwrite the slots in `taken` and `retained`.
         requests: Slots whose grants expired with the lease, with their last fencing tokens.
         leaving: Whether the host is shutting down gracefully.
+        parts_before: How many parts of this renewal precede this one. See `split_renewal`.
+        parts_after: How many follow.
     """
 
     number: int
@@ -139,6 +153,44 @@ class Renewal:
     leaving: bool = False
     retained: tuple[RetainedActors, ...] = ()
     health: HealthReport = field(factory=HealthReport)
+    parts_before: int = 0
+    parts_after: int = 0
+
+
+def split_renewal(renewal: Renewal) -> list[Renewal]:
+    """Divide a long report into parts that the leader can handle one at a time, without delaying other hosts.
+
+    The leader applies all parts or none, because a slot that is missing from a report counts as released.
+
+    Returns:
+        The parts, in order. A short renewal is its own only part.
+    """
+    parts: list[dict[str, list[Any]]] = [{}]
+    items = size_bytes = 0
+    for name in ("dropped", "taken", "retained"):
+        for item in getattr(renewal, name):
+            actor_ids = item.actor_ids if name == "retained" else item.without if name == "taken" else ()
+            item_bytes = count_id_bytes((item.actor_type, *actor_ids))
+            if items == ITEMS_MAX or (items and size_bytes + item_bytes > RETAINED_BYTES_MAX):
+                parts.append({})
+                items = size_bytes = 0
+            parts[-1].setdefault(name, []).append(item)
+            items, size_bytes = items + 1, size_bytes + item_bytes
+    last = len(parts) - 1
+    if not last:
+        return [renewal]
+    return [
+        evolve(
+            renewal,
+            dropped=tuple(part.get("dropped", ())),
+            taken=tuple(part.get("taken", ())),
+            retained=tuple(part.get("retained", ())),
+            requests=renewal.requests if index == last else (),
+            parts_before=index,
+            parts_after=last - index,
+        )
+        for index, part in enumerate(parts)
+    ]
 
 
 @frozen

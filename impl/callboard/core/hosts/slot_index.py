@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from attrs import define, evolve, field
 
-from callboard.core.hosts.messages import HeldSpan, RetainedActors, SlotRun
+from callboard.core.hosts.messages import HeldSpan, RetainedActors, SlotRun, count_id_bytes
 from callboard.core.hosts.tables import find_runs
 from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotGrants, SlotTable
 from callboard.core.state.table_view import changed_slots, diff_slots
@@ -77,12 +77,27 @@ class ReportedGrants:
     """The grants that one incarnation has reported.
 
     Attributes:
-        slots: Each grant's `since`, fencing token and excluded actors, by actor type and slot.
+        slots: Each grant's `since`, fencing token and number of excluded actors, by actor type and slot. The number is
+            enough because exclusions only shrink, and it keeps a host from filling the leader's memory with IDs.
         retained: The busy actors of otherwise released slots.
     """
 
-    slots: dict[str, dict[int, tuple[int, int, frozenset[str]]]] = field(factory=dict)
+    slots: dict[str, dict[int, tuple[int, int, int]]] = field(factory=dict)
     retained: dict[Slot, frozenset[str]] = field(factory=dict)
+    retained_bytes: int = 0
+
+    def copy(self) -> ReportedGrants:
+        """Return an independent copy."""
+        return ReportedGrants(
+            {kind: dict(each) for kind, each in self.slots.items()}, dict(self.retained), self.retained_bytes
+        )
+
+    def count_bytes_after(self, retained: Iterable[RetainedActors]) -> int:
+        """Return what `retained_bytes` would be after `retain`."""
+        return self.retained_bytes + sum(
+            count_id_bytes(each.actor_ids) - count_id_bytes(self.retained.get((each.actor_type, each.slot), NO_ACTORS))
+            for each in retained
+        )
 
     def change(self, taken: Iterable[HeldSpan], dropped: Iterable[SlotRun]) -> None:
         """Remove `dropped`, then add `taken`, replacing earlier grants for the same slots.
@@ -98,11 +113,12 @@ class ReportedGrants:
                 kept = {slot: grant for slot, grant in of_kind.items() if not run.first <= slot < end}
                 self.slots[run.actor_type] = kept
         for held in taken:
-            slots, grant = range(held.first, held.first + held.count), (held.since, held.fence, frozenset(held.without))
+            slots, grant = range(held.first, held.first + held.count), (held.since, held.fence, len(held.without))
             self.slots.setdefault(held.actor_type, {}).update(dict.fromkeys(slots, grant))
 
-    def retain(self, retained: Iterable[RetainedActors]) -> None:
+    def retain(self, retained: Sequence[RetainedActors]) -> None:
         """Record the retained actors that a host reports for some slots."""
+        self.retained_bytes = self.count_bytes_after(retained)
         for each in retained:
             key = (each.actor_type, each.slot)
             self.retained.pop(key, None)
@@ -170,7 +186,7 @@ class SlotIndex:
                 if without is None:
                     continue
                 since, fence = table.since[slot], grants.fences[slot]
-                if held.get(slot) != (since, fence, without):
+                if held.get(slot) != (since, fence, len(without)):
                     yield (kind, slot, since, fence)
 
     def _index_owners(self) -> None:

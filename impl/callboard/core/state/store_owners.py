@@ -203,7 +203,7 @@ def claim_stores(
 
 
 def _claim_unfenced(namespace: HostNamespace, store_id: str, found: StoreOwnership, owner: str) -> HostNamespace:
-    """Claim a store in a generation that nobody has tokens for. The policy promises no single owner, so nothing waits."""
+    """Claim a store in a generation that nobody has tokens for. `eventual` hosts wait for no leases."""
     generation = generation_after(
         found.fence >> COUNTER_BITS, namespace.fence >> COUNTER_BITS, owner, has_failed_over=FAILOVER in found.owner
     )

@@ -47,7 +47,7 @@ from callboard.core.hosts.host_events import (
     Stopped,
     WelcomeReceived,
 )
-from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick, split_renewal
 from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
 from callboard.core.state.slot_records import HostRecord, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER, is_shared, parse_owner_cluster
@@ -149,7 +149,7 @@ class HostRunner:
         """Why this host's own last access to the state store failed; empty if it succeeded."""
         self._stream_task: asyncio.Task[Disconnected] | None = None
         """Runs the newest stream to a replica, which may have ended."""
-        self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
+        self._outgoing: asyncio.Queue[list[host_pb2.HostMessage]] | None = None
         """Messages to write to the stream; None once it ends."""
         self._probing: asyncio.Task[None] | None = None
         self._ending = ""
@@ -320,13 +320,16 @@ class HostRunner:
     def _send(self, effect: MessageToLeader) -> None:
         if self._outgoing is None:
             return
-        message = convert.encode_host_message(effect)
         if isinstance(effect, SendRenewal):
-            message.renewal.load.CopyFrom(self._load())
-        elif isinstance(effect, SendDeregistration):
-            message.deregistration.has_crashed = self._is_for_dead_host
+            parts = (SendRenewal(effect.connection, each) for each in split_renewal(effect.renewal))
+            messages = list(map(convert.encode_host_message, parts))
+            convert.get_renewal(messages[-1]).load.CopyFrom(self._load())
+        else:
+            messages = [convert.encode_host_message(effect)]
+            if isinstance(effect, SendDeregistration):
+                messages[0].deregistration.has_crashed = self._is_for_dead_host
         try:
-            self._outgoing.put_nowait(message)
+            self._outgoing.put_nowait(messages)
         except asyncio.QueueFull:
             self._end_stream(f"send queue is full ({OUTGOING_MAX} messages)")
 
@@ -339,7 +342,7 @@ class HostRunner:
         address = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
         self.handle(ReplicaFound(probe.connection, address))
 
-    async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
+    async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[list[host_pb2.HostMessage]]) -> Disconnected:
         """Open a stream to a replica, process its messages, and return why it ended."""
         ownership = None
         if self._store is not None and self.connection.joins:
@@ -409,9 +412,10 @@ class HostRunner:
                 "restore a backup with `callboard restore` before you restart this host",
             )
 
-    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
+    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[list[host_pb2.HostMessage]]) -> None:
         while True:
-            await call.write((await outgoing.get()).SerializeToString())
+            for message in await outgoing.get():
+                await call.write(message.SerializeToString())
 
     def _on_disconnected(self, dial: Dial, stream_task: asyncio.Task[Disconnected]) -> None:
         """Report the end of a stream to the protocol, which then dials the next replica."""

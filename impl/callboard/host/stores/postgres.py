@@ -67,7 +67,7 @@ _SEARCH_TIMEOUT_MS = 300_000
 """Timeout for finding a namespace's highest fencing token, which is needed only until it has an ownership record."""
 _LOCK_POLL_MS = 50
 _SILENCE_MAX_MS = 5000
-"""How long the server keeps a silent host's transaction. Less than the default lease, even if `timeout_ms` is longer."""
+"""How long the server keeps a silent host's transaction. Below the default lease, whatever `timeout_ms` is."""
 _SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
 """SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
 _UPDATE_STATE = """
@@ -372,7 +372,8 @@ class PostgresStore(StateStore):
         """Return the store's id, or None if its schema needs a migration."""
         async with self._borrow_connection() as connection:
             version, exists, is_outdated = await connection.fetchrow(
-                "SELECT current_setting('server_version_num')::int / 10000, to_regclass('callboard_store') IS NOT NULL, "
+                "SELECT current_setting('server_version_num')::int / 10000, "
+                "to_regclass('callboard_store') IS NOT NULL, "
                 f"{schema.LACKS_TABLES} OR {schema.STORED_REVISION} < {schema.REVISION}"
             )
             row = await connection.fetchrow("SELECT id, format FROM callboard_store") if exists else None
@@ -670,7 +671,7 @@ class PostgresStore(StateStore):
                 pool.release(connection)
 
     def _check_responsive(self, began_s: float) -> None:
-        """Fail an operation that has waited for a connection since `began_s`, if the server has been silent too long."""
+        """Fail an operation that has waited for a connection since `began_s`, if the server is not responding."""
         size = self._get_pool().permits.limit
         if asyncio.get_running_loop().time() - max(began_s, self._responded_s) >= self._timeout_ms / 1000:
             text = f"all {size} connections of the pool were busy for {self._timeout_ms} ms"

@@ -392,7 +392,7 @@ one.
 that was waiting for the row. With only a lock, that host would continue without seeing the older host's last commit.
 """
 LACKS_TABLES = "to_regproc('callboard_batch') IS NULL OR to_regclass('callboard_store') IS NULL"
-"""Checks for a function as new as the newest column, and for a table that an operator may have dropped to start over."""
+"""Checks for a function as new as the newest column, and for a table that an operator may have dropped."""
 STORED_REVISION = (
     "coalesce(substring(obj_description(to_regclass('callboard_store'), 'pg_class') FROM '^revision ([0-9]+)')::int, 0)"
 )

@@ -56,6 +56,7 @@ class HostMessage(_message.Message):
     RENEWAL_FIELD_NUMBER: _builtins.int
     DEREGISTRATION_FIELD_NUMBER: _builtins.int
     TABLE_REQUEST_FIELD_NUMBER: _builtins.int
+    RENEWAL_PART_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello: ...
     @_builtins.property
@@ -64,6 +65,10 @@ class HostMessage(_message.Message):
     def deregistration(self) -> Global___Deregistration: ...
     @_builtins.property
     def table_request(self) -> Global___TableRequest: ...
+    @_builtins.property
+    def renewal_part(self) -> Global___Renewal:
+        """one of several parts; not `renewal`, so that no replica takes it for a whole report"""
+
     def __init__(
         self,
         *,
@@ -71,12 +76,13 @@ class HostMessage(_message.Message):
         renewal: Global___Renewal | None = ...,
         deregistration: Global___Deregistration | None = ...,
         table_request: Global___TableRequest | None = ...,
+        renewal_part: Global___Renewal | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "renewal_part", b"renewal_part", "table_request", b"table_request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "table_request", b"table_request"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistration", b"deregistration", "hello", b"hello", "message", b"message", "renewal", b"renewal", "renewal_part", b"renewal_part", "table_request", b"table_request"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "renewal", "deregistration", "table_request"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "renewal", "deregistration", "table_request", "renewal_part"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -472,6 +478,8 @@ class Renewal(_message.Message):
     LEAVING_FIELD_NUMBER: _builtins.int
     RETAINED_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    PARTS_BEFORE_FIELD_NUMBER: _builtins.int
+    PARTS_AFTER_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     incarnation: _builtins.int
@@ -480,6 +488,11 @@ class Renewal(_message.Message):
     version: _builtins.int
     base_number: _builtins.int
     leaving: _builtins.bool
+    parts_before: _builtins.int
+    """A report with more than 2,000 items is sent as consecutive parts with the same number. The leader acts on the last
+    one, and ignores the renewal if it has missed any.
+    """
+    parts_after: _builtins.int
     @_builtins.property
     def taken(self) -> Global___Spans: ...
     @_builtins.property
@@ -511,11 +524,13 @@ class Renewal(_message.Message):
         leaving: _builtins.bool = ...,
         retained: _abc.Iterable[Global___SlotActors] | None = ...,
         health: Global___HealthReport | None = ...,
+        parts_before: _builtins.int = ...,
+        parts_after: _builtins.int = ...,
         load: Global___Load | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "health", b"health", "load", b"load", "requests", b"requests", "taken", b"taken"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_number", b"base_number", "connection", b"connection", "dropped", b"dropped", "epoch", b"epoch", "health", b"health", "incarnation", b"incarnation", "leaving", b"leaving", "load", b"load", "number", b"number", "requests", b"requests", "retained", b"retained", "taken", b"taken", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_number", b"base_number", "connection", b"connection", "dropped", b"dropped", "epoch", b"epoch", "health", b"health", "incarnation", b"incarnation", "leaving", b"leaving", "load", b"load", "number", b"number", "parts_after", b"parts_after", "parts_before", b"parts_before", "requests", b"requests", "retained", b"retained", "taken", b"taken", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

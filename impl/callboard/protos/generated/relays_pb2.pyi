@@ -171,6 +171,7 @@ class Part(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     REPEATED_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
+    FLUSH_FIELD_NUMBER: _builtins.int
     stream: _builtins.int
     """numbers ascend; the first message opens a stream"""
     message: _builtins.bytes
@@ -182,6 +183,8 @@ class Part(_message.Message):
     """Replaces `message` with a renewal number. To the leader: repeat the stream's last renewal, based on that renewal.
     From the leader: repeat the stream's last reply.
     """
+    flush: _builtins.bool
+    """for flow control: the leader echoes it once it has handled the stream's earlier parts"""
     @_builtins.property
     def load(self) -> _host_pb2.Load:
         """with a repeated renewal"""
@@ -195,10 +198,11 @@ class Part(_message.Message):
         text: _builtins.str = ...,
         repeated: _builtins.int = ...,
         load: _host_pb2.Load | None = ...,
+        flush: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "load", b"load", "message", b"message", "repeated", b"repeated", "stream", b"stream", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "flush", b"flush", "load", b"load", "message", b"message", "repeated", b"repeated", "stream", b"stream", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol
 
@@ -44,6 +45,7 @@ from callboard.core.state.slot_records import HostMember, HostNamespace, HostRec
 from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
+from callboard.server.hosts.inbox import Inbox
 from callboard.server.logs import BatchedLog, get_logger
 from callboard.transport import Code, Status
 from callboard.util.tick_timer import TickTimer, now_ms
@@ -78,12 +80,21 @@ class Link(Protocol):
     def repeat_reply(self, number: int) -> None:
         """Resend the last reply with a new renewal number."""
 
+    def confirm_flush(self) -> None:
+        """Report that the leader has handled all messages before the last flush."""
+
     def end(self, status: Status) -> None:
         """Close the link with a status. The first call wins."""
 
 
 _REPLY_CONTENT = attrgetter(*(each.name for each in fields(RenewalReply) if each.name != "number"))
 """Extracts every reply field except the number, to detect repeated replies."""
+
+
+def is_repeatable(renewal: host_pb2.Renewal) -> bool:
+    """Return whether a renewal may be repeated by number. Repetitions are handled in bulk, so they must be cheap."""
+    has_slots = renewal.retained or any(map(renewal.HasField, ("taken", "dropped", "requests")))
+    return not (has_slots or renewal.parts_before or renewal.parts_after)
 
 
 @define(eq=False)
@@ -102,6 +113,7 @@ class LeaderRunner:
         self.name = name
         self._epoch = epoch
         self._streams: dict[int, _Stream] = {}
+        self._inbox = Inbox()
         self._repeated: list[RenewalReceived] = []
         """The pending batch of repeated renewals."""
         self._gathering: asyncio.TimerHandle | None = None
@@ -136,26 +148,51 @@ class LeaderRunner:
         return stream_id
 
     def receive(self, stream_id: int, message: host_pb2.HostMessage, *, by_relay: bool = False) -> None:
-        """Handle a host message, raising ValueError if it is invalid."""
-        stream = self._streams.get(stream_id)
-        if stream is None:
-            return
-        if message.renewal.HasField("load") and message.renewal.incarnation in self._loads:
-            self._loads[message.renewal.incarnation] = message.renewal.load
-        event = convert.decode_leader_event(stream_id, message, by_relay=by_relay)
-        if isinstance(event, RenewalReceived):
-            stream.renewal = event.renewal
-        if event is not None:  # ignore message types from newer releases
-            self._dispatch(event)
+        """Handle a host message, and close the stream if it is invalid."""
+        self._submit(stream_id, partial(self._on_message, stream_id, message, by_relay=by_relay))
 
     def repeat_renewal(self, stream_id: int, number: int, load: host_pb2.Load) -> None:
         """Handle a renewal that differs from the previous one only in number and load."""
-        stream = self._streams.get(stream_id)
-        if stream is None or stream.renewal is None:
+        self._submit(stream_id, partial(self._on_repeated_renewal, stream_id, number, load))
+
+    def flush(self, stream_id: int) -> None:
+        """Tell the stream's link once its earlier messages have been handled."""
+        self._submit(stream_id, lambda stream: stream.link.confirm_flush())
+
+    def _submit(self, stream_id: int, handle: Callable[[_Stream], None]) -> None:
+        if (stream := self._streams.get(stream_id)) is not None:
+            self._inbox.submit(stream_id, partial(handle, stream))
+
+    def _remove_stream(self, stream_id: int) -> _Stream | None:
+        self._inbox.discard(stream_id)
+        return self._streams.pop(stream_id, None)
+
+    def _on_message(self, stream_id: int, message: host_pb2.HostMessage, stream: _Stream, *, by_relay: bool) -> None:
+        try:
+            event = convert.decode_leader_event(stream_id, message, by_relay=by_relay)
+        except ValueError as error:
+            stream.link.end(Status(Code.INVALID_ARGUMENT, str(error)))
+            self.disconnected(stream_id)
+            return
+        if event is not None:  # ignore message types from newer releases
+            self._dispatch(event)
+        if isinstance(event, RenewalReceived):
+            renewal = convert.get_renewal(message)
+            stream.renewal = event.renewal if is_repeatable(renewal) else None
+            if renewal.HasField("load"):
+                self._record_load(stream_id, renewal.incarnation, renewal.load)
+
+    def _record_load(self, stream_id: int, incarnation: int, load: host_pb2.Load) -> None:
+        # Incarnation numbers are in every table, so any host could name another's.
+        if incarnation in self._loads and incarnation == self._protocol.get_incarnation(stream_id):
+            kept = self._loads[incarnation] = host_pb2.Load()
+            kept.CopyFrom(load)  # `load` itself would keep its whole message or batch in memory
+
+    def _on_repeated_renewal(self, stream_id: int, number: int, load: host_pb2.Load, stream: _Stream) -> None:
+        if stream.renewal is None:
             return
         stream.renewal = evolve(stream.renewal, number=number, base_number=stream.renewal.number)
-        if stream.renewal.incarnation in self._loads:
-            self._loads[stream.renewal.incarnation] = load
+        self._record_load(stream_id, stream.renewal.incarnation, load)
         if self._gathering is None:
             self._gathering = asyncio.get_running_loop().call_later(RENEWALS_GATHERED_S, self._take_repeated)
         self._repeated.append(RenewalReceived(stream_id, stream.renewal))
@@ -169,7 +206,7 @@ class LeaderRunner:
 
     def disconnected(self, stream_id: int) -> None:
         """Handle the closing of a host stream or its relay."""
-        if self._streams.pop(stream_id, None) is not None:
+        if self._remove_stream(stream_id) is not None:
             self._dispatch(StreamEnded(stream_id))
 
     # -- from the epoch ---------------------------------------------------------------------------------
@@ -188,6 +225,7 @@ class LeaderRunner:
         self._closed = True
         self._protocol.close()
         self._timer.cancel()
+        self._inbox.close()
         for task in (*self._proposals, *self._probes.values()):
             task.cancel()
         streams, self._streams = self._streams, {}
@@ -224,7 +262,7 @@ class LeaderRunner:
     def problems(self) -> list[str]:
         """Return the first `PROBLEMS_MAX` problems in the hosts' latest reports, and say if there are more."""
         found = (
-            f"host {member.name} of namespace {self.name}: {problem}"
+            f"host {member.name} of namespace {self.name}: {problem:.500}"
             for member in self._members.values()
             if (load := self._loads.get(member.incarnation)) is not None
             for problem in load.problems
@@ -265,7 +303,8 @@ class LeaderRunner:
             return
         self._take_repeated()  # preserve order: later messages build on these renewals
         now = now_ms()
-        if now >= self._check_late_ms or (self._due_ms is not None and now - self._due_ms >= LATE_MS):
+        late_ms = max(self._inbox.delay_ms, 0 if self._due_ms is None else now - self._due_ms)
+        if now >= self._check_late_ms or late_ms >= LATE_MS:
             self._protocol.on_stall(now)
         if isinstance(event, (QuorumConfirmed, QuorumCheckFailed)):
             self._check_late_ms = NEVER_MS
@@ -284,7 +323,7 @@ class LeaderRunner:
             case SendTable(stream_id, delta):
                 self._send_table(stream_id, delta)
             case CloseStream(stream_id, status, text):
-                stream = self._streams.pop(stream_id, None)
+                stream = self._remove_stream(stream_id)
                 if stream is not None:
                     self._gathered_log.info("host streams closed", namespace=self.name, status=status, text=text)
                     stream.link.end(Status(status, text))

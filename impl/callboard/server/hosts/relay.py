@@ -24,7 +24,7 @@ RELAY = "/callboard.relays.v1.Relays/Relay"
 GATHER_S = 0.02
 """Batching window for relayed messages. Renewals are at least 100 ms apart."""
 PARTS_BYTES = 1 << 20
-"""Approximate maximum batch size."""
+"""Maximum batch size. A larger part is sent alone."""
 PART_BYTES = 64
 """Estimated encoding overhead per part."""
 WAITING_BYTES = 1 << 28
@@ -49,7 +49,7 @@ class _Writer:
     """Batches parts and writes them in order."""
 
     def __init__(self) -> None:
-        self._waiting: deque[relays_pb2.Part] = deque()
+        self._waiting: deque[tuple[relays_pb2.Part, int]] = deque()
         self._waiting_bytes = Permits("unsent relay bytes", WAITING_BYTES)
         self._closed = False
         self._due = asyncio.Event()
@@ -60,8 +60,9 @@ class _Writer:
         """Queue a part to be flushed within `within_s`."""
         if self._closed:
             return
-        self._waiting.append(part)
-        self._waiting_bytes.take(len(part.message) + PART_BYTES)
+        size = len(part.message) + part.load.ByteSize() + len(part.text) + PART_BYTES
+        self._waiting.append((part, size))
+        self._waiting_bytes.take(size)
         if self._waiting_bytes.overdrawn:
             self._full.set()
         loop = asyncio.get_running_loop()
@@ -77,7 +78,7 @@ class _Writer:
         self._closed = True
         self._cancel_timer()
         while self._waiting:
-            self._waiting_bytes.release(len(self._waiting.pop().message) + PART_BYTES)
+            self._waiting_bytes.release(self._waiting.pop()[1])
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -94,10 +95,10 @@ class _Writer:
             self._cancel_timer()
             while self._waiting:
                 parts, size = relays_pb2.Parts(), 0
-                while self._waiting and size < PARTS_BYTES:
-                    part = self._waiting.popleft()
+                while self._waiting and (not size or size + self._waiting[0][1] <= PARTS_BYTES):
+                    part, part_size = self._waiting.popleft()
                     parts.parts.append(part)
-                    size += len(part.message) + PART_BYTES
+                    size += part_size
                 self._waiting_bytes.release(size)
                 await write(parts.SerializeToString())
             if is_over():
@@ -165,6 +166,11 @@ class Relay:
                 within_s = min(within_s, GATHER_S)
             self._writer.post(relays_pb2.Part(stream=number, repeated=renewal, load=load), within_s=within_s)
 
+    def flush(self, number: int, link: Link) -> None:
+        """Ask the leader to confirm once it has handled the stream's earlier messages."""
+        if self._links.get(number) is link:
+            self._writer.post(relays_pb2.Part(stream=number, flush=True), within_s=GATHER_S)
+
     def end(self, number: int, link: Link) -> None:
         """Stop relaying a stream. Idempotent."""
         if self._links.get(number) is link:
@@ -214,6 +220,8 @@ class Relay:
                     link.end(Status(part.code, part.text))
                 elif part.repeated:
                     link.repeat_reply(part.repeated)
+                elif part.flush:
+                    link.confirm_flush()
                 else:
                     link.send(part.message)
         return Status(Code.UNAVAILABLE, "the leader ended the call")
@@ -307,19 +315,19 @@ class _RelayedLink:
             del self._hosts.links[self._number]
             self.runner.disconnected(self.stream_id)
         elif part.repeated:
-            load = host_pb2.Load()
-            load.CopyFrom(part.load)  # `part.load` itself would keep all parts in memory
-            self.runner.repeat_renewal(self.stream_id, part.repeated, load)
+            self.runner.repeat_renewal(self.stream_id, part.repeated, part.load)
+        elif part.flush:
+            self.runner.flush(self.stream_id)
         else:
             message = _parse_relayed(part.message)
             if message is None:
                 text = f"malformed message: {len(part.message)} bytes are not a valid RelayedMessage"
                 self.end(Status(Code.INVALID_ARGUMENT, text))
                 return
-            try:
-                self.runner.receive(self.stream_id, message.message, by_relay=message.repeated_by_relay)
-            except ValueError as error:
-                self.end(Status(Code.INVALID_ARGUMENT, str(error)))
+            self.runner.receive(self.stream_id, message.message, by_relay=message.repeated_by_relay)
+
+    def confirm_flush(self) -> None:
+        self._hosts.writer.post(relays_pb2.Part(stream=self._number, flush=True))
 
     def send(self, payload: bytes) -> None:
         self._hosts.writer.post(relays_pb2.Part(stream=self._number, message=payload))

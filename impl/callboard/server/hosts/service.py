@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import islice
-
-from google.protobuf.message import DecodeError
+from weakref import WeakValueDictionary
 
 from callboard.consensus.interface import ProposalError
 from callboard.core.hosts.leases import watch_heartbeat_ms, watch_timeout_ms
@@ -18,16 +17,9 @@ from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
 from callboard.server.hosts.admission import AdmissionQueue, QuorumProbes
 from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.hosts.limits import parse_host_message
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
-from callboard.server.hosts.stream import (
-    HostSender,
-    HostStream,
-    LeaderContact,
-    LeaderRoute,
-    LocalRoute,
-    RelayedRoute,
-    make_malformed_status,
-)
+from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact, LeaderRoute, LocalRoute, RelayedRoute
 from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
@@ -98,6 +90,8 @@ class HostService:
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
         """Relays by leader ID and address."""
+        self._large_messages = WeakValueDictionary[str, asyncio.Lock]()
+        """By namespace. See `HostStream.serve`."""
         self._contact = contact
         self._admissions = admissions
         self._probes = probes
@@ -185,7 +179,10 @@ class HostService:
             hello = await self._read_first_hello(call)
             end = self._validate_hello(hello, call)
             end = end or await self._check_cluster(hello.cluster_id, call, host_pb2.ServerMessage)
-            end = end or await host_stream.serve(hello, lambda later: self._validate_hello(later, call), self._attach)
+            large_messages = self._large_messages.setdefault(hello.namespace, asyncio.Lock())
+            end = end or await host_stream.serve(
+                hello, lambda later: self._validate_hello(later, call), self._attach, large_messages
+            )
         finally:
             del self._host_streams[host_stream]
         if end.code in REJECTIONS:
@@ -214,9 +211,9 @@ class HostService:
         if payload is None:
             raise StatusError(Code.INVALID_ARGUMENT, "the stream ended before a hello")
         try:
-            message = host_pb2.HostMessage.FromString(payload)
-        except DecodeError:
-            raise make_malformed_status(payload).error() from None
+            message = parse_host_message(payload)
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
         if not message.HasField("hello"):
             kind = message.WhichOneof("message") or "unknown"
             raise StatusError(Code.INVALID_ARGUMENT, f"the first message must be a hello, not {kind}")

@@ -3,6 +3,9 @@
 The leader is either in this process (`LocalRoute`) or remote (`RelayedRoute`). Streams survive leader changes: this
 replica finds the new leader and replays the host's latest hello. A replayed hello is marked as such and cannot register
 a host.
+
+Flow control is end to end, because all namespaces share the relay: a stream is not read while the leader is two windows
+behind it, and each namespace has at most one message in flight that is larger than a window.
 """
 
 from __future__ import annotations
@@ -12,11 +15,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeAlias
 
-from google.protobuf.message import DecodeError
-
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
-from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.hosts.driver import LeaderRunner, is_repeatable
+from callboard.server.hosts.limits import WINDOW_BYTES, Window, parse_host_message
 from callboard.server.hosts.outbox import Outbox
 from callboard.server.hosts.relay import Relay, wait_first_status
 from callboard.server.logs import get_logger
@@ -35,11 +37,6 @@ REROUTE = Code.UNAVAILABLE
 """Status code that ends a route but keeps the host's stream open for the next leader."""
 
 
-def make_malformed_status(payload: bytes) -> Status:
-    """Build the error status for an unparsable host message."""
-    return Status(Code.INVALID_ARGUMENT, f"malformed message: {len(payload)} bytes are not a valid HostMessage")
-
-
 class HostSender:
     """The `Link` that delivers the leader's messages to a host for the lifetime of one route."""
 
@@ -49,6 +46,8 @@ class HostSender:
         self._reply = b""
         self.used = False
         """Whether the leader sent anything."""
+        self._flushed = asyncio.Event()
+        self._flushed.set()
 
     def send(self, payload: bytes) -> None:
         """Deliver an encoded ServerMessage unless the route has ended."""
@@ -69,6 +68,20 @@ class HostSender:
         """End the route with a status. The first call wins."""
         if not self._status.done():
             self._status.set_result(status)
+            self._flushed.set()
+
+    def expect_flush(self) -> None:
+        """Make `wait_flushed` wait for the leader's next confirmation."""
+        if not self._status.done():
+            self._flushed.clear()
+
+    def confirm_flush(self) -> None:
+        """See `Link.confirm_flush`."""
+        self._flushed.set()
+
+    async def wait_flushed(self) -> None:
+        """Wait until the leader has confirmed the last flush, or the route has ended."""
+        await self._flushed.wait()
 
     async def ended(self) -> Status:
         """Wait for the route to end and return its status. Cancel-safe."""
@@ -83,12 +96,16 @@ class LocalRoute:
         self._stream_id = runner.open(to_host)
 
     def send(self, message: host_pb2.HostMessage, *, by_relay: bool) -> None:
-        """Forward a host message, raising ValueError if it is malformed."""
+        """Forward a host message."""
         self._runner.receive(self._stream_id, message, by_relay=by_relay)
 
     def repeat_renewal(self, number: int, load: host_pb2.Load) -> None:
         """Forward a renewal that differs from the previous one only in number and load."""
         self._runner.repeat_renewal(self._stream_id, number, load)
+
+    def flush(self) -> None:
+        """Ask the leader to confirm the messages so far."""
+        self._runner.flush(self._stream_id)
 
     def leader_changed(self, leader: str) -> None:
         """Do nothing: the runner closes its own streams when leadership is lost."""
@@ -120,6 +137,10 @@ class RelayedRoute:
     def repeat_renewal(self, number: int, load: host_pb2.Load) -> None:
         """Forward a renewal that differs from the previous one only in number and load."""
         self._relay.repeat_renewal(self._number, self._to_host, number, load, self._gather_s)
+
+    def flush(self) -> None:
+        """Ask the leader to confirm the messages so far."""
+        self._relay.flush(self._number, self._to_host)
 
     def leader_changed(self, leader: str) -> None:
         """End the route if it points to a previous leader, which may be frozen and unable to close it."""
@@ -178,6 +199,7 @@ class HostStream:
         self._outbox = Outbox(call, waiting_max, self._ended)
         self._hello: host_pb2.Hello | None = None
         self._route: LeaderRoute | None = None
+        self._to_host = HostSender(self)
         self._attached = 0
         """How many routes to leaders this stream has had."""
         self._renewal: host_pb2.Renewal | None = None
@@ -210,6 +232,7 @@ class HostStream:
         hello: host_pb2.Hello,
         check: Callable[[host_pb2.Hello], Status | None],
         attach: Callable[[host_pb2.Hello, HostSender], Awaitable[LeaderRoute | Status]],
+        large_messages: asyncio.Lock,
     ) -> Status:
         """Forward messages in both directions until the stream ends.
 
@@ -217,6 +240,7 @@ class HostStream:
             hello: The host's validated first message.
             check: Validates later hellos, returning a status to reject them.
             attach: Waits for a route to the leader.
+            large_messages: Shared by the streams of the namespace.
 
         Returns:
             The stream's final status.
@@ -227,7 +251,7 @@ class HostStream:
             return await self._ended
 
         try:
-            return await wait_first_status(ended(), self._relay(attach), self._read(check))
+            return await wait_first_status(ended(), self._relay(attach), self._read(check, large_messages))
         finally:
             await self._outbox.close()
 
@@ -239,14 +263,12 @@ class HostStream:
             route = await attach(self._hello, to_host)
             if isinstance(route, Status):
                 return route
-            self._route, self._renewal = route, None
+            self._route, self._to_host, self._renewal = route, to_host, None
             self._attached += 1
             try:
                 hello = host_pb2.HostMessage(hello=self._hello)
                 route.send(hello, by_relay=self._attached > 1)
                 status = await to_host.ended()
-            except ValueError as error:
-                return Status(Code.INVALID_ARGUMENT, str(error))
             finally:
                 self._route = None
                 route.close()
@@ -277,31 +299,51 @@ class HostStream:
             text = f"more than {self._outbox.waiting_max} messages are queued for this stream"
             self.end(Status(Code.RESOURCE_EXHAUSTED, text))
 
-    async def _read(self, check: Callable[[host_pb2.Hello], Status | None]) -> Status:
-        while True:
-            payload = await self._call.read()
-            if payload is None:
-                return OK
-            try:
-                message = host_pb2.HostMessage.FromString(payload)
-            except DecodeError:
-                return make_malformed_status(payload)
-            if message.HasField("hello"):
-                rejection = check(message.hello) or self._check_same_host(message.hello)
-                if rejection is not None:
-                    return rejection
-                self._hello = message.hello
-            elif message.HasField("renewal") and self._forward_if_repeated(message.renewal):
-                continue
-            if self._route is not None:  # messages are dropped between leaders; the host retransmits
-                try:
-                    self._route.send(message, by_relay=False)
-                except ValueError as error:
-                    return Status(Code.INVALID_ARGUMENT, str(error))
+    async def _read(self, check: Callable[[host_pb2.Hello], Status | None], large_messages: asyncio.Lock) -> Status:
+        window = Window()
+        while (payload := await self._call.read()) is not None:
+            if len(payload) <= WINDOW_BYTES:
+                rejection = self._forward(payload, check)
+            else:
+                async with large_messages:
+                    rejection = self._forward(payload, check)
+                    await self._flush()
+                    await self._to_host.wait_flushed()
+            if rejection is not None:
+                return rejection
+            if window.add(len(payload)):
+                await self._flush()
+                await window.advance()
+        return OK
+
+    async def _flush(self) -> None:
+        """Wait until the leader has confirmed the previous flush, and ask for the next."""
+        await self._to_host.wait_flushed()
+        if self._route is not None:
+            self._to_host.expect_flush()
+            self._route.flush()
+
+    def _forward(self, payload: bytes, check: Callable[[host_pb2.Hello], Status | None]) -> Status | None:
+        """Pass a message to the leader, or return the status with which to close the stream."""
+        try:
+            message = parse_host_message(payload)
+        except ValueError as error:
+            return Status(Code.INVALID_ARGUMENT, str(error))
+        if message.HasField("hello"):
+            if rejection := check(message.hello) or self._check_same_host(message.hello):
+                return rejection
+            self._hello = message.hello
+        elif message.HasField("renewal_part"):
+            self._renewal = None
+        elif message.HasField("renewal") and self._forward_if_repeated(message.renewal):
+            return None
+        if self._route is not None:  # messages are dropped between leaders; the host retransmits
+            self._route.send(message, by_relay=False)
+        return None
 
     def _forward_if_repeated(self, renewal: host_pb2.Renewal) -> bool:
         """Forward a renewal in compressed form if only its number and load changed; return whether it was sent."""
-        last, self._renewal = self._renewal, renewal
+        last, self._renewal = self._renewal, renewal if is_repeatable(renewal) else None
         if last is not None and self._route is not None and not renewal.load.moved:
             expected = host_pb2.Renewal()
             expected.CopyFrom(last)

@@ -1,0 +1,87 @@
+"""What the first replica accepts from a host, so that no host can disturb the relay or the leader that others share.
+
+A message that is too large, or has too many items, closes its stream. Hosts split long reports to stay within these
+limits (`split_renewal`). A stream that sends too fast is read more slowly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from callboard.core.hosts.messages import ITEMS_MAX, RETAINED_BYTES_MAX
+from callboard.protos.generated import host_pb2
+
+RECORD_BYTES_MAX = 512 * 1024
+"""The limit for a hello or a load report, which replicas keep."""
+MESSAGE_BYTES_MAX = RETAINED_BYTES_MAX + 2 * RECORD_BYTES_MAX
+"""Fits the retained actors of one slot, which cannot be split, and stays below a replica's limit after relaying."""
+TOTAL_ITEMS_MAX = RETAINED_BYTES_MAX // 8
+"""The limit for all lists of a message together: more than the actors that a host can retain."""
+WINDOW_BYTES = 64 * 1024
+WINDOW_MESSAGES = 64
+WINDOW_S = 0.1
+"""The shortest time in which `WINDOW_MESSAGES` are read. With default timeouts, a host needs twenty times as long."""
+
+
+def parse_host_message(payload: bytes) -> host_pb2.HostMessage:
+    """Parse a host's message and check its limits, which costs far less than converting it.
+
+    Returns:
+        The message.
+
+    Raises:
+        ValueError: The message is malformed or exceeds a limit.
+    """
+    _check("the message", len(payload), "bytes", MESSAGE_BYTES_MAX)
+    try:
+        message = host_pb2.HostMessage.FromString(payload)
+    except DecodeError:
+        raise ValueError(f"malformed message: {len(payload)} bytes are not a valid HostMessage") from None
+    if len(payload) > ITEMS_MAX:  # each item takes at least a byte
+        _check("the message", _count_items(message, ""), "items", TOTAL_ITEMS_MAX)
+        _check("hello", message.hello.ByteSize(), "bytes", RECORD_BYTES_MAX)
+        _check(
+            "load", message.renewal.load.ByteSize() + message.renewal_part.load.ByteSize(), "bytes", RECORD_BYTES_MAX
+        )
+    return message
+
+
+def _count_items(message: Any, path: str) -> int:
+    total = 0
+    for field, value in message.ListFields():
+        if field.is_repeated:
+            total += len(value)
+            _check(path + field.name, len(value), "items", TOTAL_ITEMS_MAX if field.name == "actor_ids" else ITEMS_MAX)
+        if field.message_type is not None and not field.message_type.GetOptions().map_entry:
+            total += sum(
+                _count_items(each, f"{path}{field.name}.") for each in (value if field.is_repeated else [value])
+            )
+    return total
+
+
+def _check(name: str, count: int, unit: str, limit: int) -> None:
+    if count > limit:
+        raise ValueError(f"{name} has {count} {unit}; the limit is {limit}")
+
+
+class Window:
+    """Divides a stream into flow control windows of `WINDOW_MESSAGES` or `WINDOW_BYTES`, and limits their rate."""
+
+    def __init__(self) -> None:
+        self._messages = self._bytes = 0
+        self._began_s = asyncio.get_running_loop().time()
+
+    def add(self, size_bytes: int) -> bool:
+        """Count a message, and return whether the window is full."""
+        self._messages += 1
+        self._bytes += size_bytes
+        return self._messages >= WINDOW_MESSAGES or self._bytes >= WINDOW_BYTES
+
+    async def advance(self) -> None:
+        """Wait until the next window may begin."""
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(self._began_s + WINDOW_S * self._messages / WINDOW_MESSAGES - loop.time())
+        self._messages, self._bytes, self._began_s = 0, 0, loop.time()

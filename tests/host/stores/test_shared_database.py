@@ -1,0 +1,198 @@
+"""`PostgresStore` on a database that it shares: paused hosts, connection limits, stale statistics and upgrades."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlsplit
+
+import asyncpg
+import pytest
+from attrs import asdict
+
+from callboard.host import ActorKey, Commit, PostgresStore, Reminder, StaleFenceError, Stored, StoreUnavailableError
+from callboard.host.stores import postgres_schema
+from harness.cluster.postgres import PgBouncer, PostgresServer
+
+KEYS = [ActorKey("shop", "Cart", str(number)) for number in range(40)]
+
+
+@pytest.fixture
+def dsn(database_server: PostgresServer) -> str:
+    return database_server.new_database()
+
+
+@pytest.fixture(params=["direct", "pgbouncer"])
+def route(request: pytest.FixtureRequest, database_server: PostgresServer, dsn: str) -> Iterator[str]:
+    if request.param == "direct":
+        yield dsn
+    else:
+        with PgBouncer(database_server, "default_pool_size = 30") as pooler:
+            yield pooler.dsn(dsn)
+
+
+@pytest.fixture
+async def admin(dsn: str) -> AsyncIterator[Any]:
+    connection = await asyncpg.connect(dsn)
+    yield connection
+    await connection.close()
+
+
+@asynccontextmanager
+async def opened(dsn: str, connections_max: int = 10) -> AsyncIterator[PostgresStore]:
+    store = PostgresStore(dsn, connections_max=connections_max, timeout_ms=30_000)
+    await store.open()
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+async def create_role(admin: Any, dsn: str, connections_max: int = -1) -> str:
+    """Return the DSN of a new role that may use the store's tables, but not change its schema."""
+    role = f"app_{secrets.token_hex(4)}"
+    async with opened(dsn):
+        await admin.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT {connections_max}")
+        await admin.execute(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    return dsn.replace("callboard@", f"{role}@")
+
+
+class PausingProxy:
+    """Stops reading in both directions after `writes_left` writes of the client, as a paused host does."""
+
+    def __init__(self, stack: AsyncExitStack) -> None:
+        self.writes_left = -1
+        self.paused = asyncio.Event()
+        self._stack = stack
+
+    async def start(self, dsn: str) -> str:
+        target = urlsplit(dsn)
+
+        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            results, queries = await asyncio.open_connection(target.hostname, target.port)
+            self._stack.callback(writer.close)
+            self._stack.callback(queries.close)
+            for task in map(asyncio.ensure_future, (self._copy(reader, queries, 1), self._copy(results, writer, 0))):
+                self._stack.callback(task.cancel)
+
+        server = await asyncio.start_server(serve, "127.0.0.1")
+        self._stack.callback(server.close)
+        return dsn.replace(f":{target.port}/", f":{server.sockets[0].getsockname()[1]}/")
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, writes: int) -> None:
+        with suppress(ConnectionError):
+            while (data := await reader.read(1 << 20)) and self.writes_left:
+                writer.write(data)
+                self.writes_left -= writes
+                if not self.writes_left:
+                    self.paused.set()
+
+
+@pytest.mark.slow
+async def test_paused_host_releases_its_row_locks(dsn: str, route: str) -> None:
+    """Pauses one host after each message of a commit, a batch with a large result, and a cleanup."""
+    documents = KEYS[:8]
+
+    async def work(store: PostgresStore, key: ActorKey) -> None:
+        await store.commit(Commit(key, expected_version=0, fence=2))
+        commit = store.commit(Commit(key, expected_version=1, fence=2))
+        await asyncio.gather(commit, *(store.load(each, 1) for each in documents))
+        await store.forget_unused(key.namespace, after_ms=0)
+
+    async with opened(dsn) as successor, AsyncExitStack() as stack:
+        for each in documents:
+            await successor.commit(Commit(each, bytes(1 << 20), expected_version=0, fence=1))
+        keys: list[ActorKey] = []
+        while True:
+            keys.append(ActorKey(f"shop{len(keys)}", "Cart", "a"))
+            await successor.load(keys[-1], 1)
+            proxy = PausingProxy(stack)
+            store = await stack.enter_async_context(opened(await proxy.start(route), 1))
+            proxy.writes_left = len(keys)
+            working, pausing = asyncio.ensure_future(work(store, keys[-1])), asyncio.ensure_future(proxy.paused.wait())
+            done, pending = await asyncio.wait([working, pausing], return_when=asyncio.FIRST_COMPLETED)
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
+            if working in done:
+                working.result()
+                break
+        assert len(keys) > 3
+        await asyncio.gather(*(successor.load(key, 3) for key in keys))
+
+
+@pytest.mark.slow
+async def test_large_values_are_loaded_and_fenced(route: str) -> None:
+    async with opened(route, 1) as store:
+        values = {key: key.actor_id.encode() * 200_000 for key in KEYS}
+        reminder = Reminder(KEYS[0], "large", 1, None, bytes(60_000), "token")
+        await asyncio.gather(*(store.commit(Commit(key, values[key], expected_version=0, fence=1)) for key in KEYS))
+        await store.save_reminder(reminder, fence=1)
+        assert await asyncio.gather(*(store.load(key, 2) for key in KEYS)) == [Stored(values[key], 1) for key in KEYS]
+        assert await store.load_reminder(KEYS[0], "large", fence=2) == reminder
+        with pytest.raises(StaleFenceError):
+            await store.commit(Commit(KEYS[-1], expected_version=1, fence=1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("allowed", [1, 3])
+async def test_full_server_fails_no_operation(dsn: str, admin: Any, allowed: int) -> None:
+    async def use(key: ActorKey) -> None:
+        for version in range(5):
+            await store.commit(Commit(key, b"v", expected_version=version, fence=1))
+            await store.ping("shop")
+
+    async with opened(await create_role(admin, dsn, allowed)) as store:
+        await asyncio.gather(*(store.load(key, 1) for key in KEYS[:5]))
+        async with admin.transaction():  # waiting for these rows must not take the last connection
+            await admin.execute("SELECT FROM callboard_actor FOR UPDATE")
+            locked = asyncio.gather(*(store.load(key, 2) for key in KEYS[:5]))
+            await asyncio.gather(*map(use, KEYS[5:]))
+        await locked
+
+
+@pytest.mark.slow
+async def test_small_tables_are_not_scanned(database_server: PostgresServer, dsn: str, admin: Any) -> None:
+    async def count_scans() -> int:
+        others = f"datname = '{urlsplit(dsn).path[1:]}' AND pid <> {admin.get_server_pid()}"
+        # Sessions report their statistics when they end.
+        await asyncio.to_thread(database_server.await_true, f"SELECT count(*) = 0 FROM pg_stat_activity WHERE {others}")  # noqa: S608
+        query = "SELECT sum(seq_tup_read) FROM pg_stat_user_tables WHERE relname <> 'callboard_store'"
+        return int(await admin.fetchval(query))
+
+    async def use(keys: list[ActorKey]) -> None:
+        application = await asyncpg.connect(dsn)
+        async with opened(dsn) as store:
+            for key in keys:
+                await store.load(key, 1)
+                await store.commit(Commit(key, b"v", expected_version=0, fence=1))
+                await store.save_reminder(Reminder(key, "r", 1, None, b"", "token"), fence=1)
+                await application.execute(store.fence_check(SimpleNamespace(**asdict(key), fence=1)))
+        await application.close()
+
+    await use(KEYS[:10])
+    await admin.execute("ANALYZE callboard_actor, callboard_reminder")
+    await use(KEYS[10:])
+    assert await count_scans() == 0
+
+
+@pytest.mark.slow
+async def test_changed_functions_reach_existing_databases(dsn: str, admin: Any) -> None:
+    restricted = await create_role(admin, dsn)
+    await admin.execute("DROP FUNCTION callboard_requires_token; COMMENT ON TABLE callboard_store IS NULL")
+    with pytest.raises(StoreUnavailableError, match=r"needs schema revision .* To migrate"):
+        await PostgresStore(restricted).open()
+    async with admin.transaction():  # the migration must not wait for running transactions
+        await admin.execute("LOCK callboard_actor, callboard_reminder IN ROW EXCLUSIVE MODE")
+        async with opened(dsn), opened(restricted) as store:
+            assert await store.commit(Commit(KEYS[0], b"v", expected_version=0, fence=0)) == 1
+
+
+def test_revision_follows_the_functions() -> None:
+    digest = hashlib.sha256(postgres_schema.FUNCTIONS.encode()).hexdigest()[:12]
+    assert (postgres_schema.REVISION, digest) == (1, "2ff0cc4a6c7e"), "raise REVISION, and update both values here"

@@ -1,0 +1,107 @@
+"""Reminders and owned keys keep running, and operators learn of those that keep failing."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from callboard.host import Actor, ActorKey, MemoryStore, OwnedKey, ReminderSettings, method, owned, persistent
+from callboard.host.runtime.owned.crashes import CrashBackoff
+from callboard.protos.generated import admin_pb2
+from callboard.system import System
+from callboard.testing import ActorTestCluster
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Job(Actor):
+    runs = persistent(int)
+
+    @method
+    async def plan(self, payload: bytes = b"", restart: bool = False) -> int:
+        if restart:
+            await self.context.cancel_reminder("job")
+        await self.context.remind("job", due_ms=10_000, period_ms=10_000, payload=payload)
+        return self.runs
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        if payload:
+            raise LookupError(name)
+        self.runs += 1
+
+
+@pytest.mark.parametrize(("restart", "runs"), [(False, 3), (True, 0)])
+async def test_unchanged_period_keeps_its_due_time(restart: bool, runs: int) -> None:
+    async with ActorTestCluster([Job]) as cluster:
+        for _ in range(4):
+            await cluster.client.actor(Job, "a").plan(restart=restart)
+            await cluster.advance(8000)
+        assert await cluster.client.actor(Job, "a").plan() == runs
+
+
+async def test_normal_return_resets_the_crash_count() -> None:
+    starts, now = asyncio.Queue[float](), asyncio.get_running_loop().time
+
+    @owned("Poller", keys=["inbox"])
+    async def poll(key: OwnedKey) -> None:
+        starts.put_nowait(now())
+        await asyncio.sleep(5)
+
+    async with ActorTestCluster([poll], hosts=2) as cluster:
+        for _ in range(3):
+            await starts.get()
+            crashed_s, host = await starts.get(), cluster.owner(poll, "inbox")
+            await cluster.kill(host)
+            assert await starts.get() - crashed_s < 15
+            await cluster.add_host(host)
+
+
+async def test_crash_backoff_ends_at_five_minutes() -> None:
+    crashes, key = CrashBackoff(MemoryStore(), System(), ReminderSettings()), ActorKey("shop", "Poller", "inbox")
+    for fence in range(1, 10):
+        await crashes.record_start(key, fence, has_waited=True)
+    assert 0 < await crashes.record_start(key, 10, has_waited=False) <= 300_000
+
+
+async def test_owned_function_calls_actors() -> None:
+    runs = []
+
+    @owned("Planner", keys=["a"])
+    async def plan(key: OwnedKey) -> None:
+        await asyncio.sleep(30)  # longer than a call's timeout
+        runs.append(await key.actor(Job, key.name).plan())
+
+    async with ActorTestCluster([plan, Job], hosts=2) as cluster:
+        await cluster.advance(70_000)
+    assert runs == [0, 3]
+
+
+@pytest.mark.parametrize("fails_after_s", [0, 30])
+async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
+    is_broken = True
+
+    @owned("Poller", keys=["inbox"])
+    async def poll(key: OwnedKey) -> None:
+        await asyncio.sleep(fails_after_s)
+        if is_broken:
+            raise FileNotFoundError(key.name)
+        await key.wait_until_leaving()
+
+    async with ActorTestCluster([poll, Job]) as cluster:
+        replica = cluster.replicas["replica-1"]
+        await cluster.client.actor(Job, "a").plan(b"bad")
+        await cluster.advance(100_000)
+        for _ in range(10):  # an alert fires only if the report has no gaps
+            await cluster.advance(7000)
+            problems = (await replica.admin.handoff(admin_pb2.HandoffRequest())).problems
+            assert [each.partition(": ")[2] for each in problems] == [
+                "reminder 'job' of Job/a keeps raising LookupError",
+                "key Poller/inbox keeps raising FileNotFoundError",
+            ]
+        labels = {"namespace": "test", "problem": problems[0]}
+        assert replica.metrics.registry.get_sample_value("callboard_namespace_failing_work", labels) == 1
+        is_broken = False
+        await cluster.client.actor(Job, "a").plan()
+        await cluster.advance(125_000)
+        assert not (await replica.admin.handoff(admin_pb2.HandoffRequest())).problems
