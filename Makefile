@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help setup demo compare rehearsal drill serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-matrix fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
+.PHONY: help setup demo compare rehearsal serve test test-slow verify coverage mutants lint protos model-check model-check-quick prove explore conformance faults fault-matrix fault-controls bench bench-sidecars real-sidecars simulate seeded-bugs docs package clean
 
 define HELP
 Durations are estimates for two cores, after the first setup.
@@ -11,7 +11,6 @@ Try it
   make compare             5 min  duplicate owners and downtime of each policy
                                   DAPR_PLACEMENT=path adds Dapr's own service
   make rehearsal           5 min  upgrades, lost disks and restores
-  make drill                      diagnose a random fault from alerts and logs
   make serve                      one server on 127.0.0.1:50005, until Ctrl-C
   make docs              seconds  build the guide as a site
 
@@ -73,9 +72,6 @@ compare: setup-faults setup-model
 
 rehearsal: setup-product setup-package setup-etcd setup-promtool
 	@$(PYTHON) -m harness.runbooks.rehearsal $(if $(EARLIER),--earlier $(EARLIER))
-
-drill: setup-test
-	@$(PYTHON) -m harness.runbooks.drill
 
 serve: setup-product
 	@echo 'To use callboard in another terminal, run: . $(CURDIR)/.venv/bin/activate'

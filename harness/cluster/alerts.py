@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import ssl
 import subprocess
 import tempfile
 import time
@@ -65,13 +64,11 @@ class Scraper:
 
     Attributes:
         targets: Returns the current targets.
-        tls: A client context that is authorized to read metrics.
         interval_s: The scrape interval.
         scrapes: The samples collected so far.
     """
 
     targets: Callable[[], Iterable[Target]]
-    tls: ssl.SSLContext | None = None
     interval_s: int = 2
     scrapes: list[dict[str, float]] = field(init=False, factory=list)
 
@@ -92,7 +89,7 @@ class Scraper:
         asked: dict[Target, asyncio.Task[None]] = {}
 
         async def ask(target: Target) -> None:
-            latest[target] = scrape({target.instance: await fetch_metrics(target, self.tls)}, target.job)
+            latest[target] = scrape({target.instance: await fetch_metrics(target)}, target.job)
 
         began_s = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -114,13 +111,13 @@ class Scraper:
         return await asyncio.to_thread(_evaluate, first, list(self.scrapes), self.interval_s)
 
 
-async def fetch_metrics(target: Target, tls: ssl.SSLContext | None = None) -> str:
+async def fetch_metrics(target: Target) -> str:
     """Return a target's metrics text, or an empty string if the request fails."""
-    url = f"{'https' if tls else 'http'}://{HOST}:{target.port}/metrics"
+    url = f"http://{HOST}:{target.port}/metrics"
     with suppress(aiohttp.ClientError, OSError):
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=SCRAPE_TIMEOUT_S)) as session,
-            session.get(url, ssl=tls or True, raise_for_status=True) as response,
+            session.get(url, raise_for_status=True) as response,
         ):
             return await response.text()
     return ""

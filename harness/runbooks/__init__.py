@@ -1,1 +1,1 @@
-"""Runs the guide's operational procedures on real clusters: upgrades, restores and incident drills."""
+"""Runs the guide's operational procedures on real clusters: upgrades, resizes and restores."""

@@ -40,7 +40,7 @@ def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
 
 @bug(needs=Scope.CLUSTER)
 def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
-    """A client retries every 20 ms without backoff, which shows only in the effort measurement."""
+    """A client retries every 20 ms without backoff, which shows only in the number of retries."""
     original = Client.__init__
 
     def init(self: Client, *arguments: Any, **named: Any) -> None:

@@ -3,16 +3,13 @@
 Run a campaign with `--seeds 1-1000 --jobs 2`, and replay one run with `--seed 17 --log`.
 
 Replicas share an in-memory log for speed. With --embedded they run the real Raft engine on faulty disks.
-Exits with 1 if a property is violated, or if the recovery cost of a fault kind deviates from the baseline.
+Exits with 1 if a property is violated.
 """
 
 from __future__ import annotations
 
-import json
-import subprocess
 import sys
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import click
@@ -20,12 +17,9 @@ from attrs import asdict, evolve
 
 from harness.seeded_bugs import BUGS, Scope, inject_bug
 from harness.simulation.campaign import Totals, parse_seeds, run_seeds
-from harness.simulation.effort import FAULTS_MIN, Medians, compare, iter_effort_rows
 from harness.simulation.plan import Plan, draw
 from harness.simulation.run import Result, run_plan
 from harness.simulation.shrink import shrink
-
-BASELINE = Path(__file__).with_name("effort_baseline.json")
 
 
 @click.command(help=__doc__)
@@ -42,7 +36,6 @@ BASELINE = Path(__file__).with_name("effort_baseline.json")
 @click.option("--log", is_flag=True, help="With --seed: print every event.")
 @click.option("--shrink", "shrinks", is_flag=True, help="With --seed: minimize a failing plan first.")
 @click.option("--faults", help="With --seed: keep only the faults with these numbers, as in 0,3,4 (- for none).")
-@click.option("--update-baseline", is_flag=True, help="Store the effort of this campaign as the new baseline.")
 def main(  # noqa: PLR0917 - one parameter per option
     seeds: str,
     seed: int | None,
@@ -52,13 +45,10 @@ def main(  # noqa: PLR0917 - one parameter per option
     log: bool,
     shrinks: bool,
     faults: str | None,
-    update_baseline: bool,
 ) -> None:
     """Run the selected seeds."""
     if bug and BUGS[bug].part == "engine" and not embedded:
         raise click.UsageError(f"{bug} is a bug of the embedded engine, which runs only with --embedded")
-    if update_baseline and (bug or seed is not None):
-        raise click.UsageError("--update-baseline cannot be combined with --bug or --seed")
     if seed is not None:
         with inject_bug(BUGS[bug]) if bug else nullcontext():
             result = _run_one(_reduce_plan(draw(seed, embedded=embedded), faults), log=log, shrinks=shrinks)
@@ -66,54 +56,9 @@ def main(  # noqa: PLR0917 - one parameter per option
         sys.exit(bool(result.violated))
     if log or shrinks or faults:
         raise click.UsageError("--log, --shrink and --faults need --seed")
-    totals = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded)
-    summary = totals.summary()
+    summary = _run_campaign(parse_seeds(seeds), jobs, bug or "", embedded=embedded).summary()
     click.echo(_format_table(summary))
-    is_near = _show_effort(totals, parse_seeds(seeds))
-    if update_baseline and not summary["violations"]:
-        _write_baseline(totals.compute_effort(parse_seeds(seeds)), seeds, embedded=embedded)
-        return
-    sys.exit(bool(summary["violations"]) or not is_near)
-
-
-def _write_baseline(effort: Medians, seeds: str, *, embedded: bool) -> None:
-    """Replace the baseline of one engine, with one line per kind of fault so that the diff is readable."""
-    if not compare(effort, effort)[0]:
-        raise click.UsageError(f"--update-baseline needs more --seeds: no kind of fault occurred {FAULTS_MIN} times")
-    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=BASELINE.parent, text=True).strip()
-    baselines = json.loads(BASELINE.read_text(encoding="utf-8"))
-    baselines["embedded" if embedded else "simulated"] = {"commit": commit, "seeds": seeds, "medians": effort}
-    sections = []
-    for name, baseline in baselines.items():
-        rows = ",\n".join(f'  "{kind}": {json.dumps(row)}' for kind, row in baseline["medians"].items())
-        origin = f'"commit": "{baseline["commit"]}", "seeds": "{baseline["seeds"]}"'
-        sections.append(f' "{name}": {{{origin}, "medians": {{\n{rows}\n }}}}')
-    BASELINE.write_text("{\n" + ",\n".join(sections) + "\n}\n", encoding="utf-8")
-    click.echo(f"updated {BASELINE.name}")
-
-
-def _show_effort(totals: Totals, seeds: range) -> bool:
-    """Print median effort and its baseline. Return False if any median deviates too much."""
-    baseline = json.loads(BASELINE.read_text(encoding="utf-8"))["embedded" if totals.embedded else "simulated"]
-    recorded, recorded_seeds = baseline["medians"], parse_seeds(baseline["seeds"])
-    # The faults of one run share its cluster and overlap, so other seeds have other medians even for the same code.
-    is_comparable = all(seed in seeds for seed in recorded_seeds)
-    effort = totals.compute_effort(recorded_seeds if is_comparable else seeds)
-    click.echo("effort of a fault, median (baseline):")
-    for kind, *cells in [
-        ["", "retries", "connections", "bytes", "table delay (ms)"],
-        *iter_effort_rows(effort, recorded),
-    ]:
-        click.echo(f"  {kind:19}{cells[0]:>12}{cells[1]:>12}{cells[2]:>18}{cells[3]:>17}")
-    if not is_comparable:
-        click.echo(f"effort: not compared, because that needs the baseline's seeds, {baseline['seeds']}")
-        return True
-    count, far = compare(effort, recorded)
-    click.echo(f"effort: {len(far)} of {count} medians are far from the baseline of {baseline['commit']}")
-    click.echo(f"  (seeds {baseline['seeds']}; medians of fewer than {FAULTS_MIN} faults are not compared)")
-    for line in far:
-        click.echo(f"  {line}")
-    return not far
+    sys.exit(bool(summary["violations"]))
 
 
 def _reduce_plan(plan: Plan, faults: str | None) -> Plan:

@@ -15,7 +15,6 @@ from attrs import define, field
 
 from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS, inject_bug
-from harness.simulation.effort import Medians, compute_medians
 from harness.simulation.goals import list_goals
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import QuietKind, draw
@@ -63,10 +62,6 @@ class Totals:
 
     embedded: bool = False
     results: list[Result] = field(factory=list)
-
-    def compute_effort(self, seeds: range) -> Medians:
-        """Return the median effort of the faults in the runs of `seeds`."""
-        return compute_medians(effort for each in self.results if each.seed in seeds for effort in each.efforts)
 
     def summary(self) -> dict[str, Any]:
         """Return the totals as a JSON-serializable dictionary."""

@@ -83,7 +83,6 @@ class Faults:
         running = ActiveFault(fault)
         self.begun.append(running)
         self.world.recorder.note("fault", what=fault.kind, target=fault.target, other=fault.other, for_ms=fault.for_ms)
-        self.world.meter.begin(fault)
         begun = getattr(self, fault.kind)(running)
         if inspect.iscoroutine(begun):
             task = self.world.loop.create_task(begun)

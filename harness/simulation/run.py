@@ -23,7 +23,6 @@ from harness.simulation.callers import PLANNED_ERRORS, Caller
 from harness.simulation.checkers import run_checkers
 from harness.simulation.convergence import settle
 from harness.simulation.disk_faults import DiskFaults
-from harness.simulation.effort import Effort
 from harness.simulation.faults import Faults
 from harness.simulation.hosts import HostProcess
 from harness.simulation.leaks import check_nothing_left
@@ -61,8 +60,8 @@ class Result:
     effective_perturbations: dict[str, int] = field(factory=dict)
     quiet: str = ""
     """The kind of the run, if it is a quiet one."""
-    efforts: list[tuple[str, Effort]] = field(factory=list)
-    """(kind, effort) for each fault. Empty in a quiet run."""
+    retries: int = 0
+    """How often clients retried a call."""
     rare: dict[str, int] = field(factory=dict)
     undecided: bool = False
     """Whether a search for a linearization gave up, so that the run may hide a violation."""
@@ -317,7 +316,7 @@ class Run:
             perturbations={kind.value: count for kind, count in self.world.perturbations.made.items()},
             effective_perturbations={kind.value: count for kind, count in self.world.perturbations.effective.items()},
             quiet=str(self.plan.quiet or ""),
-            efforts=[] if self.plan.quiet else self.world.meter.list_efforts(),
+            retries=self.world.count_retries(),
             rare={goal.value: count for goal, count in sorted([*self.world.rare.items(), *seen.items()])},
             undecided=self.undecided,
             settled_ms=self.settled_ms,

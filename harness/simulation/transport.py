@@ -42,8 +42,6 @@ class CountingNetwork(Network):
         self.dialled: Counter[tuple[object, object]] = Counter()
         """Connection attempts by (client, server). Excludes operators, which reconnect for each request."""
         self.replica_names: Sequence[str] = ()
-        self.replica_bytes = 0
-        """Stream bytes read and written by replicas."""
         self.tcp = Tcp(self)
         self._wasted = wasted
 
@@ -153,21 +151,15 @@ class _Stream:
     async def read(self) -> bytes | None:
         perturbations = self.transport.world.perturbations
         message: bytes | None = await perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.read())
-        self._count(message or b"")
         if perturbations.roll(BROKEN_SHARE * perturbations.cancel_percent):
             perturbations.count(Perturbation.STREAM, had_effect=self.call.status is None)
             self.call.abort(Status(Code.UNAVAILABLE, CONNECTION_RESET))
         return message
 
     async def write(self, message: bytes) -> None:
-        self._count(message)
         if self.method == HOST_STREAM and self.transport.world.plan.quiet:
             self._note_repetition(HostMessage.FromString(message))
         await self.transport.world.perturbations.maybe_delay(Perturbation.TRANSPORT, self.call.write(message))
-
-    def _count(self, message: bytes) -> None:
-        if self.transport.node in self.transport.world.replicas:
-            self.transport.world.network.replica_bytes += len(message)
 
     def _note_repetition(self, message: HostMessage) -> None:
         kind: str = message.WhichOneof("message") or ""

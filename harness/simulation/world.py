@@ -33,7 +33,6 @@ from harness.dapr.heartbeat import HeartbeatSidecar
 from harness.dapr.modern import ModernSidecar
 from harness.simulation.actors import KINDS
 from harness.simulation.callers import Caller
-from harness.simulation.effort import Meter
 from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.goals import DiskGoal, Goal
 from harness.simulation.hosts import HostProcess, SimulatedHost
@@ -61,14 +60,6 @@ REMINDERS = ReminderSettings(scan_ms=3000, retry_ms=200, retry_max_ms=2000)
 MISDIRECTED = {Goal.EARLY_CALL, Goal.LATE_CALL, Goal.LEASE_CHECK_FAILED, Goal.LEASE_OVER, Goal.STALE_FENCE}
 TURN = "coro=<TurnExecutor._run_turn()"
 """Identifies a turn's task in its repr."""
-
-
-@define
-class CommittedTable:
-    """A table version's commit time and its longest propagation delay so far."""
-
-    committed_s: float
-    late_ms: float = 0.0
 
 
 class ReplicaProcess(Process):
@@ -222,9 +213,8 @@ class World:
     sidecars: Sidecars = field(init=False)
     rare: Counter[Goal | DiskGoal] = field(init=False, factory=Counter)
     quiet: RetryChecker = field(init=False)
-    meter: Meter = field(init=False)
-    tables: dict[int, CommittedTable] = field(init=False, factory=dict)
-    """The hosts' committed tables, by version."""
+    committed_s: dict[int, float] = field(init=False, factory=dict)
+    """When each version of the hosts' table was committed."""
     key_fences: dict[str, int] = field(init=False, factory=dict)
     """The fencing token of each owned key's last start."""
     violation: asyncio.Future[PropertyViolation] = field(init=False)
@@ -245,7 +235,7 @@ class World:
         self.callers_continue.set()
         self.recorder = Recorder(self.now_ns)
         self.perturbations = loop.perturbations = Perturbations(self.random("perturbations"), self.plan.delay_ms)
-        self.quiet, self.meter = RetryChecker(self), Meter(self)
+        self.quiet = RetryChecker(self)
         self.network = self.network_type(self.random("network"), self.quiet.record_waste)
         self.network.replica_names = [*self._first_replicas, *NEW_REPLICAS]
         self.store = SharedStore(f"store-{self.plan.seed}")
@@ -456,7 +446,7 @@ class World:
         if was is None or now is None or was is now:
             return
         if now.version != was.version:
-            self.tables.setdefault(now.version.wire, CommittedTable(self.now_s()))
+            self.committed_s.setdefault(now.version.wire, self.now_s())
             self.quiet.exempt(MOVE)
         if self.plan.policy is not Policy.EXCLUSIVE:
             return
@@ -480,11 +470,11 @@ class World:
     def check_table(self, reader: str, before: int, view: TableView) -> None:
         """Check `TableMonotonic` and `TableAgreement` for a table that replaces version `before`."""
         self.recorder.note("table", host=reader, version=view.version)
-        for version, table in self.tables.items():
+        for version, committed_s in self.committed_s.items():
             if 0 < before < version <= view.version:  # also the versions that the reader skips
-                table.late_ms = 1000 * (self.now_s() - table.committed_s)
-                if table.late_ms > TABLE_MS:
-                    self.quiet.record_waste(Waste.LATE_TABLE, f"{reader}: {table.late_ms:.0f} ms")
+                late_ms = 1000 * (self.now_s() - committed_s)
+                if late_ms > TABLE_MS:
+                    self.quiet.record_waste(Waste.LATE_TABLE, f"{reader}: {late_ms:.0f} ms")
         committed = self.checker.views.get((self.plan.namespace, view.version))
         if view.version < before:
             self.report_violation("TableMonotonic", f"{reader} installs version {view.version} after {before}")

@@ -86,10 +86,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.engines", "--failovers 1 --seconds 0.2"),
         sized("harness.benchmarks.hosts", "--hosts 4 --seconds 5", "--hosts 1000 --seconds 120 --churn 0.2"),
         sidecars,
-        sized("harness.benchmarks.crashes", "--trials 1"),
         sized("harness.benchmarks.deploys", "--turn 1"),
-        sized("harness.benchmarks.owned_keys", "--keys 100"),
-        sized("harness.benchmarks.reminders", "--jobs 100"),
     ]
     return [
         Part("slow", "the tests that make test excludes", 8, [slow]),

@@ -1,19 +1,14 @@
-"""A chat with an AI model behind FastAPI: `uvicorn chat:app --workers 3`, with DATABASE_URL.
+"""A chat with an AI model.
 
 A reminder writes each answer, and readers only follow. So an answer continues if its reader leaves or its host dies.
 """
 
 import asyncio
-import os
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from fastapi import FastAPI, Request
-from fastapi.responses import JSONResponse, StreamingResponse
-
-from callboard.host import Actor, BadCallError, CallError, Host, PostgresStore, method, persistent
+from callboard.host import Actor, method, persistent
 
 WORDS = 10
 
@@ -88,53 +83,3 @@ class Chat(Actor):
     async def wake_readers(self) -> None:
         async with self.news:
             self.news.notify_all()
-
-
-@asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with Host(listen="127.0.0.1:0", actors=[Chat], store=PostgresStore(os.environ["DATABASE_URL"])) as host:
-        app.state.client = host.client
-        yield
-
-
-app = FastAPI(lifespan=lifespan)
-
-
-def chat(name: str) -> Chat:
-    found: Chat = app.state.client.actor(Chat, name)
-    return found
-
-
-@app.post("/chats/{name}")
-async def ask(name: str, question: str) -> int:
-    return await chat(name).ask(question)
-
-
-@app.get("/chats/{name}")
-async def history(name: str) -> list[Exchange]:
-    return await chat(name).history()
-
-
-@app.get("/chats/{name}/{number}")
-async def follow(name: str, number: int, known: int = 0) -> StreamingResponse:
-    words = chat(name).follow(number, known)
-    first = await anext(words, None)  # an error until here still gets a status of its own
-
-    async def lines() -> AsyncIterator[str]:
-        if first is not None:
-            yield f"{first}\n"
-            async for word in words:
-                yield f"{word}\n"
-
-    return StreamingResponse(lines())
-
-
-@app.post("/chats/{name}/{number}/stop")
-async def stop(name: str, number: int) -> list[str]:
-    return await chat(name).stop(number)
-
-
-@app.exception_handler(CallError)
-async def failed(_request: Request, error: CallError) -> JSONResponse:
-    status = 400 if isinstance(error, BadCallError) else 503 if error.definite else 500
-    return JSONResponse(str(error), status)

@@ -1,7 +1,4 @@
-"""Tests that the three applications' actors survive host failures.
-
-`python -m tests.applications` runs the complete programs.
-"""
+"""Tests that the three applications' actors survive host failures."""
 
 from __future__ import annotations
 
@@ -12,11 +9,10 @@ import pytest
 
 from callboard.host import OutcomeUnknownError, PostgresStore
 from callboard.testing import ActorTestCluster
-from harness.benchmarks.jobs import TABLE, Job
 from harness.cluster.postgres import PostgresServer
-from tests.applications.callers import ANSWERED, REJECTED, UNKNOWN, Seen
 from tests.applications.chat import WORDS, Chat, Exchange
 from tests.applications.documents import Document, Edit, Text
+from tests.applications.jobs import TABLE, Job
 
 
 async def test_an_answer_survives_reader_and_host_loss_until_stopped() -> None:
@@ -61,13 +57,3 @@ async def test_a_job_that_is_submitted_again_has_one_result(database_server: Pos
             await cluster.add_host()
             await cluster.advance(15_000)
             assert await Job.pool.fetchval("SELECT count(*) FROM result") == 1
-
-
-def test_the_checker_detects_each_kind_of_incorrect_change() -> None:
-    seen = Seen()
-    seen.changes = {ANSWERED: {"kept", "lost", "twice"}, REJECTED: {"kept", "done", "perhaps"}, UNKNOWN: {"perhaps"}}
-    assert seen.wrong(["kept", "twice", "twice", "done", "perhaps"]) == {
-        "acknowledged but lost": {"lost"},
-        "applied twice": {"twice"},
-        "rejected but applied": {"done"},
-    }

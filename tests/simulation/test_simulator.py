@@ -15,7 +15,6 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.campaign import run_seed
-from harness.simulation.effort import FAULTS_MIN, RETRIED, Medians, compare, compute_medians
 from harness.simulation.perturbations import Perturbation
 from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, QuietKind, draw
 from harness.simulation.retry_checker import Waste
@@ -82,19 +81,14 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
-def test_the_bug_pauses_do_not_grow_is_caught() -> None:
-    """This bug breaks no property."""
-
-    def effort() -> Medians:
-        result = run_plan(evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),)))
-        assert not result.violated, result.text
-        return compute_medians(result.efforts * FAULTS_MIN)
-
-    recorded = effort()
+def test_missing_backoff_is_caught() -> None:
+    """This bug breaks no property, but callers that meet a dead host retry far more often."""
+    plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))
+    correct = run_plan(plan)
     with inject_bug(BUGS["pauses_do_not_grow"]):
-        _, far = compare(effort(), recorded)
-    assert [line for line in far if line.startswith("kill_host") and RETRIED in line]
-    assert compare(recorded, recorded) == (4, [])
+        buggy = run_plan(plan)
+    assert (correct.violated, buggy.violated) == ("", "")
+    assert buggy.retries > 2 * correct.retries > 0
 
 
 @pytest.mark.parametrize("first", range(RUNS))

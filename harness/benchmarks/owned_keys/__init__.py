@@ -1,1 +1,0 @@
-"""Measures how long owned keys stop during a rolling deploy."""
