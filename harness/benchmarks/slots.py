@@ -139,7 +139,7 @@ def make_host(number: int, kinds: Sequence[str]) -> HostRecord:
 
 def make_host_batch(state: ReplicatedState, *hosts: HostRecord, leaves: Sequence[int] = ()) -> CommitHostBatch:
     """Build a batch that adds `hosts` and removes the hosts numbered in `leaves`."""
-    members = state.native[NAMESPACE].members
+    members = state.host_namespaces[NAMESPACE].members
     removals = tuple(Removal(f"host-{number}", members[f"host-{number}"].incarnation) for number in leaves)
     return CommitHostBatch(state.epoch, NAMESPACE, hosts, removals)
 
@@ -164,9 +164,9 @@ def make_host_state(hosts: int, types: int, *, shared: bool) -> ReplicatedState:
 
 def measure_hosts(state: ReplicatedState, what: str, command: Command, tables: str, clock: Clock) -> Change:
     """Measure one membership change with slot tables."""
-    before = state.native[NAMESPACE]
+    before = state.host_namespaces[NAMESPACE]
     after_state, apply_ms = clock.median_ms(lambda: apply_checked(state, command))
-    after = after_state.native[NAMESPACE]
+    after = after_state.host_namespaces[NAMESPACE]
     earlier = build_view(before)
 
     def lead() -> tuple[TableView, bytes]:
@@ -207,7 +207,7 @@ def encode(delta: host_pb2.TableDelta) -> bytes:
 def measure_delta_changes(hosts: int, types: int, *, shared: bool, clock: Clock) -> list[Change]:
     """Measure a join and a leave with slot tables."""
     state, tables = make_host_state(hosts, types, shared=shared), SHARED if shared else SEPARATE
-    check_distinct(state.native[NAMESPACE], shared=shared)
+    check_distinct(state.host_namespaces[NAMESPACE], shared=shared)
     join = make_host_batch(state, make_host(hosts, type_names(types)))
     leave = make_host_batch(state, leaves=[hosts // 2])
     return [measure_hosts(state, what, command, tables, clock) for what, command in (("join", join), ("leave", leave))]

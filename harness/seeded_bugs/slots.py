@@ -125,15 +125,15 @@ def new_addresses_keep_the_version(patched: pytest.MonkeyPatch) -> None:
     original = slot_membership.commit_batch
 
     def commit_batch(state: Any, command: Any) -> Any:
-        before = state.native[command.namespace]
+        before = state.host_namespaces[command.namespace]
         after, result = original(state, command)
-        namespace = after.native[command.namespace]
+        namespace = after.host_namespaces[command.namespace]
         same = {k: m.incarnation for k, m in before.members.items()} == {
             k: m.incarnation for k, m in namespace.members.items()
         }
         if same and namespace.tables == before.tables and namespace.version != before.version:
             kept = evolve(namespace, version=before.version)
-            after = evolve(after, native={**after.native, command.namespace: kept})
+            after = evolve(after, host_namespaces={**after.host_namespaces, command.namespace: kept})
             result = evolve(result, number=before.version.wire)
         return after, result
 
@@ -152,7 +152,7 @@ def stores_of_the_removed_count(patched: pytest.MonkeyPatch) -> None:
     original = slot_membership.commit_batch
 
     def commit_batch(state: Any, command: Any) -> Any:
-        namespace = state.native[command.namespace]
+        namespace = state.host_namespaces[command.namespace]
         for host in command.upserts:
             problem = store_owners.find_store_problem(namespace.policy, namespace.members, host)
             if problem is not None:
@@ -286,14 +286,14 @@ def incarnations_used_again(patched: pytest.MonkeyPatch) -> None:
     original = slot_membership.commit_batch
 
     def commit_batch(state: Any, command: Any) -> Any:
-        namespace = state.native[command.namespace]
+        namespace = state.host_namespaces[command.namespace]
         members = dict(namespace.members)
         for host in command.upserts:
             if host.name in members:
                 known = members[host.name]
                 members[host.name] = evolve(known, host=evolve(known.host, process=host.process))
         same = evolve(namespace, members=members)
-        return original(evolve(state, native={**state.native, command.namespace: same}), command)
+        return original(evolve(state, host_namespaces={**state.host_namespaces, command.namespace: same}), command)
 
     patched.setattr(slot_membership, "commit_batch", commit_batch)
 

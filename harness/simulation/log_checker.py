@@ -144,11 +144,14 @@ class LogChecker:
         self._check_epoch_fencing(request.command, before, after)
         if self.former is not None and isinstance(request.command, TakeState) and not before.restored_from:
             last = self.former.state
-            if after.restored_from and (after.native, after.namespaces) != (last.native, last.namespaces):
+            if after.restored_from and (after.host_namespaces, after.namespaces) != (
+                last.host_namespaces,
+                last.namespaces,
+            ):
                 raise PropertyViolation("DurableMembership", "the state changed during the move")
             return
-        for name, namespace in after.native.items():
-            earlier = before.native.get(name)
+        for name, namespace in after.host_namespaces.items():
+            earlier = before.host_namespaces.get(name)
             if earlier is not namespace:
                 self._check_host_namespace(name, earlier, namespace)
         for name, of_sidecars in after.namespaces.items():
@@ -175,7 +178,7 @@ class LogChecker:
         """Check that deposed leaders change nothing, removals match the incarnation, and incarnations are unique."""
         if not isinstance(command, (CommitHostBatch, CommitBatch)):
             return
-        same = before.native.get(command.namespace) is after.native.get(command.namespace)
+        same = before.host_namespaces.get(command.namespace) is after.host_namespaces.get(command.namespace)
         same = same and before.namespaces.get(command.namespace) is after.namespaces.get(command.namespace)
         if command.epoch != before.epoch and not same:
             text = f"a command of epoch {command.epoch} takes effect in epoch {before.epoch}: {command}"
@@ -339,7 +342,7 @@ def _list_staying(namespace: HostNamespace) -> list[HostMember]:
 
 
 def _map_incarnations(state: ReplicatedState, namespace: str) -> dict[str, int]:
-    found = state.native.get(namespace) or state.namespaces.get(namespace)
+    found = state.host_namespaces.get(namespace) or state.namespaces.get(namespace)
     return {} if found is None else {name: member.incarnation for name, member in found.members.items()}
 
 

@@ -442,7 +442,7 @@ class World:
             others = [each for each in self.replicas.values() if each.alive and each.name != after.epoch_holder]
             if any(each.replica.leads() for each in others):
                 self.record_goal(Goal.TWO_LEADERS)
-        was, now = before.native.get(self.plan.namespace), after.native.get(self.plan.namespace)
+        was, now = before.host_namespaces.get(self.plan.namespace), after.host_namespaces.get(self.plan.namespace)
         if was is None or now is None or was is now:
             return
         if now.version != was.version:
@@ -491,7 +491,7 @@ class World:
 
     def namespace(self) -> HostNamespace | None:
         """Return the latest committed state of the hosts' namespace."""
-        return self.checker.state.native.get(self.plan.namespace)
+        return self.checker.state.host_namespaces.get(self.plan.namespace)
 
     # -- hosts ---------------------------------------------------------------------------------------------------------
 

@@ -148,7 +148,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
 
         async with host_of(replica, "leaves", Lamp, store=store):
             served = scraped()
-        unserved, status = scraped(), build_namespace_status("default", replica.state.native["default"], None)
+        unserved, status = scraped(), build_namespace_status("default", replica.state.host_namespaces["default"], None)
         for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
             assert ("No host serves Lamp" in (await callboard(replica, "doctor", *flags)).stdout) is is_reported
     assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
@@ -281,6 +281,8 @@ async def test_slots_without_an_owner_are_reported_while_a_cordoned_host_serves_
         await callboard(replica, "cordon", stays)
         assert "no owner now" not in " ".join((await callboard(replica, "doctor")).stdout.split())
         await leaving.aclose()
-        assert build_namespace_status("default", replica.state.native["default"], None).unserved_types == ["Lamp"]
+        assert build_namespace_status("default", replica.state.host_namespaces["default"], None).unserved_types == [
+            "Lamp"
+        ]
         assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
         assert "cordoned or draining" in hosts[stays].client._explain_missing_owner("Lamp")

@@ -226,7 +226,7 @@ async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
             await host.kill()
             await until(lambda: not leader.leader_runners["default"].leases()[0].connected, "its stream has ended")
         await deregister_all(replica, f"127.0.0.1:{replica.grpc_port}", {})
-        assert not replica.state.native["default"].members
+        assert not replica.state.host_namespaces["default"].members
         await relay.close()
 
 
@@ -235,8 +235,8 @@ async def test_the_dead_host_check_may_run_before_the_leader_catches_up() -> Non
     looks = list[str]()
 
     def look(before: ReplicatedState, after: ReplicatedState) -> None:
-        if after.native and not any(each.members for each in after.native.values()):
-            looks.append("removed" if before.native else "new")
+        if after.host_namespaces and not any(each.members for each in after.host_namespaces.values()):
+            looks.append("removed" if before.host_namespaces else "new")
             with pytest.raises(StopIteration):  # it ends, and waits for nothing
                 deregister_all(replica, "127.0.0.1:1", {}).send(None)
             looks.append("fine")

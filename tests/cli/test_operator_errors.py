@@ -350,7 +350,7 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
         kept.read_bytes(),
         (await callboard(replica, "backup", "-")).stdout_bytes,
     ):
-        assert decode_state(content).native.keys() == replica.state.native.keys()
+        assert decode_state(content).host_namespaces.keys() == replica.state.host_namespaces.keys()
     os.close(reader)
     assert link.is_symlink()
     assert pipe.is_fifo()

@@ -155,12 +155,15 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         await join(next(each for each in replicas if each.leads()), "h2", namespace="shop")
         assert ": only the leader knows" in (await callboard(follower, "members")).output
         assert (await callboard(follower, "cordon", "h1", "--before-start", "--namespace=shop")).exit_code == 0
-        await until(lambda: "shop" in left.state.native and bool(left.state.native["shop"].marks), "the mark arrives")
+        await until(
+            lambda: "shop" in left.state.host_namespaces and bool(left.state.host_namespaces["shop"].marks),
+            "the mark arrives",
+        )
         assert "used by another process" in (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
     before = {path: path.read_bytes() for path in directory.iterdir()}
     warnings = (await asyncio.to_thread(CliRunner().invoke, main, salvage)).stderr
     assert ("the newest changes may be lost" in warnings, "is truncated" in warnings) == (True, False)
-    assert decode_state(file.read_bytes()).native == left.state.native
+    assert decode_state(file.read_bytes()).host_namespaces == left.state.host_namespaces
     assert before == {path: path.read_bytes() for path in directory.iterdir()}
     (directory / "journal").write_bytes(before[directory / "journal"][:-1])
     file.unlink()

@@ -58,7 +58,7 @@ async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path,
                 os.kill(child(child(dies.pid)) if goes_on else child(dies.pid), signal.SIGKILL)
                 await until(lambda: len(stays.view.hosts if stays.view else ()) == 1, "the dead host is no member")
                 assert await actor.echo("after") == "after"
-                assert not replica.state.native[NAMESPACE].tombstones
+                assert not replica.state.host_namespaces[NAMESPACE].tombstones
                 ended = await (dies.stop() if goes_on else dies.wait_exit())
                 assert ended == 128 + (signal.SIGTERM if goes_on else signal.SIGKILL)
                 assert "host dies of namespace shop is dead; deregistered" in dies.log_tail()

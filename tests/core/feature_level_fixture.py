@@ -89,7 +89,7 @@ def sidecars() -> list[Command | Request]:
 
 
 def host(name: str, *types: str, process: str = "p1", **more: object) -> HostRecord:
-    """A native host at an address of its own."""
+    """A Python host at an address of its own."""
     record = {"name": name, "address": f"{name}:1", "actor_types": types or ("Cart",), "process": process, **more}
     return HostRecord(**record)  # type: ignore[arg-type]
 

@@ -72,7 +72,7 @@ class LeaderDriver(Log):
 
     @property
     def namespace(self) -> HostNamespace:
-        return self.state.native[NAME]
+        return self.state.host_namespaces[NAME]
 
     def new_leader(self) -> None:
         """Another leader takes over: nothing that was only heard is left."""

@@ -66,14 +66,14 @@ def two_namespaces() -> Log:
 
 
 class LogDriver(Log):
-    """A log with the native namespace `shop`."""
+    """A log with the host namespace `shop`."""
 
     def __init__(self, policy: Policy = Policy.EXCLUSIVE) -> None:
         super().__init__(CreateHostNamespace("shop", policy, 4))
 
     @property
     def namespace(self) -> HostNamespace:
-        return self.state.native["shop"]
+        return self.state.host_namespaces["shop"]
 
     def batch(self, *upserts: HostRecord, removed: str = "", marks: tuple[HostMark, ...] = ()) -> CommandResult:
         """Commit a batch of the leader. `removed`: the name of a member."""

@@ -128,7 +128,7 @@ class ProtocolNetwork:
 
     @property
     def namespace(self) -> HostNamespace:
-        return self.state.native[NAMESPACE]
+        return self.state.host_namespaces[NAMESPACE]
 
     @property
     def leader_epoch(self) -> LeaderEpoch:
@@ -137,7 +137,7 @@ class ProtocolNetwork:
 
     def _apply(self, command: Command) -> CommandResult:
         self.state, result = apply(self.state, self.state.applied_index + 1, Request(command))
-        if NAMESPACE in self.state.native:
+        if NAMESPACE in self.state.host_namespaces:
             namespace = self.namespace
             digest = build_view(namespace).digest
             assert self.digests.setdefault(namespace.version.wire, digest) == digest

@@ -150,7 +150,7 @@ class ProtocolPlayer(ProtocolNetwork):
     # -- what is written down
 
     def _apply(self, command: Command) -> CommandResult:
-        before = self.state.native.get(NAMESPACE)
+        before = self.state.host_namespaces.get(NAMESPACE)
         result = super()._apply(command)
         if isinstance(command, StartEpoch):
             self._write(f"another replica leads, in epoch {self.state.epoch}")

@@ -32,7 +32,7 @@ def test_every_batch_keeps_the_drains_that_the_model_allows(
     state, _ = commit_batch(state, CommitHostBatch(0, "n", hosts))
     drained: list[str] = []
     for faulty, cordoned, lost in steps:
-        present = state.native["n"].members
+        present = state.host_namespaces["n"].members
         batch = CommitHostBatch(
             0,
             "n",
@@ -41,7 +41,7 @@ def test_every_batch_keeps_the_drains_that_the_model_allows(
             drains=tuple(AutoDrain(name, HostFault.PORT) for name in faulty),
         )
         state, _ = commit_batch(state, batch)
-        namespace = state.native["n"]
+        namespace = state.host_namespaces["n"]
         members = {name: members[name] for name in namespace.members}
         wanted = [name for name in (*drained, *sorted(faulty.difference(drained))) if name in members]
         drained = [name for name in members if namespace.get_drain_fault(name)]
@@ -64,7 +64,7 @@ def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(
     state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
     state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, n, ("A",), n) for n in names)))
     hosts = {number: HostEntry(number, name, name) for number, name in enumerate(names)}
-    policy = DrainPolicy(state.native["n"], is_enabled=True)
+    policy = DrainPolicy(state.host_namespaces["n"], is_enabled=True)
     policy.follow(policy.namespace, 0)
     for now_ms in range(0, 10_000, 1000):
         for number, name in enumerate(names):
@@ -81,7 +81,7 @@ def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(
 def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls: bool) -> None:
     state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
     state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, "h:1", ("A",), n) for n in "abc")))
-    policy = DrainPolicy(state.native["n"], is_enabled=True)
+    policy = DrainPolicy(state.host_namespaces["n"], is_enabled=True)
     policy.follow(policy.namespace, 0)
     for now_ms in range(0, 10_000, 1000):
         policy.observe("a", HealthReport(faults=(HostFault.LEASE,)), now_ms)
@@ -97,7 +97,7 @@ def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls
 def test_a_starved_host_is_drained_only_if_the_others_renew_on_time(others: tuple[HostFault, ...]) -> None:
     state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
     state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, "h:1", ("A",), n) for n in "abc")))
-    policy = DrainPolicy(state.native["n"], is_enabled=True)
+    policy = DrainPolicy(state.host_namespaces["n"], is_enabled=True)
     policy.follow(policy.namespace, 0)
     for now_ms in range(0, 10_000, 1000):
         policy.observe("a", HealthReport(faults=(HostFault.CPU,)), now_ms)

@@ -109,7 +109,7 @@ def test_host_limits(good: HostRecord, bad: HostRecord, words: str) -> None:
 @pytest.mark.parametrize(
     ("problem", "host"),
     [(find_sidecar_problem, sidecar()), (find_host_problem, python_host())],
-    ids=["sidecar", "native host"],
+    ids=["sidecar", "Python host"],
 )
 def test_record_size_limit(problem: Callable[[Any], str | None], host: Any) -> None:
     limit = 32 * 1024
@@ -169,16 +169,16 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     log.rejected(DeleteNamespace("dapr"), ResultCode.CONFLICT, "still has 1 members")
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
-    incarnation = log.state.native["shop"].members["h"].incarnation
+    incarnation = log.state.host_namespaces["shop"].members["h"].incarnation
     log.add(CommitHostBatch(1, "shop", (), (Removal("h", incarnation),)))
     log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "leases to expire")
-    version = log.state.native["shop"].version
-    fence = log.state.native["shop"].fence
+    version = log.state.host_namespaces["shop"].version
+    fence = log.state.host_namespaces["shop"].fence
     assert fence > 0
     log.add(RemoveTombstones("shop", (incarnation,)))
     assert log.add(DeleteNamespace("shop")).code is ResultCode.OK
     assert log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
-    assert log.state.native["shop"].fence == fence
+    assert log.state.host_namespaces["shop"].fence == fence
     assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, "also for sidecars"
     log.rejected(DeleteNamespace("nothing"), ResultCode.NOT_FOUND, "no namespace nothing")
 
@@ -238,7 +238,7 @@ def test_a_cluster_is_new_until_first_use() -> None:
     restored, _ = applied(state, BeginRestore("backup", 8, 6, 20))
     host_service, _ = applied(empty(0), CreateHostNamespace("two", Policy.EXCLUSIVE, 4))
     hosts_emptied, _ = applied(host_service, DeleteNamespace("two"))
-    assert (len(host_service.native), len(hosts_emptied.native)) == (1, 0)
+    assert (len(host_service.host_namespaces), len(hosts_emptied.host_namespaces)) == (1, 0)
     assert not any(each.is_new for each in (used, emptied, restored, host_service, hosts_emptied))
 
 
@@ -317,9 +317,9 @@ def test_mark_limits(good: HostMark, bad: HostMark, words: str) -> None:
     log = two_namespaces()
     log.rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
     assert log.add(CommitHostBatch(1, "shop", marks=(good,))).succeeded
-    assert log.state.native["shop"].marks == {good.name: good}
+    assert log.state.host_namespaces["shop"].marks == {good.name: good}
     log.add(CommitHostBatch(1, "shop", marks=(HostMark(good.name),)))
-    assert not log.state.native["shop"].marks, "a mark that says nothing is not kept"
+    assert not log.state.host_namespaces["shop"].marks, "a mark that says nothing is not kept"
 
 
 def test_batch_reason_and_host_limits() -> None:

@@ -80,10 +80,10 @@ def test_a_retry_at_the_next_leader_does_not_remove_the_host_that_came_back() ->
     first = ask(log, "one", CommitHostBatch(1, "shop", removals=(Removal("h", 1),)))
     assert first.code is ResultCode.OK
     log.add(CommitHostBatch(1, "shop", (python_host(process="p2"),)), StartEpoch("r2", "n"))
-    before = log.state.native
+    before = log.state.host_namespaces
     # The next leader knows the host's new incarnation.
     assert ask(log, "one", CommitHostBatch(2, "shop", removals=(Removal("h", 2),))) == first
-    assert log.state.native is before
+    assert log.state.host_namespaces is before
 
 
 def test_request_ids_are_unique_and_bounded() -> None:

@@ -96,7 +96,7 @@ def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
     policy: Policy, waits_for: list[str]
 ) -> None:
     log = Log(RaiseGeneration(1), CreateHostNamespace("shop", policy, 4))
-    assert [each.name for each in log.state.native["shop"].tombstones.values()] == waits_for
+    assert [each.name for each in log.state.host_namespaces["shop"].tombstones.values()] == waits_for
     assert log.state.next_incarnation == 1 + len(waits_for), "no host gets the number of that tombstone"
 
 

@@ -160,7 +160,7 @@ def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> N
     result = log.batch(host("b", OTHER))
     assert result.code is ResultCode.CONFLICT
     assert result.detail.startswith("store db of host b belongs to another placement cluster")
-    assert log.namespace is before.native["shop"]
+    assert log.namespace is before.host_namespaces["shop"]
     assert log.add(TakeStore("shop")).code is ResultCode.OK
     assert not log.namespace.members, "they come back, and find the floor of the other cluster"
     assert log.batch(host("b", OTHER)).code is ResultCode.OK
@@ -344,11 +344,11 @@ def test_changing_the_store_requires_an_operator(former: str, present: str, reje
 def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
     log = LogDriver()
     log.add(CreateHostNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
-    restored = log.state.native["restored"]
+    restored = log.state.host_namespaces["restored"]
     assert find_changed_store_problem("restored", restored, host("a", NONE, "file"))
     assert evolve(restored, stores=(OwnedStore("file", NONE),)).store_id == "file"
     log.add(TakeStore("restored"))
-    assert log.state.native["restored"].store_id == ""
+    assert log.state.host_namespaces["restored"].store_id == ""
 
 
 @pytest.mark.parametrize("may_change", [False, True])

@@ -119,9 +119,11 @@ def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
     turned = evolve(dapr, members=dict(reversed(dapr.members.items())))
     namespaces = dict(reversed({**state.namespaces, "dapr": turned}.items()))
     sessions = {7: Session(1, 1, dict(reversed(replies.items())))}
-    shop = state.native["shop"]
+    shop = state.host_namespaces["shop"]
     turned_state = evolve(state, namespaces=namespaces, sessions=sessions)
-    turned_state = evolve(turned_state, native={"shop": evolve(shop, members=dict(reversed(shop.members.items())))})
+    turned_state = evolve(
+        turned_state, host_namespaces={"shop": evolve(shop, members=dict(reversed(shop.members.items())))}
+    )
     assert snapshot.digest(turned_state) == snapshot.digest(state)
 
 

@@ -221,7 +221,7 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     job.start()
     assert await job.wait_exit() == 0, job.log_tail()
     (backup,) = tmp_path.glob("*.backup")  # noqa: ASYNC240
-    assert list(decode_state(backup.read_bytes()).native["shop"].members) == ["shop-x7"]
+    assert list(decode_state(backup.read_bytes()).host_namespaces["shop"].members) == ["shop-x7"]
 
     async def has_no_lease() -> bool:
         return await probed(ports[13], "/readyz", kubelet) == 503

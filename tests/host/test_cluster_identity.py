@@ -165,7 +165,7 @@ async def test_another_cluster_gets_the_address_of_a_dead_replica(caplog: pytest
         stranger = await center.start_cluster("p2")
         await center.start_host("s1", "p2", MemoryStore())
         await asyncio.sleep(70)
-        assert list(stranger.state.native["default"].members) == ["s1"]
+        assert list(stranger.state.host_namespaces["default"].members) == ["s1"]
         assert await add_to_all(web) == {2}
     assert caplog.text.count(MISMATCH) == 2, "by the host and by the router"
 
@@ -184,7 +184,7 @@ async def test_a_redirect_leads_to_another_cluster(has_met_cluster: bool) -> Non
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(center.start_host("h2", "p", MemoryStore(), namespace="new"), 15)
         await assert_not_served(web)
-        assert list(stranger.state.native) == ["default"]
+        assert list(stranger.state.host_namespaces) == ["default"]
 
 
 async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None:
@@ -193,7 +193,7 @@ async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None
         leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
         await center.start_host("h1", "p2", MemoryStore())
         assert leader.fitness.step_downs == 1, "the host joins only under a leader that followers reach"
-        assert not stranger.state.native
+        assert not stranger.state.host_namespaces
         channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
         for method, request in (
             ("console.v1.Console/Ask", console_pb2.Question(method="state", cluster_id="p")),
@@ -249,7 +249,7 @@ async def test_three_servers_that_are_three_clusters_do_not_share_a_store() -> N
         store, clusters = MemoryStore(), [await center.start_cluster(node) for node in ("a", "b", "c")]
         for number in range(6):
             await center.start_host(f"h{number}", "a b c", store)
-        sizes = {each.settings.replica_id: len(each.state.native["default"].members) for each in clusters}
+        sizes = {each.settings.replica_id: len(each.state.host_namespaces["default"].members) for each in clusters}
         assert sorted(sizes.values()) == [0, 0, 6]
         with pytest.raises(HostRefusedError, match=r"belongs to another placement cluster .* take-store default"):
             await center.start_host("late", min(sizes, key=sizes.__getitem__), store)

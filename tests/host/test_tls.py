@@ -80,7 +80,10 @@ async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
             Host, listen="127.0.0.1:0", cluster=cluster, actors=[Cart], store=store, tls=tls, settings=quick
         )
         async with worker() as first, worker() as second:
-            assert [name.partition("/")[0] for name in replica.state.native["default"].members] == ["web", "web"]
+            assert [name.partition("/")[0] for name in replica.state.host_namespaces["default"].members] == [
+                "web",
+                "web",
+            ]
             for number in range(10):
                 assert [await each.client.actor(Cart, str(number)).add() for each in (first, second)] == [1, 2]
             assert first.client.stats.remote + second.client.stats.remote > 0

@@ -138,7 +138,7 @@ def host_of(replica: Replica, name: str, *actors: type[Actor], **options: Any) -
 
 
 async def join(replica: Replica, *names: str, namespace: str = "carts", zone: str = "a") -> None:
-    """Make hosts members of a native namespace that exists, as their hellos would. No process stands for them."""
+    """Make hosts members of a host namespace that exists, as their hellos would. No process stands for them."""
     leader_epoch = await replica.wait_for_leader_epoch()
     hosts = tuple(
         HostRecord(name, f"{name}:7301", ("Cart", "Lamp"), process="p", labels=(("disk", "ssd"), ("zone", zone)))

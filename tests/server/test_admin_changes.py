@@ -64,7 +64,7 @@ async def test_marks_move_slots_and_are_seen(replica: Replica) -> None:
     assert waited.exit_code == 1
     assert "h2 still owns 0 slots and has not released" in waited.output
     await done(replica, "uncordon", "h2", "--namespace=carts")
-    assert "h2" not in replica.state.native["carts"].marks
+    assert "h2" not in replica.state.host_namespaces["carts"].marks
     assert "h2 has its configured weight" in await done(replica, "weight", "h2", "0", "--namespace=carts")
 
 
@@ -73,7 +73,7 @@ async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
     requests = [admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="h1", **each) for each in wanted]
     async with ActorTestCluster([Cart], log_times=LogTimes()) as cluster:
         await asyncio.gather(*(cluster.operate("MarkHost", request) for request in requests))
-        marks = cluster.replicas["replica-1"].state.native[NAMESPACE].marks
+        marks = cluster.replicas["replica-1"].state.host_namespaces[NAMESPACE].marks
         assert marks["h1"] == HostMark("h1", cordoned=True, draining=True, weight=7)
 
 
@@ -97,10 +97,10 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     await done(replica, "namespace", "create", "carts")
     await join(replica, "h1", "h2", zone="a")
     await join(replica, "h3", "h4", zone="b")
-    before = replica.state.native["carts"]
+    before = replica.state.host_namespaces["carts"]
     shown = await done(replica, "drain", "--label=zone=a", "--label=disk=ssd", "--namespace=carts")
     assert "every member with zone=a, disk=ssd is draining" in shown
-    after = replica.state.native["carts"]
+    after = replica.state.host_namespaces["carts"]
     assert after.version == before.version.next()
     owned_before, owned_after = (each.tables["Cart"].owners for each in (before, after))
     gone = {before.members[name].incarnation for name in ("h1", "h2")}
@@ -113,7 +113,7 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     await done(replica, "cordon", "h5", "--before-start", "--namespace=carts")
     freed = await callboard(replica, "uncordon", "--label=zone=a", "--namespace=carts")
     assert (freed.exit_code, freed.stderr.split()[-1]) == (0, "h5")
-    assert list(replica.state.native["carts"].marks) == ["h5"]
+    assert list(replica.state.host_namespaces["carts"].marks) == ["h5"]
 
 
 async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
@@ -150,7 +150,7 @@ async def test_a_request_id_gets_the_first_answer_at_the_next_leader_too(replica
     replica.epochs._on_deposed("an election")
     await until(lambda: replica.leader_epoch not in {None, leader_epoch}, "another epoch")
     assert await done(replica, *removal) == first
-    assert "h1" in replica.state.native["carts"].members, "it was removed once more"
+    assert "h1" in replica.state.host_namespaces["carts"].members, "it was removed once more"
     reused = await callboard(replica, "remove", "h2", "--namespace=carts", "--request-id=one")
     assert "request_id one was used for another request" in reused.output
 

@@ -65,9 +65,12 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         await page.keyboard.press("Enter")
         await page.get_by_role("cell", name="drained").wait_for()
         await page.locator("#history").get_by_text(f"{owner} is draining").wait_for()
-        assert replica.state.native["default"].marks[owner].draining
+        assert replica.state.host_namespaces["default"].marks[owner].draining
 
-        leader_epoch, lost = await replica.wait_for_leader_epoch(), replica.state.native["default"].members[owner]
+        leader_epoch, lost = (
+            await replica.wait_for_leader_epoch(),
+            replica.state.host_namespaces["default"].members[owner],
+        )
         removal = Removal(owner, lost.incarnation, Cause.SILENT)
         now_s = replica.system.clock.wall_ms() // 1000
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s))
@@ -154,7 +157,7 @@ async def test_pages_of_other_sites_can_neither_change_nor_read(headers: dict[st
         assert (await asked(console_of(replica), "state", {}))[0] == 200
         for method in ("RemoveHost", "state"):
             assert (await asked(console_of(replica), method, fields, headers))[0] == 403
-        assert "h1" in replica.state.native["default"].members
+        assert "h1" in replica.state.host_namespaces["default"].members
 
 
 async def test_the_console_answers_under_an_advertised_name_with_capitals() -> None:

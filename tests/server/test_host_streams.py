@@ -80,7 +80,7 @@ async def test_the_first_hello_creates_a_namespace_with_what_is_configured(polic
         other = Policy.EVENTUAL if policy is Policy.EXCLUSIVE else Policy.EXCLUSIVE
         with pytest.raises(HostRefusedError, match=f"has policy {other}, but namespace carts has {policy}: set"):
             await host(replica, "h1", policy=other).start()
-        created = replica.state.native["carts"]
+        created = replica.state.host_namespaces["carts"]
         assert (created.policy, created.slot_bits, created.settings) == (policy, 5, LONG_TIMEOUTS)
         async with host(replica, "h1", policy=policy) as joined:
             assert await joined.client.actor(Cart, "a").add() == 1
@@ -92,7 +92,7 @@ async def test_concurrent_hosts_with_different_stores_do_not_both_join(replica: 
     rejected = [reply for reply in replies if isinstance(reply, HostRefusedError)]
     assert len(rejected) == 2
     assert all("hosts of one namespace need the same store" in str(reply) for reply in rejected)
-    assert len({member.host.store_id for member in replica.state.native["carts"].members.values()}) == 1
+    assert len({member.host.store_id for member in replica.state.host_namespaces["carts"].members.values()}) == 1
     await asyncio.gather(*(each.kill() for each in hosts))
 
 
@@ -202,7 +202,7 @@ async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
     async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         stream = await streamed(channel, f"{PLACEMENT}/Session", host_pb2.HostMessage(hello=newer).SerializeToString())
         await stream.read()
-    record = replica.state.native["n"].members["h"].host
+    record = replica.state.host_namespaces["n"].members["h"].host
     assert convert.build_description(record) == newer.host
     assert record.carried == unknown
 

@@ -51,4 +51,4 @@ async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_
             name = f"h{number}"
             tls = ca.write(tmp_path / name, HostIdentity("carts", name))
             async with host_of(follower, name, Cart, store=MemoryStore(), namespace="carts", tls=tls):
-                assert name in leader.state.native["carts"].members
+                assert name in leader.state.host_namespaces["carts"].members

@@ -46,7 +46,7 @@ def set_year(cluster: ActorTestCluster, year: int) -> None:
 async def delete_namespace(cluster: ActorTestCluster) -> None:
     for host in list(cluster.hosts):
         await cluster.stop(host)
-    await cluster.until(lambda: not cluster.replicas[REPLICA].state.native[NAMESPACE].members)
+    await cluster.until(lambda: not cluster.replicas[REPLICA].state.host_namespaces[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
 
 
@@ -77,13 +77,13 @@ async def test_a_deleted_namespace_leaves_only_a_floor(monkeypatch: pytest.Monke
         _, fence = await cluster.client.actor(Counter, "a").add()
         for policy in ("barrier", "exclusive"):
             assert label in replica.metrics.exposition()
-            if NAMESPACE in replica.state.native:
+            if NAMESPACE in replica.state.host_namespaces:
                 await delete_namespace(cluster)
             else:
                 await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
             assert label not in replica.metrics.exposition()
             await cluster.operate("CreateNamespace", admin_pb2.CreateNamespaceRequest(name=NAMESPACE, policy=policy))
-        assert replica.state.native[NAMESPACE].fence >= fence
+        assert replica.state.host_namespaces[NAMESPACE].fence >= fence
 
 
 @pytest.mark.parametrize("bug", ["forgotten_name_leaves_no_floor", "metrics_outlive_their_namespace"])
@@ -134,7 +134,7 @@ async def test_clusters_in_quick_succession_have_rising_fences(year: int, restor
             else:
                 await epoch.leader_runner(NAMESPACE)
             await replica.stop()
-            namespace = replica.state.native[NAMESPACE]
+            namespace = replica.state.host_namespaces[NAMESPACE]
             assert [each.name for each in namespace.tombstones.values()] == [EARLIER_HOSTS]
             return namespace.fence
 
@@ -154,9 +154,11 @@ async def test_restores_start_above_fences_that_are_ahead_of_the_clock(kept_in: 
     async with ActorTestCluster([Counter]) as cluster:
         first, now_ms = cluster.replicas[REPLICA], cluster.clock.wall_ms()
         mark = HighWaterMark(fence=((generation_at(now_ms) + 5000) << 32) + 7)
-        state = evolve(first.state, native={}, last_backup_ms=now_ms)
+        state = evolve(first.state, host_namespaces={}, last_backup_ms=now_ms)
         backup = {
-            "namespace": evolve(state, native={NAMESPACE: evolve(first.state.native[NAMESPACE], fence=mark.fence)}),
+            "namespace": evolve(
+                state, host_namespaces={NAMESPACE: evolve(first.state.host_namespaces[NAMESPACE], fence=mark.fence)}
+            ),
             "deleted": evolve(state, deleted={NAMESPACE: mark, "damaged": HighWaterMark(fence=FENCE_MAX)}),
             "deleted_floor": evolve(state, deleted_floor=mark),
         }[kept_in]
@@ -167,7 +169,7 @@ async def test_restores_start_above_fences_that_are_ahead_of_the_clock(kept_in: 
             await replica.admin.restorer.restore(encode_state(backup), 0)
             await (await replica.wait_for_leader_epoch()).leader_runner(NAMESPACE)
             await replica.stop()
-            return replica.state.native[NAMESPACE].fence
+            return replica.state.host_namespaces[NAMESPACE].fence
 
         once, twice = [await cluster.run(cluster.processes[REPLICA].start(restore(port))) for port in (1, 2)]
     assert mark.fence < once < twice

@@ -68,7 +68,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
         router = Router(cluster=f"127.0.0.1:{former.grpc_port}")
         async with host_of(former, "h1", Counter, store=MemoryStore()) as host, router:
             assert await router.client.actor(Counter, "a").add() == 1
-            member = former.state.native["default"].members["h1"]
+            member = former.state.host_namespaces["default"].members["h1"]
             assert await resized(former, new, tmp_path / "state") == (
                 0,
                 f"The new group is serving. To verify: callboard doctor --address 127.0.0.1:{new.grpc_port}",
@@ -77,7 +77,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             await until(lambda: host.runner.connection.address == address and host.runner.connected, "the host follows")
             await until(lambda: router.watched is not None and router.watched.replica == address, "the router follows")
             assert await router.client.actor(Counter, "a").add() == 2, "the actor was reactivated"
-            assert new.state.native["default"].members["h1"] == member
+            assert new.state.host_namespaces["default"].members["h1"] == member
 
             assert host.runner.protocol.incarnation == member.incarnation
             await until(lambda: told[-1][0] == address, "callboard run would deregister with the new group")

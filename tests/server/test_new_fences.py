@@ -25,7 +25,7 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     replica, (first,) = cluster.replicas[REPLICA], cluster.hosts
     backup = encode_state(replica.state)
     await cluster.stop(first)
-    await cluster.until(lambda: not replica.state.native[NAMESPACE].members)
+    await cluster.until(lambda: not replica.state.host_namespaces[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
     await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
     for name in [await cluster.add_host() for _ in range(9)]:

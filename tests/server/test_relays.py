@@ -140,9 +140,9 @@ async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatc
             await cluster.add_host()
         await cluster.advance(60_000)
         leader = cluster.replicas[cluster.log.leader or ""]
-        members = leader.state.native["test"].members
+        members = leader.state.host_namespaces["test"].members
         await cluster.advance(120_000)
-        assert (len(members), leader.state.native["test"].members) == (7, members)
+        assert (len(members), leader.state.host_namespaces["test"].members) == (7, members)
 
 
 @pytest.mark.parametrize("stalls_s", [[0.6] * 8, [1] * 3, [2.5]])

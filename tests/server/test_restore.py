@@ -191,16 +191,16 @@ async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> No
         host = HostRecord("h1", "h1:7301", ("Cart",), "p")
         marks = (HostMark("h2", cordoned=True),)
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,), marks=marks))
-        before = source.state.native["carts"]
+        before = source.state.host_namespaces["carts"]
         content = encode_state(source.state)
     async with serving(on_disk(tmp_path / "two")) as target:
         restored = await target.admin.restorer.restore(content, 0)
-        assert (restored.namespaces, restored.members) == (1, 0), "native hosts come back by themselves"
-        namespace = target.state.native["carts"]
+        assert (restored.namespaces, restored.members) == (1, 0), "Python hosts come back by themselves"
+        namespace = target.state.host_namespaces["carts"]
         assert (namespace.settings, namespace.slot_bits, namespace.marks) == (settings, 5, before.marks)
         leader_epoch = await target.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,)))
-        namespace = target.state.native["carts"]
+        namespace = target.state.host_namespaces["carts"]
         assert namespace.version > before.version
         assert min(namespace.grants["Cart"].fences) > max(before.grants["Cart"].fences)
         [former_life] = namespace.tombstones
@@ -220,12 +220,12 @@ async def test_a_restored_namespace_rejects_hosts_with_another_store_until_an_op
         content = encode_state(between.state)
     async with serving() as target:
         await target.admin.restorer.restore(content, 0)
-        assert find_changed_store_problem("carts", target.state.native["carts"], grant) is None
+        assert find_changed_store_problem("carts", target.state.host_namespaces["carts"], grant) is None
         assert "has its state in store db" in str(
-            find_changed_store_problem("carts", target.state.native["carts"], wrong)
+            find_changed_store_problem("carts", target.state.host_namespaces["carts"], wrong)
         )
         await (await target.wait_for_leader_epoch()).proposer.propose(TakeStore("carts"))
-        assert find_changed_store_problem("carts", target.state.native["carts"], wrong) is None
+        assert find_changed_store_problem("carts", target.state.host_namespaces["carts"], wrong) is None
 
 
 async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
@@ -255,15 +255,15 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
         target.epochs._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
         await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")
-        assert not target.state.native["carts"].members
+        assert not target.state.host_namespaces["carts"].members
 
         assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
         async with asyncio.timeout(DEADLINE_S):
             await joining
-        assert list(target.state.native["carts"].members) == ["h1"]
+        assert list(target.state.host_namespaces["carts"].members) == ["h1"]
         assert target.explain_not_ready() is None
         assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
-        assert list(target.state.native["carts"].members) == ["h1"], "a repetition changed something"
+        assert list(target.state.host_namespaces["carts"].members) == ["h1"], "a repetition changed something"
     async with serving(settings) as target:
         assert target.group.restore_awaited() is None, "the flag may stay set"
 

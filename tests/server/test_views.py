@@ -72,24 +72,24 @@ async def test_the_console_lists_each_change_once_and_caches_views_briefly() -> 
     await advance(VIEW_MS)
     assert "4 hosts (d, e, f, ...)" in (await history())[0]
     for name, cause, line in (("a", Cause.LEFT, "it left gracefully"), ("b", Cause.CRASHED, "its process crashed")):
-        incarnation = leader.state.native["first"].members[name].incarnation
+        incarnation = leader.state.host_namespaces["first"].members[name].incarnation
         await change(leader, removals=(Removal(name, incarnation, cause),), at_s=1)
         await advance(VIEW_MS)
         assert (await history())[0].startswith(f"{name} is gone: {line}")
 
 
 async def test_slots_wait_in_the_table_of_their_own_actor_type() -> None:
-    namespace = (await leader_of("a")).state.native["first"]
+    namespace = (await leader_of("a")).state.host_namespaces["first"]
     namespace, waiting = evolve(namespace, grants={}), [PendingHandoff("Cart", 3, 2, 1, 1, 0, ())]
     assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 
 async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner() -> None:
     leader = await leader_of("a", "b", "c")
-    namespace = leader.state.native["first"]
+    namespace = leader.state.host_namespaces["first"]
     assert [each.name for each in views.list_members("first", namespace, None, after="b")] == ["c"]
     await change(leader, removals=tuple(Removal(each.name, each.incarnation) for each in namespace.members.values()))
-    assert views.lookup(evolve(leader.state.native["first"], grants={}), "Cart", "x")[1:] == (None, False)
+    assert views.lookup(evolve(leader.state.host_namespaces["first"], grants={}), "Cart", "x")[1:] == (None, False)
 
 
 async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:

@@ -75,7 +75,7 @@ def backup(file: Path, data_dir: Path | None, output: str, **options: Any) -> No
     if data_dir is None:
         require_one_cluster(options, f"{file} was not written")
     content, state = fetch_backup(options) if data_dir is None else _salvage(data_dir)
-    if not state.namespaces and not state.native:
+    if not state.namespaces and not state.host_namespaces:
         source = data_dir or "the cluster"
         raise RejectedError(f"{source} has no namespaces: there is nothing to back up, and {file} was not written")
     if file == STANDARD_STREAM:
@@ -157,13 +157,13 @@ def _read_backup(file: Path) -> tuple[bytes, ReplicatedState]:
 
 def _describe_backup(state: ReplicatedState) -> dict[str, int | str]:
     """Summarize a backup. Python hosts are counted separately because they must rejoin after a restore."""
-    python_hosts = sum(len(host_namespace.members) for host_namespace in state.native.values())
+    python_hosts = sum(len(host_namespace.members) for host_namespace in state.host_namespaces.values())
     return {
         "made": format_timestamp(state.last_backup_ms),
-        "namespaces": len(state.namespaces) + len(state.native),
+        "namespaces": len(state.namespaces) + len(state.host_namespaces),
         "members": sum(len(namespace.members) for namespace in state.namespaces.values()) + python_hosts,
         "python hosts": python_hosts,
-        "marked hosts": sum(len(host_namespace.marks) for host_namespace in state.native.values()),
+        "marked hosts": sum(len(host_namespace.marks) for host_namespace in state.host_namespaces.values()),
         "generation": state.generation,
         "epoch": state.epoch,
         "applied index": state.applied_index,
@@ -189,8 +189,8 @@ def inspect(file: Path, output: str) -> None:
     content, state = _read_backup(file)
     facts = {"bytes": len(content), **_describe_backup(state)}
     namespaces = []
-    for name, each in sorted((state.namespaces | state.native).items()):
-        marks = state.native[name].marks if name in state.native else {}
+    for name, each in sorted((state.namespaces | state.host_namespaces).items()):
+        marks = state.host_namespaces[name].marks if name in state.host_namespaces else {}
         row: dict[str, object] = {"namespace": name, "policy": each.policy.value, "members": len(each.members)}
         if output == "json":
             row |= {"marked": list(marks), "marks": [asdict(mark) for mark in marks.values()]}
@@ -236,14 +236,14 @@ def restore(file: Path, at_least_generation: int, take_store: bool, output: str,
     if reply.restored_before:
         warn(f"this cluster was restored from {file} before. {TO_AN_EMPTY_CLUSTER}.")
     elif hosts := [
-        f"{name}/{host}" for name, host_namespace in state.native.items() for host in host_namespace.members
+        f"{name}/{host}" for name, host_namespace in state.host_namespaces.items() for host in host_namespace.members
     ]:
         warn(
             "the cluster will not report hosts that fail to rejoin.\n"
             f"The backup had {format_names(hosts)}.\n"
             "Compare `callboard members` with `callboard inspect FILE -o json`."
         )
-    with_store = [name for name, host_namespace in state.native.items() if host_namespace.store_id]
+    with_store = [name for name, host_namespace in state.host_namespaces.items() if host_namespace.store_id]
     if with_store and (reply.restored_before or not take_store):
         warn(
             "no state store was taken over. Hosts are rejected while the old\n"
@@ -272,7 +272,7 @@ def restore_from(
         UnknownError: The leader did not respond.
     """
     content, state = _read_backup(file)
-    if not state.namespaces and not state.native and not successor:
+    if not state.namespaces and not state.host_namespaces and not successor:
         raise RejectedError(f"{file} has no namespaces: there is nothing to restore")
     chunks = [
         admin_pb2.RestoreChunk(content=content[start : start + CHUNK_BYTES])

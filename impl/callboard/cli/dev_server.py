@@ -131,7 +131,7 @@ def announce_waits(state: ReplicatedState, announced: set[str]) -> set[str]:
     """
     waits_ms = {
         name: wait_ms
-        for name, namespace in state.native.items()
+        for name, namespace in state.host_namespaces.items()
         if (wait_ms := max((each.lease_ms for each in namespace.tombstones.values()), default=0))
     }
     for name in waits_ms.keys() - announced:
@@ -155,7 +155,7 @@ async def deregister_all(replica: Replica, address: str, seen: dict[int, Hello])
     if replica.leader_epoch is None:
         return
     awaited, connected = set[int](), set[int]()
-    for name, namespace in replica.state.native.items():
+    for name, namespace in replica.state.host_namespaces.items():
         for member in namespace.members.values():
             hello = Hello(name, namespace.policy, member.host, member.incarnation, AFTER_ALL_CONNECTIONS)
             seen[member.incarnation] = hello

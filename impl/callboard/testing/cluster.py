@@ -261,7 +261,7 @@ class ActorTestCluster:
         proposer = leader.leader_epoch.proposer
         await proposer.propose(RaiseGeneration((former.fence >> COUNTER_BITS) + 1))
         await self._create_namespace()
-        tombstones = tuple(leader.state.native[NAMESPACE].tombstones)
+        tombstones = tuple(leader.state.host_namespaces[NAMESPACE].tombstones)
         if tombstones:
             await proposer.propose(RemoveTombstones(NAMESPACE, tombstones))
 
@@ -403,7 +403,7 @@ class ActorTestCluster:
         """Return the namespace state from the most up-to-date replica."""
         states = [replica.state for replica in self.replicas.values()]
         newest = max(states, key=lambda state: state.applied_index, default=ReplicatedState())
-        return newest.native.get(NAMESPACE)
+        return newest.host_namespaces.get(NAMESPACE)
 
     def _can_reach_replica(self, host: str) -> bool:
         """Whether a host can exchange messages with a replica."""

@@ -195,7 +195,7 @@ class Changes(Group):
             assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
 
     def _is_made(self, number: int) -> bool:
-        mark = self.state.native[self.namespaces[number]].marks.get(f"h{number // 3}")
+        mark = self.state.host_namespaces[self.namespaces[number]].marks.get(f"h{number // 3}")
         return all(getattr(mark, name, None) == value for name, value in MARKS[number % 3].items())
 
     async def check(self) -> None:
@@ -439,7 +439,7 @@ class Watches(Group):
                 yield "a watch begins", watcher, partial(self._open, watcher)
 
     def _change(self, name: str) -> None:
-        members = list(self.state.native[name].members.values())
+        members = list(self.state.host_namespaces[name].members.values())
         host = HostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
         removals = tuple(Removal(each.name, each.incarnation) for each in members[1:])
         self.start(self.leader.proposer.propose(CommitHostBatch(self.leader.number, name, (host,), removals=removals)))
@@ -475,7 +475,7 @@ class Watches(Group):
     def check_at_rest(self) -> None:
         self.closing = 0
         for watcher in self.watches:
-            newest = build_view(self.state.native[NAMESPACES[watcher % 2]])
+            newest = build_view(self.state.host_namespaces[NAMESPACES[watcher % 2]])
             assert self.views[watcher].hosts == newest.hosts, f"watcher {watcher} does not have the newest table"
 
     async def reuse(self) -> None:

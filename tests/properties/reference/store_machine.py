@@ -65,7 +65,7 @@ class Log:
 
     @property
     def namespace(self) -> HostNamespace:
-        return self.state.native["shop"]
+        return self.state.host_namespaces["shop"]
 
 
 class FailingOver(MemoryStore):

@@ -125,12 +125,12 @@ class TableMachine(SideBySide):
         self.state, result = membership.apply(self.state, self.state.applied_index + 1, Request(command))
         agree("OneStore", result.code is ResultCode.CONFLICT, rejected)
         assert result.succeeded or rejected, result
-        assert not rejected or self.state.native is before.native
+        assert not rejected or self.state.host_namespaces is before.host_namespaces
         return result.number
 
     @property
     def namespace(self) -> HostNamespace:
-        return self.state.native[NAMESPACE]
+        return self.state.host_namespaces[NAMESPACE]
 
     # -- changes
 

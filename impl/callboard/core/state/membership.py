@@ -249,18 +249,18 @@ def _create_namespace(
 
 def _check_new_namespace(state: ReplicatedState, name: str, policy: Policy) -> CommandResult | None:
     """Return a result if the namespace already exists or the limit is reached, otherwise None."""
-    existing = state.namespaces.get(name) or state.native.get(name)
+    existing = state.namespaces.get(name) or state.host_namespaces.get(name)
     if existing is not None:
         if existing.policy is policy:
             return CommandResult(ResultCode.UNCHANGED, existing.version.wire)
         return CommandResult(ResultCode.CONFLICT, detail=f"namespace {name} exists with policy {existing.policy.value}")
-    if len(state.namespaces) + len(state.native) >= NAMESPACES_MAX:
+    if len(state.namespaces) + len(state.host_namespaces) >= NAMESPACES_MAX:
         return CommandResult(ResultCode.LIMIT, detail=f"more than {NAMESPACES_MAX} namespaces")
     return None
 
 
 def _delete_namespace(state: ReplicatedState, command: DeleteNamespace) -> tuple[ReplicatedState, CommandResult]:
-    if command.namespace in state.native:
+    if command.namespace in state.host_namespaces:
         return slot_membership.delete(state, command.namespace)
     if command.namespace in state.namespaces:
         return sidecar_membership.delete(state, command.namespace)
@@ -274,8 +274,8 @@ def _raise_generation(state: ReplicatedState, command: RaiseGeneration) -> tuple
     first = Version(command.generation, 1)
     namespaces = {name: evolve(namespace, version=first) for name, namespace in state.namespaces.items()}
     # Fencing tokens keep the generation of the store's ownership record.
-    host_namespaces = {name: evolve(kept, version=first) for name, kept in state.native.items()}
-    state = evolve(state, generation=command.generation, namespaces=namespaces, native=host_namespaces)
+    host_namespaces = {name: evolve(kept, version=first) for name, kept in state.host_namespaces.items()}
+    state = evolve(state, generation=command.generation, namespaces=namespaces, host_namespaces=host_namespaces)
     return state, CommandResult(ResultCode.OK, command.generation)
 
 
@@ -295,8 +295,8 @@ def _apply_backup_command(
 def _begin_restore(state: ReplicatedState, command: BeginRestore) -> tuple[ReplicatedState, CommandResult]:
     if state.restored_from == command.source:
         return state, CommandResult(ResultCode.UNCHANGED, state.generation)
-    if state.namespaces or state.native or state.restored_from:
-        count = len(state.namespaces) + len(state.native)
+    if state.namespaces or state.host_namespaces or state.restored_from:
+        count = len(state.namespaces) + len(state.host_namespaces)
         holds = f"{count} namespaces" if count else f"backup {state.restored_from}"
         return state, CommandResult(
             ResultCode.CONFLICT, detail=f"only an empty cluster can be restored; this one has {holds}"
@@ -344,7 +344,7 @@ def _apply_sidecar_command(state: ReplicatedState, command: CommitBatch) -> tupl
 def _apply_host_command(
     state: ReplicatedState, command: CommitHostBatch | ConfirmClear | RemoveTombstones | RaiseFences | TakeStore
 ) -> tuple[ReplicatedState, CommandResult]:
-    namespace = state.native.get(command.namespace)
+    namespace = state.host_namespaces.get(command.namespace)
     if isinstance(command, CommitHostBatch):
         rejected = _reject_epoch(state, command.epoch)
         if rejected is not None:
@@ -364,7 +364,7 @@ def _apply_host_command(
             after, result = slot_membership.raise_fences(namespace, command)
     if after is namespace:
         return state, result
-    return evolve(state, native={**state.native, command.namespace: after}), result
+    return evolve(state, host_namespaces={**state.host_namespaces, command.namespace: after}), result
 
 
 def _raise_feature_level(state: ReplicatedState, command: RaiseFeatureLevel) -> tuple[ReplicatedState, CommandResult]:

@@ -98,7 +98,7 @@ class ReplicatedState:
         restoring: Whether that restore is still in progress.
         last_backup_ms: The Unix time of the last backup, or 0. Inside a backup, this is its own creation time.
         namespaces: The namespaces of Dapr sidecars.
-        native: The namespaces of Python hosts. No name is in both mappings.
+        host_namespaces: The namespaces of Python hosts. No name is in both mappings.
         deleted: High-water marks of deleted namespaces, so that a recreated namespace starts above them.
         deleted_floor: The merged marks evicted from `deleted`.
         operator_answers: Cached operator results, in log order.
@@ -123,7 +123,7 @@ class ReplicatedState:
     last_backup_ms: int = 0
     sessions: dict[int, Session] = Factory(dict)
     namespaces: dict[str, SidecarNamespace] = Factory(dict)
-    native: dict[str, HostNamespace] = Factory(dict)
+    host_namespaces: dict[str, HostNamespace] = Factory(dict)
     deleted: dict[str, HighWaterMark] = Factory(dict)
     deleted_floor: HighWaterMark = Factory(HighWaterMark)
     operator_answers: tuple[OperatorResult, ...] = ()
@@ -136,7 +136,7 @@ class ReplicatedState:
     @property
     def is_new(self) -> bool:
         """Whether the cluster has never had a namespace or restored a backup."""
-        return not (self.restored_from or self.namespaces or self.native or self.deleted)
+        return not (self.restored_from or self.namespaces or self.host_namespaces or self.deleted)
 
     def advance_to(self, index: int) -> ReplicatedState:
         """Return a copy with the entry at `index` counted as applied."""

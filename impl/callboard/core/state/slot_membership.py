@@ -91,14 +91,14 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
     if state.generation > 0 and command.policy is Policy.EXCLUSIVE:
         namespace = evolve(namespace, tombstones={incarnation: Tombstone(EARLIER_HOSTS)})
         incarnation += 1
-    host_namespaces = dict(sorted({**state.native, command.namespace: namespace}.items()))
-    state = evolve(state, native=host_namespaces, next_incarnation=incarnation)
+    host_namespaces = dict(sorted({**state.host_namespaces, command.namespace: namespace}.items()))
+    state = evolve(state, host_namespaces=host_namespaces, next_incarnation=incarnation)
     return state, CommandResult(ResultCode.OK, namespace.version.wire)
 
 
 def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
     """Delete a host namespace that has no members or tombstones, keeping its high-water mark."""
-    namespace = state.native[name]
+    namespace = state.host_namespaces[name]
     if namespace.members:
         return state, CommandResult(
             ResultCode.CONFLICT, detail=f"namespace {name} still has {len(namespace.members)} members"
@@ -106,9 +106,9 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
     if namespace.tombstones:
         text = f"namespace {name} is waiting for removed hosts' leases to expire: try again in a few minutes"
         return state, CommandResult(ResultCode.CONFLICT, detail=text)
-    host_namespaces = {key: kept for key, kept in state.native.items() if key != name}
+    host_namespaces = {key: kept for key, kept in state.host_namespaces.items() if key != name}
     state = record_deletion(state, name, HighWaterMark(namespace.version, namespace.fence))
-    return evolve(state, native=host_namespaces), CommandResult(ResultCode.OK, namespace.version.wire)
+    return evolve(state, host_namespaces=host_namespaces), CommandResult(ResultCode.OK, namespace.version.wire)
 
 
 # -- batches ---------------------------------------------------------------------------------------------
@@ -116,7 +116,7 @@ def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandR
 
 def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[ReplicatedState, CommandResult]:
     """Apply marks, removals and upserts, then update the affected tables (rules S2 and S3)."""
-    namespace = state.native[command.namespace]
+    namespace = state.host_namespaces[command.namespace]
     problem = _find_batch_problem(command)
     if problem is not None:
         return state, CommandResult(ResultCode.INVALID, detail=problem)
@@ -168,22 +168,22 @@ def commit_batch(state: ReplicatedState, command: CommitHostBatch) -> tuple[Repl
     changed = after.members != namespace.members or _tables_differ(namespace.tables, after.tables)
     if changed:
         after = evolve(after, version=next_version)
-    host_namespaces = {**state.native, command.namespace: after}
-    state = evolve(state, native=host_namespaces, next_incarnation=incarnation)
+    host_namespaces = {**state.host_namespaces, command.namespace: after}
+    state = evolve(state, host_namespaces=host_namespaces, next_incarnation=incarnation)
     return state, CommandResult(ResultCode.OK if changed else ResultCode.UNCHANGED, after.version.wire)
 
 
 def take_store(state: ReplicatedState, command: TakeStore) -> tuple[ReplicatedState, CommandResult]:
     """Allow the namespace to take over the next joining host's store, and force all members to rejoin."""
     name = command.namespace
-    namespace = evolve(state.native[name], stores=(), restored_store_id="", may_take_store=True)
+    namespace = evolve(state.host_namespaces[name], stores=(), restored_store_id="", may_take_store=True)
     if namespace.policy is not Policy.EXCLUSIVE:
         return state, CommandResult(
             ResultCode.INVALID, detail=f"namespace {name} has policy {namespace.policy}: it owns no store"
         )
     removals = tuple(Removal(member.name, member.incarnation) for member in namespace.members.values())
     batch = CommitHostBatch(state.epoch, name, removals=removals, reason="an operator ran take-store")
-    after, result = commit_batch(evolve(state, native={**state.native, name: namespace}), batch)
+    after, result = commit_batch(evolve(state, host_namespaces={**state.host_namespaces, name: namespace}), batch)
     return (after, evolve(result, code=ResultCode.OK)) if result.succeeded else (state, result)
 
 

@@ -140,6 +140,8 @@ FORMAT_VERSION = 3
 
 
 CHECKSUM_BYTES = 16
+_HOST_NAMESPACES_KEY = "native"
+"""The stored name of `ReplicatedState.host_namespaces`. Renaming it would make existing snapshots look empty."""
 
 
 class SnapshotError(ValueError):
@@ -171,11 +173,11 @@ def decode_state(snapshot: bytes) -> ReplicatedState:
     level = _read_feature_level(body)
     require_known_level(level)
     try:
-        host_namespaces = msgspec.msgpack.decode(body, type=_HostNamespaces).native
         rest = msgspec.msgpack.decode(body, type=dict[str, msgspec.Raw])
-        rest.pop("native", None)
+        stored = rest.pop(_HOST_NAMESPACES_KEY, None)
+        host_namespaces = {} if stored is None else msgspec.msgpack.decode(stored, type=dict[str, StoredNamespace])
         state = msgspec.msgpack.decode(msgspec.msgpack.encode(rest), type=ReplicatedState)
-        return evolve(state, native={name: from_stored(kept) for name, kept in host_namespaces.items()})
+        return evolve(state, host_namespaces={name: from_stored(kept) for name, kept in host_namespaces.items()})
     except (msgspec.DecodeError, ValueError, IndexError) as error:
         raise SnapshotError(f"cannot decode the snapshot: {error}") from None
 
@@ -198,19 +200,14 @@ def _canonical_bytes(state: ReplicatedState) -> bytes:
     changed = {
         "sessions": sessions,
         "namespaces": namespaces,
-        "native": {name: to_stored(namespace) for name, namespace in sorted(state.native.items())},
+        _HOST_NAMESPACES_KEY: {name: to_stored(namespace) for name, namespace in sorted(state.host_namespaces.items())},
         "deleted": dict(sorted(state.deleted.items())),
     }
-    names = sorted(field.name for field in fields(ReplicatedState))
+    names = sorted(
+        _HOST_NAMESPACES_KEY if each.name == "host_namespaces" else each.name for each in fields(ReplicatedState)
+    )
     content = {name: changed[name] if name in changed else getattr(state, name) for name in names}
     return msgspec.msgpack.encode(content)
-
-
-@frozen
-class _HostNamespaces:
-    """The part of a snapshot whose stored form differs from its in-memory form."""
-
-    native: dict[str, StoredNamespace] = Factory(dict)
 
 
 def _compute_checksum(body: bytes) -> bytes:

@@ -169,7 +169,7 @@ def claim_stores(
         The updated namespace, or a rejection. If a takeover reset the namespace, it has no tables, and tombstone
         `state.next_incarnation` represents the previous cluster's hosts. The caller must then remove all members.
     """
-    namespace = state.native[command.namespace]
+    namespace = state.host_namespaces[command.namespace]
     if namespace.policy is not Policy.EXCLUSIVE:
         return namespace
     for host in command.upserts:

@@ -79,8 +79,8 @@ def trace_applied(
         sink("ConfirmRound", {**common, "of_epoch": request.command.epoch})
     if after.epoch != before.epoch:
         sink("StartEpoch", {**common, "holder": after.epoch_holder})
-    for name, namespace in after.native.items():
-        old = before.native.get(name)
+    for name, namespace in after.host_namespaces.items():
+        old = before.host_namespaces.get(name)
         if old is None:
             sink("CreateNamespace", {**common, "namespace": name, **_describe_created(namespace)})
         elif old is not namespace:

@@ -147,7 +147,7 @@ class AdminChanges:
                 if request.slot_bits or any(value for _, value in request.settings.ListFields()):
                     raise ValueError(f"namespace {request.name}: policy barrier has no slot or timing settings")
                 return CreateNamespace(request.name)
-            existing = self._group.state.native.get(request.name)
+            existing = self._group.state.host_namespaces.get(request.name)
             if existing is not None:
                 _reject_other_settings(existing, request)
             times = {each.name: value for each, value in request.settings.ListFields()}
@@ -164,7 +164,7 @@ class AdminChanges:
 
         def command(_: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
             state = self._group.state
-            known = request.name in state.namespaces or request.name in state.native
+            known = request.name in state.namespaces or request.name in state.host_namespaces
             if not known and request.name in state.deleted:
                 return admin_pb2.ChangeReply(text=f"namespace {request.name} was already deleted")
             return DeleteNamespace(request.name)
@@ -230,7 +230,7 @@ class AdminChanges:
             raise StatusError(STATUS_OF.get(result.code, Code.UNAVAILABLE), result.detail)
 
     def _get_namespace(self, name: str) -> HostNamespace:
-        namespace = self._group.state.native.get(name)
+        namespace = self._group.state.host_namespaces.get(name)
         if namespace is None:
             raise LookupError(explain_no_host_namespace(self._group.state, name))
         return namespace

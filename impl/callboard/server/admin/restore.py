@@ -89,7 +89,7 @@ class Restorer:
         source = digest(backup)
         found = RestoreReply(
             generation=self._group.state.generation,
-            namespaces=len(backup.namespaces) + len(backup.native),
+            namespaces=len(backup.namespaces) + len(backup.host_namespaces),
             members=sum(len(namespace.members) for namespace in backup.namespaces.values()),
             restored_before=self._group.state.restored_from == source and not self._group.state.restoring,
         )
@@ -126,7 +126,7 @@ class Restorer:
                 fitting = EntryBudget.for_command(batch, leader_epoch.engine.limits.command_bytes).take(hosts)
                 await self._propose(evolve(batch, upserts=fitting))
                 del hosts[: len(fitting)]
-        for name, host_namespace in backup.native.items():
+        for name, host_namespace in backup.host_namespaces.items():
             await self._restore_host_namespace(name, host_namespace, take_store=take_store)
         await self._propose(RecordBackup(backup.last_backup_ms))
         # Keep hosts out until no other restore could derive the same generation from the clock.
@@ -162,7 +162,7 @@ class Restorer:
             take_store,
         )
         await self._propose(create)
-        made = self._group.state.native[name]
+        made = self._group.state.host_namespaces[name]
         if (made.slot_bits, made.settings) != (host_namespace.slot_bits, host_namespace.settings):
             raise RestoreRejectedError(
                 f"namespace {name} was created by a host during the restore. {TO_AN_EMPTY_CLUSTER}"
@@ -199,7 +199,7 @@ def _compute_generation_after(backup: ReplicatedState, wall_ms: int) -> int:
     """
     latest = latest_generation(wall_ms)
     fences = [each.fence for each in (backup.deleted_floor, *backup.deleted.values())]
-    fences += [each.fence for each in backup.native.values()]
+    fences += [each.fence for each in backup.host_namespaces.values()]
     used = [backup.generation, *(fence >> COUNTER_BITS for fence in fences)]
     unused = max((each + 1 for each in used if each < latest), default=0)
     age = max(0, generation_at(wall_ms) - generation_at(backup.last_backup_ms or wall_ms))

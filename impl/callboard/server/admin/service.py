@@ -135,7 +135,7 @@ class AdminService:
                 ),
                 *(
                     views.build_namespace_status(name, kept, leader_runners.get(name))
-                    for name, kept in state.native.items()
+                    for name, kept in state.host_namespaces.items()
                 ),
             ],
             engine_details=dict(engine.details),
@@ -163,24 +163,24 @@ class AdminService:
         await self._confirm(request.linearizable)
         self._require_restored()
         state, runners, leader_runners = self._group.state, self._epochs.runners(), self._epochs.leader_runners()
-        if request.namespace and request.namespace not in state.namespaces.keys() | state.native.keys():
+        if request.namespace and request.namespace not in state.namespaces.keys() | state.host_namespaces.keys():
             raise StatusError(Code.NOT_FOUND, views.explain_no_namespace(state, request.namespace))
         reply = admin_pb2.ListMembersReply(
             applied_index=state.applied_index, replica_id=self._group.replica_id, leading=self._epochs.leads()
         )
         size, now_s = 0, self._clock.wall_ms() // 1000
         namespace_before, _, host_before = request.after.partition(NEXT)
-        for name in sorted(state.namespaces.keys() | state.native.keys()):
+        for name in sorted(state.namespaces.keys() | state.host_namespaces.keys()):
             if request.namespace not in {"", name} or name < namespace_before:
                 continue
             after = host_before if name == namespace_before else ""
-            if name in state.native:
+            if name in state.host_namespaces:
                 runner = leader_runners.get(name)
                 leases = None if runner is None else runner.leases()
-                found = views.list_members(name, state.native[name], leases, after, now_s)
+                found = views.list_members(name, state.host_namespaces[name], leases, after, now_s)
                 if not after:
-                    reply.marked.extend(views.list_marked(name, state.native[name]))
-                    reply.departed.extend(list_departures(name, state.native[name], now_s))
+                    reply.marked.extend(views.list_marked(name, state.host_namespaces[name]))
+                    reply.departed.extend(list_departures(name, state.host_namespaces[name], now_s))
             else:
                 found = sidecar_views.list_members(name, state.namespaces[name], runners.get(name), after)
             for member in found:
@@ -199,7 +199,7 @@ class AdminService:
         self._require_restored()
         state = self._group.state
         name = request.namespace or "default"
-        if name in state.native:
+        if name in state.host_namespaces:
             return await self._lookup_slot(state, name, request)
         namespace = state.namespaces.get(name)
         if namespace is None:
@@ -216,7 +216,7 @@ class AdminService:
     async def _lookup_slot(
         self, state: ReplicatedState, name: str, request: admin_pb2.LookupRequest
     ) -> admin_pb2.LookupReply:
-        namespace = state.native[name]
+        namespace = state.host_namespaces[name]
         slot, owner, granted = views.lookup(namespace, request.actor_type, request.actor_id)
         if owner is None:
             raise StatusError(Code.NOT_FOUND, f"no host of namespace {name} hosts actor type {request.actor_type}")
@@ -242,13 +242,13 @@ class AdminService:
         await self._confirm(True)
         self._require_restored()
         state, runners = self._group.state, self._epochs.leader_runners()
-        if request.namespace and request.namespace not in state.native:
+        if request.namespace and request.namespace not in state.host_namespaces:
             raise StatusError(Code.NOT_FOUND, views.explain_no_host_namespace(state, request.namespace))
         if not self._epochs.leads():
             raise make_not_leader_error(self._group.leader_id(), "report pending handoffs")
         reply = admin_pb2.HandoffReply(applied_index=state.applied_index)
         for name, runner in sorted(runners.items()):
-            namespace = state.native.get(name)
+            namespace = state.host_namespaces.get(name)
             if namespace is not None and request.namespace in {"", name}:
                 waiting, silent = runner.handoffs(), list(views.list_silent(name, namespace, runner.leases()))
                 room = HANDOFF_MAX - len(reply.waiting), HANDOFF_MAX - len(reply.silent)

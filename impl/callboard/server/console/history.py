@@ -45,9 +45,9 @@ class History:
             return
         if before.epoch != after.epoch:
             self._record("", "leader", f"{leader} became leader")
-        if before.native is after.native and before.namespaces is after.namespaces:
+        if before.host_namespaces is after.host_namespaces and before.namespaces is after.namespaces:
             return
-        known = (before.native, before.namespaces, after.native, after.namespaces)
+        known = (before.host_namespaces, before.namespaces, after.host_namespaces, after.namespaces)
         for name in sorted({name for namespaces in known for name in namespaces}):
             for kind, text in _describe_changes(name, before, after):
                 self._record(name, kind, text)
@@ -57,7 +57,7 @@ class History:
 
 
 def _describe_changes(name: str, before: ReplicatedState, after: ReplicatedState) -> Iterator[tuple[str, str]]:
-    old, new = (state.native.get(name) or state.namespaces.get(name) for state in (before, after))
+    old, new = (state.host_namespaces.get(name) or state.namespaces.get(name) for state in (before, after))
     if old is new:
         return
     if new is None:

@@ -159,7 +159,7 @@ class ConsoleService:
 
     def _require_member(self, request: admin_pb2.MarkHostRequest) -> None:
         """Reject marks for unknown hosts. The admin API allows them, but here they indicate a stale page."""
-        namespace = self._group.state.native.get(request.namespace)
+        namespace = self._group.state.host_namespaces.get(request.namespace)
         if isinstance(namespace, HostNamespace) and request.host not in namespace.members | namespace.marks:
             text = f"host {request.host} is no longer a member of namespace {request.namespace}"
             raise StatusError(Code.NOT_FOUND, text)

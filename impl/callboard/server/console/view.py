@@ -39,14 +39,14 @@ class ClusterView:
     def render(self, namespace: str, actor_type: str) -> Json:
         """Render the cluster with details for one namespace and actor type, using defaults for unknown names."""
         state, status = self._group.state, self._engine.status()
-        names = sorted(state.native.keys() | state.namespaces.keys())
+        names = sorted(state.host_namespaces.keys() | state.namespaces.keys())
         chosen = namespace if namespace in names else "default" if "default" in names else next(iter(names), "")
         connected = {status.replica_id, *status.peers_connected}
         shown: Json | None = None
         now_s = self._clock.wall_ms() // 1000
-        if chosen in state.native:
+        if chosen in state.host_namespaces:
             shown = _render_namespace(
-                chosen, state.native[chosen], self._epochs.leader_runners().get(chosen), actor_type, now_s
+                chosen, state.host_namespaces[chosen], self._epochs.leader_runners().get(chosen), actor_type, now_s
             )
         elif chosen:
             shown = sidecar_views.render_console(state.namespaces[chosen], self._epochs.runners().get(chosen))
@@ -72,7 +72,7 @@ class ClusterView:
                 for each in reversed(self._rejected.list_recent())
             ],
             "namespaces": [
-                {"name": name, "hosts": len((state.native.get(name) or state.namespaces[name]).members)}
+                {"name": name, "hosts": len((state.host_namespaces.get(name) or state.namespaces[name]).members)}
                 for name in names
             ],
             "namespace": None if shown is None else {"name": chosen, **shown},

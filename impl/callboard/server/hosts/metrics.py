@@ -36,7 +36,7 @@ class HostNamespaceCollector(Collector):
         """Yield the current namespace metrics."""
         state = self._group.state
         members = _make_gauge("members", "Members in the replicated state")
-        for name, namespace in sorted(state.native.items()):
+        for name, namespace in sorted(state.host_namespaces.items()):
             members.add_metric([name], len(namespace.members))
         yield members
         yield from self._collect_leader_metrics()
@@ -47,7 +47,7 @@ class HostNamespaceCollector(Collector):
         drained = _make_gauge("auto_drained_members", "Members that are drained automatically", "fault")
         faulty = _make_gauge("faulty_members", "Members with a persistent fault that are not drained", "fault")
         for name, runner in sorted(self._epochs.leader_runners().items()):
-            namespace = self._group.state.native[name]
+            namespace = self._group.state.host_namespaces[name]
             drains = Counter(map(namespace.get_drain_fault, namespace.members))
             faults = Counter(each.fault for each in runner.leases() if not namespace.get_drain_fault(each.name))
             for fault in HostFault:
@@ -63,7 +63,7 @@ class HostNamespaceCollector(Collector):
         served = _make_gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
         now_s = self._clock.wall_ms() // 1000
         for name in sorted(self._epochs.leader_runners()):
-            namespace = self._group.state.native[name]
+            namespace = self._group.state.host_namespaces[name]
             hosts = [
                 each
                 for each in list_departures(name, namespace, now_s)

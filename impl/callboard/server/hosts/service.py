@@ -337,7 +337,7 @@ class HostService:
             await self._leaders.pop((leader, address)).close()
             self._contact.record_failure(f"the leader {leader} is not responding at {address}")
             return None
-        namespace = self._group.state.native.get(hello.namespace)
+        namespace = self._group.state.host_namespaces.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
         return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
@@ -395,7 +395,7 @@ class HostService:
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = watch_heartbeat_ms(namespace.policy, namespace.settings) / 1000
         with closing(watch), self._watch_permits.hold():
-            while request.namespace in self._group.state.native and self._check_available() is None:
+            while request.namespace in self._group.state.host_namespaces and self._check_available() is None:
                 for table in watch.changes() or [b""]:
                     await call.write(table + self._encode_staleness(namespace))
                 await watch.wait(sign_of_life_s)
@@ -426,11 +426,11 @@ class HostService:
             raise StatusError(Code.UNAVAILABLE, awaited)
         if name in state.namespaces:
             raise StatusError(Code.FAILED_PRECONDITION, f"namespace {name} is for sidecars")
-        if name not in state.native:
+        if name not in state.host_namespaces:
             if self._group.leader_id() is None:  # this replica's log may lack the namespace
                 raise StatusError(Code.UNAVAILABLE, "no leader is known")
             raise StatusError(Code.NOT_FOUND, f"no namespace {name}: it is created when its first host joins")
-        return state.native[name]
+        return state.host_namespaces[name]
 
 
 async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> LeaderRunner | Status | None:

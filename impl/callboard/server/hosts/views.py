@@ -22,7 +22,7 @@ UNSERVED_TYPES_MAX = 100
 
 def explain_no_namespace(state: ReplicatedState, name: str) -> str:
     """Format the error for an unknown namespace, listing the existing ones."""
-    known = sorted(state.namespaces.keys() | state.native.keys())
+    known = sorted(state.namespaces.keys() | state.host_namespaces.keys())
     shown = ", ".join(known[:NAMES_SHOWN_MAX]) + (" and others" if len(known) > NAMES_SHOWN_MAX else "")
     return f"no namespace {name}" + (f"; existing namespaces: {shown}" if known else "")
 

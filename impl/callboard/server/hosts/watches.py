@@ -40,8 +40,8 @@ class Watches:
     def on_state(self, before: ReplicatedState, after: ReplicatedState) -> None:
         """Update the feeds of changed namespaces and wake their watchers."""
         for name, watched in self._watched.items():
-            namespace = after.native.get(name)
-            if namespace is not before.native.get(name):
+            namespace = after.host_namespaces.get(name)
+            if namespace is not before.host_namespaces.get(name):
                 if namespace is not None and namespace.version.wire != watched.feed.view.version:
                     watched.feed.follow(namespace)
                 watched.wake()

@@ -193,7 +193,7 @@ class LeaderEpoch:
             return leader_epoch
         for name, namespace in state_machine.state.namespaces.items():
             leader_epoch._add_runner(name, namespace)
-        for name, host_namespace in state_machine.state.native.items():
+        for name, host_namespace in state_machine.state.host_namespaces.items():
             leader_epoch._add_leader_runner(name, host_namespace)
         log.info(
             "started an epoch",
@@ -260,18 +260,18 @@ class LeaderEpoch:
             return  # the epoch after the restore will start the runners
         for name in [each for each in self.runners if each not in after.namespaces]:
             self.runners.pop(name).close("ABORTED", f"namespace {name} was deleted")
-        for name in [each for each in self.leader_runners if each not in after.native]:
+        for name in [each for each in self.leader_runners if each not in after.host_namespaces]:
             self.leader_runners.pop(name).close("NOT_FOUND", f"namespace {name} was deleted")
         for name, namespace in after.namespaces.items():
             if name not in self.runners:
                 self._add_runner(name, namespace)
             elif namespace is not before.namespaces.get(name):
                 self.runners[name].state_changed(namespace)
-        for name, host_namespace in after.native.items():
+        for name, host_namespace in after.host_namespaces.items():
             if name not in self.leader_runners:
                 self._add_leader_runner(name, host_namespace)
-            elif host_namespace is not before.native.get(name):
-                log_and_count(name, before.native[name], host_namespace, self._metrics)
+            elif host_namespace is not before.host_namespaces.get(name):
+                log_and_count(name, before.host_namespaces[name], host_namespace, self._metrics)
                 self.leader_runners[name].state_changed(host_namespace, after.epoch)
 
     def _add_runner(self, name: str, namespace: SidecarNamespace) -> None:

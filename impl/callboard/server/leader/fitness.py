@@ -257,7 +257,7 @@ class FitnessMonitor:
         tick, the commit in progress and its own commit. A lower limit would replace leaders that still serve.
         """
         defaults = self._settings.host_service
-        intervals = (renew_every_ms(each.policy, each.settings) for each in self._group.state.native.values())
+        intervals = (renew_every_ms(each.policy, each.settings) for each in self._group.state.host_namespaces.values())
         shortest_ms = min(intervals, default=renew_every_ms(defaults.policy, defaults.handoff))
         return max(COMMIT_LIMIT_MIN_S, 0.75 * shortest_ms / 1000)
 
