@@ -1,10 +1,12 @@
-"""Tests that actor programs and server commands import no large libraries at startup."""
+"""Tests what callboard's modules import."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 
+import grimp
 import pytest
 
 from harness.cluster.processes import REPOSITORY
@@ -18,3 +20,9 @@ def test_entry_points_import_no_large_library(module: str, also: str) -> None:
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     imported = subprocess.run(command, cwd=REPOSITORY / "impl", capture_output=True, text=True, check=True).stdout
     assert not (UNUSED | {also}) & set(imported.split())
+
+
+def test_no_import_cycles() -> None:
+    """Type-only and local imports count too."""
+    graph = grimp.build_graph("callboard", cache_dir=None)
+    TopologicalSorter({name: graph.find_modules_directly_imported_by(name) for name in graph.modules}).prepare()

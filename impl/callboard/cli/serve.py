@@ -21,7 +21,7 @@ import structlog
 from attrs import Attribute
 from typing_extensions import override
 
-from callboard.cli.config import CONFIG_FLAG
+from callboard.cli.config_file import CONFIG_FLAG
 from callboard.cli.dapr_flags import SENTRY_FLAGS, SIDECAR_FLAGS, build_sentry_settings, build_sidecar_settings
 from callboard.cli.host_flags import HOST_FLAGS, build_host_service_settings
 from callboard.cli.logs import LEVELS, configure_logging

@@ -10,18 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from attrs import define, evolve
 
 from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host_events import CancelTurns, HeldGrant
+from callboard.host.host import Host
+from callboard.host.router import Router
 from callboard.host.runtime.driver import HostRunner
 from callboard.host.runtime.reminders.queue import ReminderQueue
+from callboard.server.replica import Replica
+from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process, advance, get_virtual_loop
-
-if TYPE_CHECKING:
-    from callboard.testing.cluster import ActorTestCluster  # circular import
 
 QUIET_MS_MIN = 60_000
 """A cluster is idle once it has been unchanged for this long, and for at least two failure timeouts."""
@@ -29,7 +30,22 @@ OUT_OF_STEP_MS = 377
 """Offset that keeps skip attempts out of phase with periodic messages, which block a skip while in flight."""
 
 
-async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) -> None:
+class _Cluster(Protocol):
+    """The parts of `ActorTestCluster` that show whether it is idle."""
+
+    hosts: dict[str, Host]
+    replicas: dict[str, Replica]
+    processes: dict[str, Process]
+    log: SharedLog
+    _router: Router
+
+    def settled(self) -> bool: ...
+    def _find_leader(self) -> str | None: ...
+    def _get_namespace(self) -> object: ...
+    def _is_reachable(self, sender: str, receiver: str) -> bool: ...
+
+
+async def skip_quiet_time(cluster: _Cluster, failure_timeout_ms: int) -> None:
     """Skip the cluster's idle periods until cancelled."""
     while True:
         before = _capture_state(cluster)
@@ -42,7 +58,7 @@ async def skip_quiet_time(cluster: ActorTestCluster, failure_timeout_ms: int) ->
             await advance(1000 * left_s)
 
 
-def _skip(cluster: ActorTestCluster, settling_s: float) -> float | None:
+def _skip(cluster: _Cluster, settling_s: float) -> float | None:
     """Skip ahead by whole seconds toward the next timer.
 
     Unless the timer belongs to a host, stop `settling_s` early so that replicas finish pending work before the test
@@ -83,7 +99,7 @@ def _wait_for_reminder(queue: ReminderQueue) -> None:
         queue._timer = asyncio.get_running_loop().call_later(delay_ms / 1000, queue._on_timer)
 
 
-def _capture_state(cluster: ActorTestCluster) -> object:
+def _capture_state(cluster: _Cluster) -> object:
     """Return a value that stays equal while the cluster is idle, or None during a fault."""
     processes: list[Process] = list(cluster.processes.values())
     if any(each.clock_rate != 1 or each.processor is not None for each in processes) or cluster._find_leader() is None:

@@ -15,9 +15,9 @@ from callboard.consensus.etcd_engine.election import DuplicateReplica, Election,
 from callboard.consensus.etcd_engine.errors import EtcdError, EtcdRejected, EtcdUnreachable, RevisionRollback, WrongEtcd
 from callboard.consensus.etcd_engine.follower import LogFollower
 from callboard.consensus.etcd_engine.layout import CorruptRecord, Head, Keys, LogEntry, decode
+from callboard.consensus.etcd_engine.options import EtcdOptions
 from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
 from callboard.consensus.etcd_engine.reads import LinearizableReads
-from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.etcd_engine.snapshots import SnapshotWriter
 from callboard.consensus.interface import (
     NOT_JOINED,
@@ -55,7 +55,7 @@ class EtcdEngine:
         state_machine: StateMachine,
         *,
         replica_id: str,
-        settings: EtcdSettings,
+        settings: EtcdOptions,
         limits: EngineLimits | None = None,
         clock: Callable[[], float] = read_boot_clock,
     ) -> None:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import define, field
 
@@ -28,11 +28,15 @@ from callboard.consensus.interface import EngineFailed
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.journal import Base, Journal
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.consensus.pysyncobj_engine.raft_library import CANDIDATE, FOLLOWER, LEADER, LibraryRaft, ReplicaNode
+from callboard.consensus.pysyncobj_engine.raft_library import (
+    CANDIDATE,
+    FOLLOWER,
+    LEADER,
+    LibraryRaft,
+    RaftCallbacks,
+    ReplicaNode,
+)
 from callboard.consensus.pysyncobj_engine.snapshots import OutgoingChunk, SnapshotSender
-
-if TYPE_CHECKING:
-    from callboard.consensus.pysyncobj_engine.core import Core  # avoids an import cycle
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +83,7 @@ class GuardedRaft(LibraryRaft):
         replica_id: str,
         peer_ids: tuple[str, ...],
         *,
-        core: Core,
+        core: RaftCallbacks,
         journal: Journal,
         sender: SnapshotSender,
         settings: CoreSettings,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import pysyncobj.syncobj as library
 from pysyncobj import SyncObjConf
@@ -19,12 +19,10 @@ from pysyncobj.transport import Transport as LibraryTransport
 from pysyncobj.version import VERSION
 
 from callboard.consensus.interface import EngineStartError
-from callboard.consensus.pysyncobj_engine.journal import Journal
+from callboard.consensus.pysyncobj_engine import codec
+from callboard.consensus.pysyncobj_engine.journal import Base, Journal
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.consensus.pysyncobj_engine.snapshots import SnapshotSender
-
-if TYPE_CHECKING:
-    from callboard.consensus.pysyncobj_engine.core import Core  # avoids an import cycle
 
 SUPPORTED_VERSION = "0.3.17"
 
@@ -45,6 +43,28 @@ def require_supported_library() -> None:
 def bind_clock(clock: Callable[[], float]) -> None:
     """Set the library's clock, in seconds. It is process-wide, so rebind it before each call into the library."""
     library.monotonicTime = clock
+
+
+class RaftCallbacks(Protocol):
+    """What Raft needs from the `Core` that drives it."""
+
+    def apply_entry(self, index: int, kind: bytes, command: bytes) -> None:
+        """Apply a committed entry."""
+
+    def take_entries(self) -> list[bytes]:
+        """Dequeue the entries that the leader should append."""
+
+    def compact(self, applied_index: int) -> None:
+        """Replace the log with a snapshot if it is too large."""
+
+    def collect_chunk(self, peer_id: str, message: codec.SnapshotChunk) -> bytes | None:
+        """Buffer a snapshot chunk, and return the snapshot once it is complete."""
+
+    def install(self, data: bytes, base: Base) -> None:
+        """Durably install the leader's snapshot."""
+
+    def transmit(self, peer_id: str, message: codec.Message, *, durable_first: bool) -> bool:
+        """Send a message, after the next flush if `durable_first`. Return False if it was dropped."""
 
 
 class ReplicaNode(LibraryNode):  # type: ignore[misc]  # the library has no types
@@ -89,7 +109,7 @@ class LibraryRaft(library.SyncObj):  # type: ignore[misc]
         replica_id: str,
         peer_ids: tuple[str, ...],
         *,
-        core: Core,
+        core: RaftCallbacks,
         journal: Journal,
         sender: SnapshotSender,
         settings: CoreSettings,

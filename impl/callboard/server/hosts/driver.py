@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from attrs import define, evolve, fields
 
-from callboard.consensus.interface import ProposalError
+from callboard.consensus.interface import Engine, ProposalError
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.hosts.leader_events import (
     CloseStream,
@@ -41,15 +41,17 @@ from callboard.core.hosts.views import LeaseState, PendingHandoff
 from callboard.core.state.commands import Command, CommitHostBatch
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import HostMember, HostNamespace, HostRecord
+from callboard.core.state.tracing import TraceSink
 from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
+from callboard.server.leader.proposer import Proposer
+from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.logs import BatchedLog, get_logger
-from callboard.transport import Code, Status
+from callboard.system import Clock
+from callboard.transport import Code, Status, Transport
+from callboard.transport.tls import CertificateReloader
 from callboard.util.tick_timer import TickTimer, now_ms
-
-if TYPE_CHECKING:
-    from callboard.server.leader.epoch import LeaderEpoch
 
 log = get_logger(__name__)
 
@@ -65,6 +67,27 @@ TABLE_BYTES_MAX = convert.MESSAGE_BYTES_MAX
 
 RENEWALS_GATHERED_S = 0.02
 """Batching window for repeated renewals. Replies follow a tick later."""
+
+
+class Epoch(Protocol):
+    """What a runner needs from the `LeaderEpoch` that owns it."""
+
+    number: int
+    engine: Engine
+    proposer: Proposer
+    quorum_checks: QuorumChecks
+    on_deposed: Callable[[str], None]
+    clock: Clock
+    transport: Transport
+    certificates: CertificateReloader | None
+
+    @property
+    def trace(self) -> TraceSink | None:
+        """The sink for protocol traces, if tracing is enabled."""
+
+    @property
+    def for_development(self) -> bool:
+        """Whether the replica is a development server."""
 
 
 class Link(Protocol):
@@ -96,7 +119,7 @@ class _Stream:
 class LeaderRunner:
     """Serves one host namespace for one leader epoch."""
 
-    def __init__(self, name: str, namespace: HostNamespace, epoch: LeaderEpoch, limits: LeaderLimits) -> None:
+    def __init__(self, name: str, namespace: HostNamespace, epoch: Epoch, limits: LeaderLimits) -> None:
         self.name = name
         self._epoch = epoch
         self._streams: dict[int, _Stream] = {}
