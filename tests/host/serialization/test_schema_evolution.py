@@ -179,21 +179,66 @@ async def test_newer_fields_pass_through_an_older_host() -> None:
         assert await desk.everybody() == [NewerPerson("Ann", "new@example.com")], "not those of the replaced object"
 
 
+@pytest.fixture(autouse=True)
+def forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.host.serialization.unknown_fields._warned", set())
+
+
 def test_retained_objects_are_released_and_bounded(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("callboard.host.serialization.unknown_fields.RETAINED_MAX", 2)
     retained, codec, payload = RetainedFields(), Codec(list[list[Person]]), encode([[ANN] * 3])
     people = codec.decode(payload)
-    retained.add(find_unknown_fields(people, payload, codec))
-    retained.prune(None)
+    found = find_unknown_fields(people, payload, codec)
+    assert found
+    retained.add_received(found, "turn")
     (merged,) = merge_unknown_fields(people, encode(people), [retained], codec)
-    assert ["email" in each for each in merged] == [False, True, True]
+    assert ["email" in each for each in merged] == [True, True, False]
     assert "more than 2 objects" in caplog.text
-    last = weakref.ref(people[0][-1])
-    del people
-    retained.prune(None)
-    assert last() is None
+    first = weakref.ref(people[0][0])
+    del people, found
+    retained.release("turn", None)
+    assert first() is None
+
+
+class BatchedDesk(Desk):
+    type_name = "Desk"
+    batch_turns = True
+
+
+class OverlappingDesk(Desk):
+    """Other turns end while one holds its argument, and commit that argument for it."""
+
+    type_name = "Desk"
+
+    @method(interleave=True)
+    async def add(self, person: Person) -> None:
+        await asyncio.sleep(len(person.name))
+        self.people.found.append(person)
+        await asyncio.sleep(1.5)
+
+
+class SavingDesk(Desk):
+    """Saves while the people are outside the state, and replaces the root object."""
+
+    type_name = "Desk"
+
+    @method
+    async def add(self, person: Person) -> None:
+        found, self.people = self.people.found, People()
+        await self.context.save_state()
+        self.people = People([*found, person])
+
+
+@pytest.mark.parametrize("actor", [Desk, BatchedDesk, OverlappingDesk, SavingDesk])
+async def test_stored_arguments_keep_unknown_fields(actor: type[Desk], caplog: pytest.LogCaptureFixture) -> None:
+    people = [NewerPerson(name, f"{name}@example.com") for name in ("A", "Bo", "Cyd")]
+    async with ActorTestCluster([actor]) as cluster:
+        await asyncio.gather(*map(cluster.client.actor(DeskOfNewerRelease, "a").add, people))
+        stored = await cluster.store.load(ActorKey("test", "Desk", "a"), 0)
+    assert all(encode(person) in (stored.value or b"") for person in people)
+    assert "dropping unknown fields" not in caplog.text
 
 
 class Inbox(Desk):
@@ -206,24 +251,21 @@ class Inbox(Desk):
         self.context.start_timer("add", lambda: self.people.found.append(person), due_ms=100)
 
     @method
-    async def archive_later(self) -> None:
-        self.context.start_task(self.archive())
-
-    @method
     async def fetch(self) -> None:
         self.context.start_task(super().fetch())
 
 
-async def test_timers_and_background_tasks_keep_unknown_fields() -> None:
+@pytest.mark.parametrize("source", ["argument", "result"])
+async def test_unknown_fields_end_with_the_turn(source: str, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Inbox, Archive]) as cluster:
         desk = cluster.client.actor(DeskOfNewerRelease, "a")
-        await desk.add(ANN)
-        assert await desk.everybody() == []
-        for step in (desk.archive_later, desk.fetch, desk.everybody):
+        await cluster.client.actor(Archive, "a").keep(ANN)
+        for _ in range(2):
+            await (desk.add(ANN) if source == "argument" else desk.fetch())
             await cluster.advance(1000)
-            await step()
-        stored = await cluster.store.load(ActorKey("test", "Desk", "a"), 0)
-        assert encode([ANN, ANN]) in (stored.value or b"")
+        assert await desk.everybody() == [NewerPerson("Ann")] * 2
+    (warning,) = (line for line in caplog.messages if "dropping unknown fields" in line)
+    assert re.search(r"Person.*email.*turn ended", warning)
 
 
 class PersonDict(TypedDict):
@@ -265,7 +307,7 @@ async def test_the_store_follows_objects_that_differ_only_in_unknown_fields(kind
             ("reverse", [2, 1], 2),
             ("remove", [2], 3),
             ("read", [2], 3),
-            ("put back", [1, 2], 4),
+            ("put back", [None, 2], 4),
             ("replace", [2, None], 5),
             ("replace", [None, None], 6),
         ]:

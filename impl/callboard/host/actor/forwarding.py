@@ -6,6 +6,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
+from callboard.host.actor.scope import Scope
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.serialization.encoding import encode
 from callboard.host.serialization.round_trip import Codec
@@ -16,22 +17,29 @@ from callboard.host.serialization.unknown_fields import (
     merge_unknown_fields,
 )
 
-_sources: ContextVar[tuple[RetainedFields, PersistentAttribute | None] | None] = ContextVar(
+_sources: ContextVar[tuple[RetainedFields, PersistentAttribute | None, Scope] | None] = ContextVar(
     "callboard_unknown_fields", default=None
 )
 set_field_sources = _sources.set
 
 
 def retain_unknown_fields(value: Any, payload: bytes, codec: Codec) -> None:
-    """Remember the unknown fields of an argument or result, which the current actor may store or pass on."""
-    if (sources := _sources.get()) is not None:
-        with suppress(ValueError):  # the extra fields of a Struct that is sent as an array have no names
-            sources[0].add(find_unknown_fields(value, payload, codec))
+    """Remember the unknown fields of an argument or result, which the current turn may store or pass on."""
+    if (sources := _sources.get()) is None:
+        return
+    retained, _, scope = sources
+    with suppress(ValueError):  # the extra fields of a Struct that is sent as an array have no names
+        if not (found := find_unknown_fields(value, payload, codec)):
+            return
+        if scope.is_open:
+            retained.add_received(found, scope)
+        else:  # a background task has outlived its turn, so nothing would release the objects
+            found.warn_of_drop()
 
 
 def forward_unknown_fields(value: Any, payload: bytes, codec: Codec) -> bytes:
     """Merge an outgoing value's unknown fields into its encoding, `payload`, and return the result."""
-    retained, attribute = _sources.get() or (None, None)
+    retained, attribute, _ = _sources.get() or (None, None, None)
     found: list[UnknownFields] = [retained] if retained else []
     if attribute is not None and (stored := attribute.unknown) is not None:
         found.append(stored)

@@ -341,7 +341,6 @@ class PersistentAttribute:
         return len(objects) != len(self._objects) or any(map(is_not, objects, self._objects))
 
     def _set_unknown(self, value: Any, unknown: UnknownFields | None) -> None:
-        self.retained.add(self.unknown, unknown)
         self.unknown = unknown
         self._objects = list_objects(value, self.declared.codec.shape) if unknown or self.retained else ()
 
@@ -386,6 +385,8 @@ class PersistentAttribute:
             # In this order, an object keeps its own fields, whichever one it replaces.
             found = [each for each in (self.retained, self.unknown) if each]
             encoded, unknown = self.declared.restore_fields(found, value, encoded) if found else (encoded, None)
+            if self.unknown:
+                self.retained.add_removed(self.unknown, unknown)
             self._set_unknown(value, unknown)
         except Exception as error:  # noqa: BLE001
             cause = None if "`$" in str(error) else error  # a message with the field path needs no traceback

@@ -112,7 +112,7 @@ class ActivationTransaction(Transaction):
         attribute = activation.attribute
         enter_scope(scope)
         self._state_at_delete = None
-        set_field_sources((self._retained, attribute))
+        set_field_sources((self._retained, attribute, scope))
         if turn not in activation.interleaved:
             self._running[scope] = None
         try:
@@ -138,7 +138,7 @@ class ActivationTransaction(Transaction):
             if not self._running:
                 self._running.clear()  # an emptied dict keeps its memory otherwise
             if self._retained:
-                self._retained.prune(None if attribute is None else attribute.unknown)
+                self._retained.release(scope, None if attribute is None else attribute.unknown)
         set_field_sources(None)
         enter_scope(None)
 

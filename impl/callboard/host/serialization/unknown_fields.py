@@ -2,6 +2,7 @@
 
 The state's root object always keeps its unknown fields. A nested object keeps them as long as it is the same Python
 object, and passes them to a replacement with the same class, parent and `id`. Other objects start without any.
+Outside the state, an object keeps its unknown fields only until the turn ends.
 
 An unknown field is dropped if a validator would overwrite a known field with it, as in a rename.
 """
@@ -9,7 +10,6 @@ An unknown field is dropped if a validator would overwrite a known field with it
 from __future__ import annotations
 
 import inspect
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -19,7 +19,7 @@ from itertools import chain, repeat
 from typing import Any
 
 import msgspec
-from attrs import evolve, field, frozen
+from attrs import field, frozen
 
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.encoding import decode_plain, encode, make_decoder
@@ -32,10 +32,12 @@ log = get_logger(__name__)
 TRIALS_MAX = 256
 """How often the host decodes a value to find the unknown fields that overwrite known ones, before it rejects it."""
 RETAINED_MAX = 100_000
-"""How many objects outside its state an activation tracks. Beyond that, the oldest lose their unknown fields."""
+"""How many objects outside its state an activation tracks. Beyond that, new ones lose their unknown fields."""
 
 _Path = tuple[Hashable, ...]
 _get_decoder = lru_cache(maxsize=1000)(make_decoder)
+_TURN_ENDED = "their object was not in the state when the turn ended"
+_warned: set[tuple[type, str]] = set()
 
 
 @frozen(eq=False)
@@ -107,8 +109,17 @@ class UnknownFields:
             new_kinds = {node.kind for node in nodes if node not in origins}
             for node in self._owners:
                 if id(node.value) not in present and node.kind in new_kinds:
-                    _warn_of_drop(node.kind, (*node.unknown,), "their object was replaced by one without the same `id`")
+                    _warn_of_drop(node, "their object was replaced by one without the same `id`")
         return added
+
+    def warn_of_drop(self) -> None:
+        """Log that these fields are lost because no turn can store them."""
+        for node in self._owners:
+            _warn_of_drop(node, _TURN_ENDED)
+
+    def continues(self, node: _Node) -> bool:
+        """Whether the value has the object of `node`, or a replacement with the same class and `id`."""
+        return id(node.value) in self.nodes or (node.kind, node.key) in self._keys
 
     def may_inherit(self, value: Any, payload: bytes, codec: Codec) -> bool:
         """Whether `value`, encoded as `payload`, has a new object that may replace the root or a keyed object."""
@@ -117,34 +128,43 @@ class UnknownFields:
 
 
 class RetainedFields(UnknownFields):
-    """The unknown fields of objects outside an actor's state: those that it received, or removed from the state."""
+    """The unknown fields of objects outside an actor's state, which last until their turn ends.
+
+    An activation has one instance for all its turns, because a turn also commits what overlapping turns have changed.
+    """
 
     def __init__(self) -> None:
         self._top, self.nodes = [], {}
-        self._prune_at = 0
+        self._addresses: dict[Hashable, list[int]] = {}
+        """The keys of `nodes` by the turn that received the objects, or by None if they have left the state."""
 
     def __bool__(self) -> bool:
         return bool(self.nodes)
 
-    def add(self, found: UnknownFields | None, state: UnknownFields | None = None) -> None:
-        """Track the objects of `found`, except those that `state` tracks."""
-        if len(self.nodes) > self._prune_at:  # a background task may receive objects while no turn ends
-            self.prune(state)
-        for address, node in found.nodes.items() if found else ():
-            if (node.unknown or node.children) and not (state and address in state.nodes):
-                self.nodes[address] = evolve(node, path=())  # a path can refer to the list that holds the object
+    def add_received(self, found: UnknownFields, turn: Hashable) -> None:
+        """Track the objects of an argument or result until `release(turn)`."""
+        self._add(found.nodes.values(), turn)
 
-    def prune(self, state: UnknownFields | None) -> None:
-        """Forget the objects that `state` tracks, and those that the application no longer refers to."""
-        for address in list(self.nodes):
-            # Structs, dicts and slotted classes do not support weak references. The node and the argument of
-            # `getrefcount` account for two references.
-            if sys.getrefcount(self.nodes[address].value) <= 2 or (state and address in state.nodes):
-                del self.nodes[address]
-        for address in list(self.nodes)[:-RETAINED_MAX]:
-            if (node := self.nodes.pop(address)).unknown:
-                _warn_of_drop(node.kind, (*node.unknown,), f"more than {RETAINED_MAX} objects are outside the state")
-        self._prune_at = 2 * len(self.nodes)
+    def add_removed(self, before: UnknownFields, after: UnknownFields | None) -> None:
+        """Track the objects that a save removed from the state until the next `release`: the turn may put them back."""
+        self._add((node for node in before.nodes.values() if not (after and after.continues(node))), None)
+
+    def _add(self, nodes: Iterable[_Node], turn: Hashable) -> None:
+        for node in nodes:
+            if id(node.value) in self.nodes or not (node.unknown or node.children):
+                continue
+            if len(self.nodes) < RETAINED_MAX:  # a streaming turn may never end
+                self.nodes[id(node.value)] = node
+                self._addresses.setdefault(turn, []).append(id(node.value))
+            else:
+                _warn_of_drop(node, f"more than {RETAINED_MAX} objects are outside the state")
+
+    def release(self, turn: Hashable, state: UnknownFields | None) -> None:
+        """Forget the objects of a turn that has ended, and warn about those that are not in `state`."""
+        for address in chain(self._addresses.pop(turn, ()), self._addresses.pop(None, ())):
+            node = self.nodes.pop(address)
+            if not (state and address in state.nodes):
+                _warn_of_drop(node, _TURN_ENDED)
 
 
 def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFields | None:
@@ -211,9 +231,11 @@ def _drop_overwriting(added: list[tuple[_Node, str]], keeps_known_fields: Callab
     raise ValueError(f"the validators of {owner.__qualname__} read too many undeclared fields: use `upgrade` instead")
 
 
-@lru_cache(maxsize=1000)  # log each distinct warning once
-def _warn_of_drop(kind: type, names: tuple[str, ...], reason: str) -> None:
-    log.warning("dropping unknown fields", of_class=kind.__qualname__, fields=names, reason=reason)
+def _warn_of_drop(node: _Node, reason: str) -> None:
+    """Log that an object loses its unknown fields, once per class and reason."""
+    if node.unknown and (node.kind, reason) not in _warned:
+        _warned.add((node.kind, reason))
+        log.warning("dropping unknown fields", of_class=node.kind.__qualname__, fields=(*node.unknown,), reason=reason)
 
 
 def _preserves_known_fields(back: Any, one: Any, two: Any, given: Any) -> bool:
