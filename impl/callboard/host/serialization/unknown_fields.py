@@ -37,7 +37,7 @@ RETAINED_MAX = 100_000
 _Path = tuple[Hashable, ...]
 _get_decoder = lru_cache(maxsize=1000)(make_decoder)
 _TURN_ENDED = "their object was not in the state when the turn ended"
-_warned: set[tuple[type, str]] = set()
+_warned: set[type] = set()
 
 
 @frozen(eq=False)
@@ -232,9 +232,9 @@ def _drop_overwriting(added: list[tuple[_Node, str]], keeps_known_fields: Callab
 
 
 def _warn_of_drop(node: _Node, reason: str) -> None:
-    """Log that an object loses its unknown fields, once per class and reason."""
-    if node.unknown and (node.kind, reason) not in _warned:
-        _warned.add((node.kind, reason))
+    """Log that an object loses its unknown fields, once per class."""
+    if node.unknown and node.kind not in _warned:
+        _warned.add(node.kind)
         log.warning("dropping unknown fields", of_class=node.kind.__qualname__, fields=(*node.unknown,), reason=reason)
 
 
