@@ -60,6 +60,16 @@ with ThreadPoolExecutor(8) as pool:
 """,
         r"\[1, 2, 3, 4, 5, 6, 7, 8\]\nleaving\nexit 0",
     ),
+    "without threading's private exit hook, the host still leaves": (
+        """
+del threading._register_atexit, Cart.on_deactivate
+import atexit
+own = host()
+atexit.register(lambda: print(own.runner.deregistration_confirmed))
+print(add(own.in_thread()))
+""",
+        r"1\nTrue\nexit 0",
+    ),
     "each caller gets the reason why the host cannot start": (
         """
 router = host(listen=os.environ["CALLBOARD_ADDRESS"]).in_thread()

@@ -54,3 +54,11 @@ async def test_close_cancels_the_write_in_progress(has_room: bool) -> None:
     await call.outbox.close()
     assert call.room.done()
     assert call.written == [b"1"]
+
+
+async def test_task_can_await_the_same_future() -> None:
+    call = BlockedCall()
+    asyncio.get_running_loop().call_soon(call.room.set_result, None)
+    await call.room
+    await call.outbox.flush()
+    assert call.written == [b"1", b"2"]

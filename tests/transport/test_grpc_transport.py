@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+import grpc.aio
 import pytest
 
 from callboard.transport import OK, Code, ServerCall, ServerLimits, Service, Status, StatusError, grpc_transport, tls
@@ -175,3 +177,18 @@ async def test_a_connection_that_ends_during_the_handshake_has_a_reason(tmp_path
         with pytest.raises(StatusError, match="the connection ended during the TLS handshake"):
             await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000)
         await channel.close()
+
+
+async def test_private_grpc_attributes_exist() -> None:
+    """The workarounds silently do nothing without them, so an upgrade of grpcio must fail here."""
+    async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
+        call: Any = channel.stream_stream("/S/Any")()
+        grpc_transport.cancel_finished(call)
+        grpc_transport.wake_writers(call)
+        assert call.cancelled()
+        assert call._metadata_sent.is_set()
+
+
+def test_workarounds_tolerate_missing_attributes() -> None:
+    grpc_transport.cancel_finished(object())
+    grpc_transport.wake_writers(object())

@@ -50,6 +50,9 @@ class Commands(click.Group):
 
     @override
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        # gRPC logs every failed TLS handshake, which the commands already report. It reads the variable on import.
+        if cmd_name not in {"dev", "run"}:  # the application that these start would inherit it
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         return load_command(cmd_name) if cmd_name in MODULES else None
 
     @override

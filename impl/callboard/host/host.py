@@ -47,6 +47,7 @@ from callboard.transport.tls import CertificateReloader, TlsFileError, log_probl
 from callboard.util.addresses import parse_host_port
 from callboard.util.log_throttle import LogThrottle, NotYetError
 from callboard.util.signals import cancel_on_signals, on_signal
+from callboard.util.switch_interval import switch_interval
 from callboard.version import VERSION
 
 if TYPE_CHECKING:
@@ -120,6 +121,7 @@ class Host:
             raise SettingError("actors is empty: use Router to call actors without hosting any")
         self.settings = settings or HostSettings()
         self._system = system or System()
+        self._is_simulated = system is not None
         self.namespace = check_namespace(namespace)
         try:
             self.policy = convert.parse_policy(policy)
@@ -270,6 +272,8 @@ class Host:
             raise
         self._began = self._has_store = True
         self.runtime.table.capture_variables()
+        if not self._is_simulated:  # a simulated host has no gRPC thread, and may be killed without stopping
+            switch_interval.lower(self)
         try:
             await notebooks.register_host(
                 self, [kind.actor_class for kind in self._kinds.values()], self.settings.leave_timeout_ms
@@ -379,6 +383,7 @@ class Host:
             await self._metrics_port.stop()
         await self.client.close(calls_grace_ms)
         await self._watch.stop()  # after the client, whose calls start the watch when they are not served
+        switch_interval.restore(self)
 
     async def serve_until_signal(self) -> None:
         """Wait for SIGTERM or SIGINT, or until this host stops permanently.

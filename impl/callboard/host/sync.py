@@ -262,8 +262,10 @@ class HostInThread(SyncRouter):
                 "`start`, so that the first call starts the host, or turn the reloader off"
             )
         # `atexit` handlers run after thread pools have shut down, but stores and running turns still need those.
+        # The earlier hook has no public equivalent. Without it, the host still leaves, but its last turns may fail.
+        register = getattr(threading, "_register_atexit", atexit.register)
         try:
-            threading._register_atexit(self.close)  # type: ignore[attr-defined]  # noqa: SLF001
+            register(self.close)
         except RuntimeError:
             raise HostStoppedError("cannot start a host in a thread after the main thread has ended") from None
         if not is_reloaded:

@@ -36,6 +36,9 @@ REST_S = 0.2
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
 
+_LOOP_INTERNALS = ("_ready", "_scheduled", "_selector", "_process_events", "_run_once", "_add_reader")
+"""The private attributes that `_BorrowedLoop` uses or overrides, checked before the loop is changed."""
+
 _awaited_s: dict[int, float] = {}
 """Real-time deadline for each socket's pending response, by file descriptor."""
 
@@ -70,7 +73,7 @@ async def virtual_time() -> AsyncIterator[None]:
     """Switch the running loop to virtual time inside this context. Contexts may overlap.
 
     Raises:
-        TypeError: The running loop is not an asyncio selector loop.
+        TypeError: The running loop is not an asyncio selector loop of a supported Python.
     """
     loop = asyncio.get_running_loop()
     if isinstance(loop, VirtualTime) and not isinstance(loop, _BorrowedLoop):
@@ -80,6 +83,9 @@ async def virtual_time() -> AsyncIterator[None]:
         if not isinstance(loop, asyncio.SelectorEventLoop):
             text = "does not support virtual time: use callboard.testing.run or a standard asyncio loop"
             raise TypeError(f"{loop!r} {text}")
+        if missing := [name for name in _LOOP_INTERNALS if not hasattr(loop, name)]:
+            raise TypeError(f"virtual time does not support this Python: its event loop lacks {', '.join(missing)}")
+        # A loop factory would be public API, but a test cluster must also start in a loop that is already running.
         own = type(loop)
         loop.__class__ = type(own.__name__, (_BorrowedLoop, own), {"own_class": own})
         assert isinstance(loop, _BorrowedLoop)

@@ -10,7 +10,6 @@ grpc.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, StrEnum, auto
 from typing import Protocol, TypeAlias
@@ -20,10 +19,6 @@ from attrs import field, frozen
 from callboard.transport.identity import ANY_REPLICA, Claim, Identity, ServingIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
-
-# gRPC's C library reads this at import time. By default it logs several lines per second while a server is unreachable,
-# which callboard already reports.
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
 class Code(StrEnum):

@@ -9,7 +9,7 @@ import re
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, NoReturn, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
@@ -604,17 +604,29 @@ class _StreamCall:
 
     def close(self) -> None:
         if self._call is not None and not self._call.cancel():
-            # After a failed write, gRPC considers the call done and ignores `cancel`. If the server ended the call and
-            # messages remain unread, the call and its connection would leak.
-            cast("Any", self._call)._cython_call.cancel("")  # noqa: SLF001
+            cancel_finished(self._call)
         if self._connection is not None:
             self._channel.release(self._connection)
             self._connection = None
 
 
+# The next two functions work around bugs in grpc.aio, and are the only users of its private attributes. With a release
+# that lacks an attribute, they do nothing and leave gRPC's own behavior.
+
+
+def cancel_finished(call: Any) -> None:
+    """Cancel a call that gRPC considers done after a failed write, so that it ignores the public `cancel`.
+
+    If the server ended the call and messages remain unread, the call and its connection would otherwise leak.
+    """
+    with suppress(AttributeError):
+        call._cython_call.cancel("")  # noqa: SLF001
+
+
 def wake_writers(call: Any) -> None:
     """Wake a finished stream's writers, which grpc.aio fails to do if the call is cancelled while connecting."""
-    call._metadata_sent.set()  # noqa: SLF001
+    with suppress(AttributeError):
+        call._metadata_sent.set()  # noqa: SLF001
 
 
 async def _read_error(call: grpc.aio.StreamStreamCall[Any, Any]) -> StatusError:

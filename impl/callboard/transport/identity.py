@@ -17,6 +17,7 @@ import asyncio
 import datetime as dt
 import re
 import ssl
+import sys
 from typing import Any, ClassVar, TypeAlias
 
 from attrs import frozen
@@ -440,9 +441,12 @@ def read_claim(connection: ssl.SSLObject) -> Claim:
 
 
 def _get_verified_chain(connection: Any) -> list[x509.Certificate]:
-    """Return the chain from the peer's certificate to the CA. The public API for this requires Python 3.13."""
+    """Return the chain from the peer's certificate to the CA."""
     if connection is None:
         return []
+    if sys.version_info >= (3, 13):
+        return [x509.load_der_x509_certificate(each) for each in connection.get_verified_chain()]
+    # Earlier versions have only this private method, and no longer change.
     chain = connection._sslobj.get_verified_chain() or ()  # noqa: SLF001
     return [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain]
 

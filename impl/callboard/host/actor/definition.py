@@ -332,6 +332,8 @@ def _awaits(function: Any) -> bool:
     """Whether a function may suspend. `await`, `async with` and `async for` all compile to YIELD_VALUE."""
     if type(function) is not FunctionType or not function.__code__.co_flags & inspect.CO_COROUTINE:
         return True  # a proxy, compiled code, or a wrapper that returns another function's coroutine
+    if "YIELD_VALUE" not in dis.opmap:  # bytecode can change with any Python release; suspending is the safe answer
+        return True
     return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict, deque
@@ -27,11 +26,8 @@ LONG_STEP_MS = 15
 """A turn is long if the previous turn of its method held the event loop for this long."""
 FLUSH_ITERATIONS = 10
 """Enough event loop iterations for a call to get from its socket to a queue, or for a reply to get back."""
-SWITCH_INTERVAL_S = 0.001
-"""A busy event loop releases the GIL at every poll and takes it right back, which restarts Python's switch interval.
-With iterations shorter than that interval, gRPC's thread can wait for seconds, and with it calls and lease renewals."""
 GIL_HANDOFF_S = 20e-6
-"""A real sleep after each slice, for iterations that are even shorter than `SWITCH_INTERVAL_S`."""
+"""A real sleep after each slice, for iterations that are even shorter than the switch interval."""
 STORE_QUEUE_MS = 500
 """The maximum backlog that calls may build up in the store, capped at a quarter of their timeout."""
 ACCESSES_MIN = 2
@@ -145,7 +141,6 @@ class CpuThrottle(Throttle):
         self._flush_iterations = 0
         self._flush_began_ms = 0
         self._is_flushed = False
-        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
         self._used_ms = 0.0
         self._gil_held_ms = 0
         self._reserved_until_ms = 0.0

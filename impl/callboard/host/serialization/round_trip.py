@@ -249,8 +249,12 @@ def _has_own_equality(kind: type) -> bool:
     if attrs.has(kind) and not all(each.eq for each in attrs.fields(kind)):
         return True
     code = getattr(kind.__eq__, "__code__", None)
-    is_generated = code is None or code.co_filename.startswith(("<attrs", "<string>"))
-    return not is_generated and not kind.__eq__.__module__.startswith("pydantic.")
+    if code is None or str(kind.__eq__.__module__).startswith("pydantic."):
+        return False
+    # No public API tells a generated `__eq__` from a custom one. If attrs or dataclasses change these names, values are
+    # compared field by field, which is only slower.
+    is_generated = code.co_filename.startswith("<attrs") or code.co_qualname.startswith("__create_fn__.")
+    return not is_generated or "__eq__" not in vars(kind)  # an inherited one ignores the fields of the subclass
 
 
 def _is_equal(value: Any, back: Any) -> bool:

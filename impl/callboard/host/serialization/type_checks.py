@@ -234,7 +234,7 @@ def _is_auto_numbered(kind: type[Enum]) -> bool:
         return False
     try:
         source = inspect.getsource(kind)
-    except (OSError, TypeError):  # the source is not available
+    except (OSError, TypeError):  # without the source, only `check_releases` notices renumbered members
         return False
     return re.search(r"^[^#\n=]+= *(\w+\.)?auto\(\)", source, re.MULTILINE) is not None
 

@@ -77,7 +77,9 @@ class Outbox:
             if awaited is None:  # sleep(0)
                 asyncio.get_running_loop().call_soon(self._step, writing)
             else:
-                awaited._asyncio_future_blocking = False  # noqa: SLF001 - a task acknowledges an await this way
+                # A task acknowledges an await this way, or the future's next awaiter fails. `asyncio.isfuture`
+                # documents the attribute. If a later Python ignores it, setting it does no harm.
+                awaited._asyncio_future_blocking = False  # noqa: SLF001
                 awaited.add_done_callback(lambda _: self._step(writing))
                 self._blocked_on = awaited
             return

@@ -1,0 +1,109 @@
+"""The library leaves process-wide settings alone, and fails safely without the private APIs that it uses."""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import attrs
+import pytest
+
+from callboard.host import Actor, MemoryStore, method, persistent
+from callboard.host.actor.definition import build_actor_types
+from callboard.host.serialization.round_trip import _has_own_equality
+from callboard.testing import ActorTestCluster
+from callboard.testing.borrowed_loop import virtual_time
+from callboard.util.switch_interval import SWITCH_INTERVAL_S, SwitchInterval
+from harness.cluster.processes import ENVIRONMENT
+from tests.server.support import host_of, serving
+from tests.support.cart import Cart
+
+
+@pytest.fixture
+def interval_s(monkeypatch: pytest.MonkeyPatch) -> Iterator[float]:
+    """The application's own switch interval, in a process without hosts."""
+    monkeypatch.setattr("callboard.host.host.switch_interval", SwitchInterval())
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(0.004)
+    yield sys.getswitchinterval()
+    sys.setswitchinterval(before_s)
+
+
+async def test_last_host_restores_switch_interval(interval_s: float) -> None:
+    store = MemoryStore()
+    async with serving() as replica:
+        first, second = (host_of(replica, name, Cart, store=store) for name in ("h1", "h2"))
+        assert sys.getswitchinterval() == interval_s
+        async with first, second:
+            await first.leave()
+            assert sys.getswitchinterval() == SWITCH_INTERVAL_S
+        assert sys.getswitchinterval() == interval_s
+
+
+async def test_newer_switch_interval_is_kept(interval_s: float) -> None:
+    async with serving() as replica, host_of(replica, "h1", Cart):
+        sys.setswitchinterval(2 * interval_s)
+    assert sys.getswitchinterval() == 2 * interval_s
+
+
+async def test_simulated_hosts_keep_switch_interval(interval_s: float) -> None:
+    async with ActorTestCluster([Cart]):
+        assert sys.getswitchinterval() == interval_s
+
+
+@pytest.mark.parametrize(
+    ("code", "verbosity"),
+    [
+        ("import callboard.host, callboard.transport.grpc_transport", "unset"),
+        ("main(['run', '--help'], standalone_mode=False)", "unset"),
+        ("main(['status', '--help'], standalone_mode=False)", "NONE"),
+    ],
+    ids=["library", "run", "status"],
+)
+def test_only_commands_silence_grpc(code: str, verbosity: str) -> None:
+    program = f"import os; from callboard.cli.main import main; {code}; print(os.getenv('GRPC_VERBOSITY', 'unset'))"
+    assert subprocess.check_output([sys.executable, "-c", program], env=ENVIRONMENT, text=True).split()[-1] == verbosity
+
+
+async def test_unknown_event_loop_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        patched.delattr(asyncio.get_running_loop(), "_scheduled")
+        with pytest.raises(TypeError, match="lacks _scheduled"):
+            await virtual_time().__aenter__()
+    assert type(asyncio.get_running_loop()) is asyncio.SelectorEventLoop
+
+
+def test_unknown_bytecode_is_not_batched(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Counter(Actor):
+        batch_turns = True
+        count = persistent(int)
+
+        @method
+        async def add(self) -> None:
+            self.count += 1
+
+    monkeypatch.delitem(dis.opmap, "YIELD_VALUE")
+    with pytest.raises(TypeError, match="can be batched"):
+        build_actor_types([Counter])
+
+
+def test_only_generated_equality_is_trusted() -> None:
+    @dataclass
+    class Generated:
+        number: int = 0
+
+    @dataclass(eq=False)
+    class Inherited(Generated):
+        name: str = ""
+
+    names: dict[str, Any] = {}
+    exec("class Custom:\n def __eq__(self, other): return True", names)  # noqa: S102 - as under `python -c`
+    assert not _has_own_equality(Generated)
+    assert not _has_own_equality(attrs.make_class("Generated", ["number"]))
+    assert _has_own_equality(Inherited)
+    assert _has_own_equality(names["Custom"])
