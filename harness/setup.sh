@@ -110,7 +110,7 @@ packages_for_tlc() { # packages_for_tlc GROUP... : also installs TLC, and Java i
 
 has_file() { compgen -G "$1" >/dev/null; }
 
-ensure_programs() { # external programs that the tests run
+ensure_programs() { # external programs that the slow tests run
     local missing=()
     command -v etcd >/dev/null || missing+=(etcd-server)
     command -v postgres >/dev/null || has_file '/usr/lib/postgresql/*/bin/postgres' || missing+=(postgresql)
@@ -175,10 +175,11 @@ main() {
     for need; do
         case $need in
             product) packages callboard ;;
-            package | docs | coverage | mutants) packages "$need" ;;
+            docs | coverage | mutants) packages "$need" ;;
             proofs) packages_for_tlc proofs ;; # TLC's parser reads each module before the prover does
             model) packages_for_tlc ;;
-            lint | pytest) packages callboard "$need" ;;
+            lint) packages callboard lint package ;; # mypy checks the build hook
+            pytest) packages callboard pytest ;;
             faults)
                 ensure_venv
                 { ensure_toxiproxy; ensure_porcupine; } & # concurrently with pip
@@ -189,13 +190,17 @@ main() {
                 packages callboard bench
                 ensure_toxiproxy || true
                 ;;
-            etcd) command -v etcd >/dev/null || debian_install etcd-server || exit 1 ;;
-            promtool) ensure_promtool ;;
-            test) # everything that can be installed
+            test) # no system packages; pytest imports the prover even if it runs none of its tests
+                ensure_venv
+                { ensure_toxiproxy; ensure_porcupine; } & # concurrently with pip
+                packages_for_tlc callboard lint pytest package proofs
+                wait
+                ;;
+            all) # everything that the make targets use
                 ensure_venv
                 { ensure_toxiproxy; ensure_porcupine; } & # both jobs run concurrently with pip
                 { ensure_programs || true; ensure_promtool; } &
-                packages_for_tlc callboard lint pytest docs package proofs
+                packages_for_tlc callboard lint pytest package proofs docs
                 wait
                 ;;
             *) fail "unknown component: $need" ;;

@@ -75,8 +75,8 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if "not slow" in config.option.markexpr:
-        terminalreporter.write_line(f"Slow tests excluded: {config.stash.get(_EXCLUDED, 0)}. Run them: make test-slow")
+    if "not slow" in config.option.markexpr and _EXCLUDED in config.stash:
+        terminalreporter.write_line(f"Slow tests excluded: {config.stash[_EXCLUDED]}. Run them: make test-slow")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -118,7 +118,9 @@ def database_server() -> Iterator[PostgresServer]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give each async test `nothing_left` as its first fixture, which ends last."""
+    """Give each async test `nothing_left` as its first fixture, which ends last. Tests with PostgreSQL are slow."""
+    if "database_server" in getattr(item, "fixturenames", ()):
+        item.add_marker("slow")
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         item.fixturenames = ["nothing_left", *item.fixturenames]
 

@@ -20,7 +20,7 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
-    container: # as root on Debian, make installs the programs that the tests need
+    container: # as root on Debian, make installs the programs that the slow tests need
       image: python:${{ matrix.python }}-bookworm
       options: --init --shm-size=1g
     env:
@@ -35,4 +35,7 @@ jobs:
           go-version-file: harness/checkers/porcupine/go.mod
           cache-dependency-path: harness/checkers/porcupine/go.sum
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make test
+      - if: matrix.python != '3.11'
+        run: make test
+      - if: matrix.python == '3.11' # also the slow tier
+        run: .ci/run

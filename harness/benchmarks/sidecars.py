@@ -136,9 +136,7 @@ def main(sidecars: tuple[int, ...], types: tuple[int, ...], runs: int, placement
     """Measure, and print the table."""
     binaries: dict[str, Path | None] = {OURS: None}
     if placement is None:
-        click.echo(
-            "Only callboard is measured. To compare: make bench-sidecars DAPR_PLACEMENT=path/to/placement", err=True
-        )
+        click.echo("Only callboard is measured. To compare, set DAPR_PLACEMENT=path/to/placement", err=True)
     else:
         binaries[DAPRS] = placement
     results: Results = {}

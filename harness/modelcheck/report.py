@@ -72,9 +72,7 @@ def format_summary(outcomes: Sequence[Outcome]) -> list[str]:
     lines.append(f"runs: {len(outcomes)}, surprises: {len(bad)}{unfinished}")
     repeated = sum(o.run.repeated for o in outcomes)
     if repeated:
-        lines.append(
-            f"{repeated} of them cached from earlier runs of the same specification (make clean deletes these)"
-        )
+        lines.append(f"{repeated} of them cached from earlier runs of the same specification (in .build/modelcheck)")
     for outcome in bad:
         lines += [
             f"SURPRISE {outcome.task.module} {outcome.task.name}: {text} ({outcome.run.output_file})"

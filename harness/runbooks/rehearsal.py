@@ -7,7 +7,6 @@ without a warning, no call ran twice, and no false alert fired.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import resource
@@ -22,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 import aiohttp
+import click
 from attrs import Factory, define
 from rich.console import Console
 from rich.markup import escape
@@ -63,9 +63,7 @@ ROOM_BYTES = 4096
 LOST_REPLICA_ALERTS = frozenset({"CallboardReplicaDown", "CallboardReplicaIsolated"})
 OUTAGE_ALERTS = LOST_REPLICA_ALERTS | {"CallboardNoLeader", "CallboardHostWithoutLease", "CallboardCallsFail"}
 """The alerts that may fire during an outage."""
-NO_EARLIER_COMMIT = (
-    "a downgrade. No earlier commit is compatible with this checkout; `make rehearsal EARLIER=COMMIT` tries one."
-)
+NO_EARLIER_COMMIT = "a downgrade. No earlier commit is compatible with this checkout; `--earlier COMMIT` tries one."
 
 
 @define
@@ -478,10 +476,16 @@ async def rehearse(directory: Path, console: Console, *, earlier: str | None) ->
         lease.release()
 
 
+@click.command(help=__doc__)
+@click.option(
+    "--earlier",
+    metavar="COMMIT",
+    help="The commit to downgrade to. Default: the oldest with this checkout's data format and wire protocols.",
+)
+def command(earlier: str | None) -> None:
+    """Run the rehearsal."""
+    sys.exit(main("rehearsal", partial(rehearse, earlier=earlier or find_oldest_compatible_commit())))
+
+
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    text = "the commit to downgrade to (default: the oldest with this checkout's data format and wire protocols)"
-    parser.add_argument("--earlier", metavar="COMMIT", help=text)
-    sys.exit(
-        main("rehearsal", partial(rehearse, earlier=parser.parse_args().earlier or find_oldest_compatible_commit()))
-    )
+    command()

@@ -33,7 +33,9 @@ def generate(source: Path, target: Path, package: str) -> None:
     arguments = ["protoc", f"-I{source}", f"-I{well_known}", f"--python_out={target}", f"--mypy_out=quiet:{target}"]
     if protoc.main([*arguments, *names]) != 0:
         raise SystemExit("protoc failed; its messages are above")
-    (target / "__init__.py").write_text('"""Generated from spec/protos by `make protos`; do not edit."""\n')
+    (target / "__init__.py").write_text(
+        '"""Generated from spec/protos by `python -m harness.tools.protos`; do not edit."""\n'
+    )
     for path in [*target.glob("*_pb2.py"), *target.glob("*_pb2.pyi")]:
         text = re.sub(r"^import (\w+_pb2)", rf"from {package} import \1", path.read_text(), flags=re.MULTILINE)
         path.write_text(text)
@@ -63,7 +65,7 @@ def main(arguments: list[str]) -> int:
             for name in find_differences(fresh, committed):
                 stale += 1
                 if "--check" in arguments:
-                    print(f"{generated}/{name} does not match {source}: run `make protos`")
+                    print(f"{generated}/{name} does not match {source}: run `python -m harness.tools.protos`")
                 elif (fresh / name).exists():
                     (committed / name).write_bytes((fresh / name).read_bytes())
                     print(f"wrote {name}")

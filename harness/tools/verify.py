@@ -89,7 +89,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.deploys", "--turn 1"),
     ]
     return [
-        Part("slow", "the tests that make test excludes", 8, [slow]),
+        Part("slow", "the tests that make test excludes", 17, [slow]),
         Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
         Part("simulated", "simulated clusters", 38, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
@@ -99,6 +99,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 29, traces),
         Part("bugs", "every seeded bug is caught", 25, [bugs]),
+        Part("rehearsal", "upgrades, lost disks and restores under load", 5, ["harness.runbooks.rehearsal"]),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),

@@ -1,4 +1,5 @@
-# Three replicas on one machine, for evaluation: make package && docker compose -f impl/deploy/compose.yaml up
+# Three replicas on one machine, for evaluation:
+#   pip wheel --no-deps -w dist . && docker compose -f impl/deploy/compose.yaml up
 #
 # TLS is off. The ports are published on loopback only, and any local user has full access.
 x-replica: &replica

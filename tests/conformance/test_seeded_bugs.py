@@ -21,5 +21,5 @@ from tests.seeded_bugs.detectors import Limits, traces
 )
 @pytest.mark.slow
 def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
-    """One bug for each trace specification. `make seeded-bugs` has traces look for all bugs that they have to find."""
+    """One bug for each trace specification. `python -m tests.seeded_bugs` tries all of them."""
     assert traces(BUGS[name], Limits()).found

@@ -25,7 +25,7 @@ from harness.demo.tour import Tour, run_tour, show
 from harness.modelcheck.traces import Trace, diagnose, validate_traces
 
 RUNS = 2
-"""`make conformance` has 200."""
+"""`make verify ONLY=traces` has 200."""
 SEEDS_MAX = 100
 SLOW = ("ExclusiveHandoff", "Leases")
 """The specifications whose rare actions take many seeds to find."""

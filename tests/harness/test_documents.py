@@ -77,6 +77,20 @@ def test_developer_documents_have_no_dangling_references() -> None:
     assert {path: names for path, names in found.items() if names} == {}
 
 
+def test_only_existing_targets_are_named() -> None:
+    """Covers the guide, the workflows, comments and messages too."""
+    command = re.compile(r"(?:`|\$ |run: |^#? {3,}|^(?=make \S+(?:$|  | [A-Z]+=)))(make [a-z-]+)", re.MULTILINE)
+    files = [path for directory in (*DIRECTORIES, ".github") for path in (REPOSITORY / directory).rglob("*")]
+    named = {
+        each: path
+        for path in (*files, *REPOSITORY.glob("*.md"))
+        if path.suffix in {*SOURCES, ".md", ".yml", ".yaml"} and path.is_file() and not path.samefile(__file__)
+        for each in command.findall(path.read_text(encoding="utf-8"))
+    }
+    assert "make test-slow" in named
+    assert {each: path for each, path in named.items() if unknown(f"`{each}`", REPOSITORY)} == {}
+
+
 def test_the_output_in_the_readme_is_current() -> None:
     readme, model = (REPOSITORY / "README.md").read_text(), load_suite(REPOSITORY / "tla").config("Placement")
     assert f"{model.generated} states generated, {model.distinct} distinct states found" in readme

@@ -1,4 +1,4 @@
-"""The wheel that `make package` builds."""
+"""The contents of the wheel."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""`make test` runs the stages of a round concurrently, and reports the tests that it excludes."""
+"""`make test` runs its stages concurrently, and reports the tests that it excludes."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,24 +10,33 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.processes import ENVIRONMENT
-from harness.tools import stages
-from harness.tools.stages import Stage
+from harness.tools.stages import REPOSITORY, Stage, run_stages
 
 
-def test_stages_run_concurrently_print_in_order_and_stop_after_a_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def stage(name: str, script: str) -> Stage:
-        return Stage(name, "", 60, (("sh", "-c", f"cd {tmp_path}; {script}"),))
-
-    first = stage("first", "until [ -e printed ]; do sleep 0.01; done; echo one")
-    second = stage("second", "echo 2 passed, 1 failed; touch printed; exit 3")
-    monkeypatch.setattr(stages, "rounds", lambda: [[first, second], [stage("third", "touch ran")]])
-    assert stages.main([]) == 1
+def test_stages_run_concurrently(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    waits = Stage("waits", "", [f"sh -c 'until [ -e {tmp_path}/ran ]; do sleep 0.01; done; echo hidden'"])
+    tests = Stage("tests", "", [f"touch {tmp_path}/ran", "echo 1 failed, 2 passed, 3 errors in 1s"], is_pytest=True)
+    assert run_stages([waits, tests])
     printed = capsys.readouterr().out
-    assert "=== first: \none\n\n=== second: \n2 passed, 1 failed\nstage second: exit code 3" in printed
-    assert printed.endswith("\n2 passed, 1 failed\n")
-    assert not (tmp_path / "ran").exists()
+    assert "hidden" not in printed
+    assert printed.endswith("\n2 passed, 4 failed, 0 skipped\n")
+    assert max(map(len, printed.splitlines())) <= 80
+
+
+def test_failed_command_fails_the_run(capsys: pytest.CaptureFixture[str]) -> None:
+    assert not run_stages([Stage("bad", "", ["echo reason", "false", "true"]), Stage("good", "", ["true"])])
+    printed = capsys.readouterr().out
+    assert "reason\nbad: exit code 1: false" in printed
+    assert re.search(r"bad +FAILED.*\ngood +ok.*\ntotal .* FAILED", printed)
+
+
+def test_help_lists_every_target_on_one_screen() -> None:
+    printed = subprocess.check_output(["make", "-s", "help"], cwd=REPOSITORY, text=True)
+    listed = re.findall(r"^  make (\S+)", printed, re.MULTILINE)
+    assert {*listed, "help"} == set(re.findall(r"^([a-z-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
+    assert len(listed) <= 16
+    assert len(printed.splitlines()) < 24
+    assert max(map(len, printed.splitlines())) <= 80
 
 
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])

@@ -1,6 +1,6 @@
 """Seeded bug detectors: model machines, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
 
-A detector injects one bug, searches for a failure within a budget, and reports the effort. `make test` shows that the
+A detector injects one bug, searches for a failure within a budget, and reports the effort. The tests show that the
 same detectors pass without the bug. Machines and TLC must name a property that the bug is registered to violate. In
 whole clusters any property counts, because violations cascade. Traces and scenarios name no property.
 """

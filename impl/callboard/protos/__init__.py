@@ -1,1 +1,1 @@
-"""Wire contracts, generated from spec/protos by `make protos`."""
+"""Wire contracts, generated from spec/protos by `python -m harness.tools.protos`."""

@@ -1,6 +1,6 @@
 """Recorded Hypothesis examples for seeded bugs that take long to find.
 
-`make test` tries the recorded example of a bug first. If it no longer reproduces the bug because the machine has
+The test tries the recorded example of a bug first. If it no longer reproduces the bug because the machine has
 changed, the test falls back to a full search. To record all examples again, run:
 
     python -m tests.properties.reference.recorded_examples

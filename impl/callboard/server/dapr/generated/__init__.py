@@ -1,1 +1,1 @@
-"""Generated from spec/protos by `make protos`; do not edit."""
+"""Generated from spec/protos by `python -m harness.tools.protos`; do not edit."""
