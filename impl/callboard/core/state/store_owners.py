@@ -178,7 +178,7 @@ def claim_stores(
         The updated namespace, or a rejection. If a takeover reset the namespace, it has no tables, and tombstone
         `state.next_incarnation` represents the previous cluster's hosts. The caller must then remove all members.
     """
-    namespace = state.native[command.namespace]
+    namespace = state.host_namespaces[command.namespace]
     for host in command.upserts:
         if host.store_floor is None or not host.store_id or is_shared(namespace.policy, host.store_floor):
             continue
