@@ -190,3 +190,10 @@ def unanswered_batches_are_retried(patched: pytest.MonkeyPatch) -> None:
             await original(self, batch)
 
     patched.setattr(Batcher, "_run_batch", run_batch)
+
+
+@bug("FencingHasNoBypass")
+def tokenless_writes_always_pass(patched: pytest.MonkeyPatch) -> None:
+    """A store accepts a write without a fencing token, even in an exclusive namespace."""
+    patched.setattr(MemoryStore, "_check_write", MemoryStore._check)
+    patched.setattr(SqliteStore, "_require_token", lambda *_: None)

@@ -149,7 +149,7 @@ async def test_a_follower_reads_the_log_itself_if_its_watch_is_slow() -> None:
 
 
 def test_reads_wait_for_the_pending_noop_even_if_an_earlier_entry_commits() -> None:
-    reads = raft_reads.LinearizableReads(retry_s=1)
+    reads = raft_reads.LinearizableReads(retry_s=1, last_number=0)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert reads.attach(None, 5)
     reads.on_committed(4)

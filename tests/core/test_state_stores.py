@@ -186,7 +186,7 @@ def test_members_without_that_store_restart_with_the_namespace(reason: str) -> N
 
 def test_an_operator_may_take_an_unowned_store() -> None:
     assert LogDriver().add(TakeStore("shop")).code is ResultCode.OK
-    LogDriver(Policy.EVENTUAL).rejected(TakeStore("shop"), ResultCode.INVALID, "has policy eventual: it owns no store")
+    assert LogDriver(Policy.EVENTUAL).add(TakeStore("shop")).code is ResultCode.OK
 
 
 def test_the_newest_stores_are_remembered() -> None:

@@ -125,7 +125,7 @@ def test_the_notes_of_an_exception_travel_only_in_its_traceback() -> None:
 
 
 async def test_a_transaction_within_another_one_is_part_of_it() -> None:
-    session = Mock(_in_transaction=False, execute=AsyncMock())
+    session = Mock(in_transaction=False, execute=AsyncMock())
     async with postgres._Session.transaction(session), postgres._Session.transaction(session):
         pass
     assert [each.args for each in session.execute.call_args_list] == [

@@ -223,7 +223,7 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
         await work.run(key)
 
     async with ActorTestCluster([function], hosts=6) as cluster:
-        await cluster.advance(900_000)
+        await cluster.advance(400_000)
         assert len(kills) == 4
         assert work.holds(KEYS)
         [problem] = [each for host in cluster.hosts.values() for each in host.report_load().problems]

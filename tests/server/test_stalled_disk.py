@@ -133,6 +133,7 @@ async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path
 @pytest.mark.parametrize("loss", ["deleted journal", "replaced journal", "deleted directory"])
 async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_path: Path) -> None:
     async with serving(on_disk(tmp_path / "data")) as replica:
+        await write(replica)
         journal = replica.settings.engine.directory() / "journal"
         if loss == "deleted directory":
             shutil.rmtree(journal.parent)

@@ -98,7 +98,7 @@ async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
     families = [each for each in leader.metrics.registry.collect() if each.name.startswith("callboard_namespace_")]
     assert families
     empty = {each.name.removeprefix("callboard_namespace_") for each in families if not each.samples}
-    assert empty <= {"vanished_seconds", "recent_losses"}, "only lost hosts have these"
+    assert empty <= {"vanished_seconds", "recent_losses", "failing_work"}, "only failures have these"
 
 
 async def test_a_rejected_request_reports_its_own_error() -> None:

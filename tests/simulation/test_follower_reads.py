@@ -6,6 +6,7 @@ import asyncio
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.protos.generated import admin_pb2
+from harness.simulation.embedded import EmbeddedGroup
 from harness.simulation.logs import capture_logs
 from harness.simulation.operators import ask
 from harness.simulation.perturbations import PerturbedLoop
@@ -28,6 +29,7 @@ async def read_after_restart(world: World) -> list[str]:
     await asyncio.sleep(5)
     world.kill_host(host)  # so that it cannot rejoin
     await asyncio.sleep(0.5)
+    assert isinstance(world.log, EmbeddedGroup)
     engines = world.log._engines
     *followers, leader = sorted(world.replica_names, key=lambda name: engines[name].leadership().is_local)
     follower, other = followers

@@ -242,7 +242,8 @@ async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None
         async def close(self) -> None:
             await self.context.delete()
             await self.context.save_state()
-            await self.context.actor(Room, "a").say("closed")  # belongs to this turn, so it does not wait
+            with pytest.raises(CallError, match="deleted by another turn"):
+                await self.context.actor(Room, "a").say("closed")  # belongs to this turn, so it does not wait
             await asyncio.sleep(1)
 
         @method(interleave=True)
@@ -258,7 +259,8 @@ async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None
         with pytest.raises(CallError, match="Room/a was still running its last turns at the deadline"):
             await cluster.client.actor(Room, "a", timeout_ms=200).say("in a hurry")
         assert await room.say("again") == ["again"]
-        await closing
+        with pytest.raises(CallError, match="changed after `delete`"):
+            await closing
 
 
 @dataclass

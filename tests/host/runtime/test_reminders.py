@@ -221,14 +221,14 @@ async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
         await advance(pause_ms - 1)
         assert host.runtime.reminders.delivery.count_running() == (0, 0)
         named = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-        assert len(named) == len(host.runtime.reminders.delivery.describe_lost_attempts()) == (pause_ms > 16_000)
+        assert len(named) == len(host.runtime.describe_problems()) == (pause_ms > 16_000)
         assert all("default/Stuck/a" in text and "reminder='wake'" in text for text in named)
         await advance(1)
     assert "next_ms=256000" in named[0]
     Stuck.ended.set()
     await settle()
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck")) == ()
-    assert host.runtime.reminders.delivery.describe_lost_attempts() == []
+    assert host.runtime.describe_problems() == []
 
 
 async def test_the_seeded_bug_of_uncounted_lost_attempts_is_detected(

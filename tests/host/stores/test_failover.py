@@ -123,7 +123,7 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
             assert await read_owners(store) == {"ours"}
         standby.switch_over()
 
-        commit = Commit(KEY, b"v", expected_version=0, fence=0)
+        commit = Commit(ActorKey("unclaimed", "Cart", "a"), b"v", expected_version=0, fence=0)
         await reader.get_ownership("shop")
         with pytest.raises(StoreUnavailableError, match="read-only transaction"):
             await writer.commit(commit)
@@ -131,7 +131,7 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
             (owner,) = await read_owners(store)
             assert FAILOVER in owner
         assert await writer.commit(commit) == 1
-        assert (await reader.load(KEY, 0)).value == b"v"
+        assert (await reader.load(commit.key, 0)).value == b"v"
 
 
 @pytest.mark.slow

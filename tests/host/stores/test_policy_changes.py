@@ -23,6 +23,7 @@ from callboard.host import (
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
+from harness.seeded_bugs import BUGS, inject_bug
 from spec.model import stores as model
 from tests.core.log_driver import LogDriver, python_host
 
@@ -61,6 +62,12 @@ async def test_leftover_host_cannot_commit(policy: Policy) -> None:
                 await store.commit(Commit(KEY, b"stale", expected_version=count, fence=stale))
             assert not leftover.runner.protocol.live_runs()
             assert (await store.get_ownership(NAMESPACE)).fence > before.fence
+
+
+@pytest.mark.virtual_time
+async def test_the_bug_tokenless_writes_always_pass_is_caught() -> None:
+    with inject_bug(BUGS["tokenless_writes_always_pass"]), pytest.raises(pytest.fail.Exception):
+        await test_leftover_host_cannot_commit(Policy.EVENTUAL)
 
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans(), st.booleans()), min_size=4))

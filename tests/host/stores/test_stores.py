@@ -12,7 +12,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import asyncpg
 import pytest
 from attrs import asdict, evolve
 
@@ -184,7 +183,7 @@ async def test_a_forgotten_actor_still_rejects_stale_writes(connect: Connect) ->
     for version in (1, 2):  # without a row, then with a row that a tool has created without a fence
         with pytest.raises(StaleFenceError):
             await store.commit(Commit(KEY, b"stale", expected_version=version, fence=6))
-        with pytest.raises((sqlite3.Error, asyncpg.RaiseError), match="another host serves"):
+        with pytest.raises((sqlite3.Error, StoreUnavailableError), match="another host serves"):
             await run_sql(store, store.fence_check(fenced(KEY, 6)))
         with pytest.raises(VersionConflictError):
             await store.commit(Commit(KEY, b"delayed", expected_version=0, fence=7))
@@ -245,6 +244,7 @@ async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> 
     if rows == "existing":
         await asyncio.gather(*(store.load(key, 1) for key in keys))
     async with application._open_transaction() as connection:
+        await connection.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         await connection.execute(";".join(application.fence_check(fenced(key, 1)) for key in keys))
         blocked = [asyncio.create_task(store.commit(Commit(key, b"v", expected_version=0, fence=1))) for key in keys]
         for version in range(20):

@@ -29,7 +29,10 @@ class Reads(Machine):
     confirms it by an entry that it has appended since."""
 
     async def begin(self) -> None:
-        self.leader, self.follower = LinearizableReads(retry_s=1), LinearizableReads(retry_s=1)
+        self.leader, self.follower = (
+            LinearizableReads(retry_s=1, last_number=0),
+            LinearizableReads(retry_s=1, last_number=0),
+        )
         self.appended = self.committed = self.followed = self.waiting = 0
         self.now_s = 0.0
         self.questions: list[codec.ReadIndex] = []

@@ -53,7 +53,8 @@ def _is_unsavable(turn: Turn, error: BaseException) -> bool:
 
 def _is_default(attribute: PersistentAttribute) -> bool:
     """Return whether the attribute has the value with which a deleted actor starts again."""
-    return attribute.encode() == attribute.declared.encode(attribute.declared.decode(None))
+    default: bytes = attribute.declared.encode(attribute.declared.decode(None))
+    return attribute.encode() == default
 
 
 class ActivationTransaction(Transaction):

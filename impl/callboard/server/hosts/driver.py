@@ -116,7 +116,9 @@ _REPLY_CONTENT = attrgetter(*(each.name for each in fields(RenewalReply) if each
 
 def is_repeatable(renewal: host_pb2.Renewal) -> bool:
     """Return whether a renewal may be repeated by number. Repetitions are handled in bulk, so they must be cheap."""
-    has_slots = renewal.retained or any(map(renewal.HasField, ("taken", "dropped", "requests")))
+    has_slots = (
+        renewal.retained or renewal.HasField("taken") or renewal.HasField("dropped") or renewal.HasField("requests")
+    )
     return not (has_slots or renewal.parts_before or renewal.parts_after)
 
 
