@@ -117,9 +117,16 @@ def database_server() -> Iterator[PostgresServer]:
         yield server
 
 
+def _uses_postgres(item: pytest.Function) -> bool:
+    """Tests that are parametrized by store request the server only when they run."""
+    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    names = {each for each in values if isinstance(each, str)}
+    return "database_server" in item.fixturenames or not names.isdisjoint({"postgres", "pgbouncer"})
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Give each async test `nothing_left` as its first fixture, which ends last. Tests with PostgreSQL are slow."""
-    if "database_server" in getattr(item, "fixturenames", ()):
+    if isinstance(item, pytest.Function) and _uses_postgres(item):
         item.add_marker("slow")
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         item.fixturenames = ["nothing_left", *item.fixturenames]

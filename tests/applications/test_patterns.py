@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from math import ceil
 from typing import Any
 
+import pytest
 from pydantic import BaseModel, SecretStr
 
 from callboard.host import Actor, BadCallError, CallError, Client, method, persistent
@@ -35,6 +36,7 @@ class Show(Actor):
         await self.context.remind("expiry", due_ms=max(0, ceil(left / timedelta(milliseconds=1))))
 
 
+@pytest.mark.slow
 async def test_holds_expire_one_after_the_other() -> None:
     async with ActorTestCluster(actors=[Show], hosts=2) as cluster:
         show = cluster.client.actor(Show, "hamlet")

@@ -63,6 +63,7 @@ async def restart(cluster: ActorTestCluster, replica: str) -> None:
     await cluster.until(lambda: any(each.leads() for each in cluster.replicas.values()), "a replica leads")
 
 
+@pytest.mark.slow
 async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_restarted() -> None:
     async with three_replicas() as cluster:
         with capture_logs() as lines:
@@ -87,6 +88,7 @@ async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_re
         assert lasting(metrics(cluster)) == {"CallboardHostFlaps"}
 
 
+@pytest.mark.slow
 async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
     async with three_replicas() as cluster:
         well, (replica, _, gone) = metrics(cluster), cluster.replicas
@@ -96,12 +98,14 @@ async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
     assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod is not a target while it is recreated"
 
 
+@pytest.mark.slow
 async def test_the_leader_of_a_second_cluster_is_alerted() -> None:
     async with three_replicas() as cluster:
         well = metrics(cluster)
     assert lasting(well | scrape({"other": "callboard_leading 1\n"})) - lasting(well) == {"CallboardSeveralLeaders"}
 
 
+@pytest.mark.slow
 async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
     async with three_replicas() as cluster:
         scrapes = [metrics(cluster)]
@@ -124,6 +128,7 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
     assert lasting(ended, successor_lost) == {"CallboardNoLeader", "CallboardReplicaDown"}
 
 
+@pytest.mark.slow
 async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_first_has_joined() -> None:
     async with three_replicas() as cluster:
         served = metrics(cluster)
@@ -139,6 +144,7 @@ async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_fir
     assert lasting(served, deleted) == set()
 
 
+@pytest.mark.slow
 async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_while_others_stay() -> None:
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "stays", Cart, store=store):
@@ -163,6 +169,7 @@ async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_wh
     assert list_skipped_checks(found)[-1].startswith("further actor types without hosts in namespace default")
 
 
+@pytest.mark.slow
 async def test_unhealthy_host_alerts() -> None:
     async with three_replicas() as cluster:
         scrapes: dict[str, list[Scrape]] = {"raises": [], "blocks": []}
@@ -202,6 +209,7 @@ async def test_unhealthy_host_alerts() -> None:
     assert find_firing_after(others) == {*expected, "CallboardCallsUnanswered", "CallboardHostUnhealthy"}
 
 
+@pytest.mark.slow
 async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_replicas(handoff=LONG_TIMEOUTS) as cluster:
         scrapes = [metrics(cluster)]
@@ -222,6 +230,7 @@ async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch
     assert "CallboardVersionsDiffer" in find_firing_after(mixed)
 
 
+@pytest.mark.slow
 async def test_alerts_of_slow_disks_and_failing_work() -> None:
     async with three_replicas() as cluster:
         well = metrics(cluster)
@@ -253,6 +262,7 @@ async def test_rules_and_dashboard_ask_for_metrics_that_replicas_and_hosts_have(
     assert asked - served == set()
 
 
+@pytest.mark.slow
 async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_after_26_hours() -> None:
     async with three_replicas() as cluster:
         made_ms = cluster.replicas["replica-1"].system.clock.wall_ms() - 26 * 3_600_000

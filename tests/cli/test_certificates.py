@@ -66,6 +66,7 @@ async def server(tmp_path: Path) -> AsyncIterator[ServerProcess]:
     await cluster.close()
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_all_processes_accept_the_certificates_as_they_are_printed(server: ServerProcess, tmp_path: Path) -> None:
     output = made(tmp_path / "our certificates", *EVERYBODY)

@@ -109,6 +109,7 @@ async def reports_blocked_port(cluster: Cluster, blocked: ServerProcess) -> bool
     return (result.exit_code, findings) == (3 if blocked is await cluster.leader() else 1, [expected])
 
 
+@pytest.mark.slow
 async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path) -> None:
     cluster = Cluster(3, directory=tmp_path)
     first, second, third = cluster.servers
@@ -172,6 +173,7 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         await cluster.close()
 
 
+@pytest.mark.slow
 async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> None:
     with mount_small_disk(tmp_path / "replica-1" / "data"):
         (tmp_path / "replica-1" / "data" / "lost+found").write_bytes(bytes(39 << 19))  # half a MiB stays free
@@ -192,6 +194,7 @@ async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> Non
             }
 
 
+@pytest.mark.slow
 async def test_a_data_directory_that_is_deleted_while_its_replica_runs(tmp_path: Path) -> None:
     async with Cluster(1, directory=tmp_path) as cluster:
         shutil.rmtree(cluster.servers[0].data_dir)
@@ -215,6 +218,7 @@ def certify(
     return flags
 
 
+@pytest.mark.slow
 async def test_doctor_reports_certificate_faults(tmp_path: Path) -> None:
     ca, cluster = CertificateAuthority(), Cluster(3, directory=tmp_path)
     flags = certify(ca, tmp_path / "operator", OperatorIdentity("ops"))
@@ -252,6 +256,7 @@ async def host_process(cluster: Cluster, directory: Path) -> AsyncIterator[HostP
         ports.release()
 
 
+@pytest.mark.slow
 async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
     async with (
         Cluster(1, directory=tmp_path, flags=["--lease=20s", "--failure-timeout=60s"]) as cluster,
@@ -627,6 +632,7 @@ async def test_doctor_reports_a_database_outage_without_traffic(
     assert (caplog.text.count("store is not responding"), caplog.text.count("responding again")) == (1, 1)
 
 
+@pytest.mark.slow
 async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
     store = MemoryStore()
     async with serving() as replica, host_of(replica, "h", Cart, store=store):
@@ -636,6 +642,7 @@ async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
         await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
 
 
+@pytest.mark.slow
 async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     """Before the host's next poll, only the failed calls show it."""
     monkeypatch.setattr("callboard.host.runtime.driver.POLLS_PER_LEASE", 0.01)

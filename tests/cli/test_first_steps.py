@@ -82,6 +82,7 @@ def said(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
     raise AssertionError(f"ended without {pattern}: {process.communicate()[1]}")
 
 
+@pytest.mark.slow
 async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) -> None:
     callboard = ("-m", "callboard.cli.main")
     with running(tmp_path, *callboard, "dev", "--port=0", "--console-port=0") as server:
@@ -126,6 +127,7 @@ run(main())
 IN_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
 
 
+@pytest.mark.slow
 def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
     (directory := tmp_path / "cart").mkdir()
     (directory / "cart.py").write_text(extract_blocks(REPOSITORY / "README.md")[0])
@@ -143,6 +145,7 @@ def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
     assert [finished(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
 
 
+@pytest.mark.slow
 def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
     """The program finds its actors again after it was killed, by itself or together with the server."""
     callboard, shop = (sys.executable, "-m", "callboard.cli.main"), new_application(tmp_path / "shop")
@@ -186,6 +189,7 @@ run(main())
 """
 
 
+@pytest.mark.slow
 def test_no_host_waits_for_the_lease_of_another(tmp_path: Path) -> None:
     """Leases are two minutes, and calls time out before that. A host is the next one after that of another application
     with another store, and after one that was killed and had its address."""
@@ -269,6 +273,7 @@ async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.Monk
             await start_when_possible(evolve(settings, port=taken), None)
 
 
+@pytest.mark.slow
 def test_the_test_of_a_new_application_passes(tmp_path: Path) -> None:
     shop = new_application(tmp_path / "shop")
     assert "1 passed" in finished(shop, sys.executable, "-m", "pytest", "-q", "--rootdir=.").stdout

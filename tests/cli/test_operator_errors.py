@@ -204,6 +204,7 @@ def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pyt
     assert (printed["name"], printed["version"], printed["table_bytes"]) == ("7", version, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["--help", "certificates certs --operator ada"])
 def test_a_full_output_disk_gives_a_one_line_error(words: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "callboard", *words.split()]
@@ -285,6 +286,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_operator_mistakes_are_reported_as_failures() -> None:
     with capture_logs():
         async with serving(LONG_TIMEOUT_SETTINGS) as replica:
@@ -356,6 +358,7 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
     assert pipe.is_fifo()
 
 
+@pytest.mark.slow
 async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Path) -> None:
     file = tmp_path / "state.backup"
     with capture_logs():

@@ -35,6 +35,7 @@ async def said(*arguments: str, code: int = 0) -> str:
     return done.stderr if code else done.stdout
 
 
+@pytest.mark.slow
 async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
     """That the new directory counts then is shown by tests/consensus/test_replace.py."""
     async with group(tmp_path, CertificateAuthority()):
@@ -134,6 +135,7 @@ def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticke
     assert any("interrupted, repeat it" in each.remedy for each in diagnose(DiagnosticReport(reports[::2])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["r1", "r3"], ids=["it is dialled", "it dials"])
 async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_group(
     survivor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

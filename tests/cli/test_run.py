@@ -35,6 +35,7 @@ def run(*command: str) -> subprocess.Popen[str]:
     return subprocess.Popen([*RUN, *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goes_on", [False, True])
 async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path, *, goes_on: bool) -> None:
     """The lease is ten minutes: without deregistration the test would time out. `goes_on`: the command does, as a
@@ -82,6 +83,7 @@ SURVIVORS = (
 """How a host's connection to `callboard run` ends while something of the host goes on, whose process id is printed."""
 
 
+@pytest.mark.slow
 def test_deregistration_waits_until_host_processes_exit_and_requests_settle() -> None:
     """A socket in the replica's place witnesses the moment at which `callboard run` dials."""
     record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
@@ -107,6 +109,7 @@ def test_deregistration_waits_until_host_processes_exit_and_requests_settle() ->
                 assert time.monotonic() - killed_s >= 0.2
 
 
+@pytest.mark.slow
 def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_ends() -> None:
     """Among them one in a session of its own, whose parent is dead: nobody else would find it."""
     running = run("sh", "-c", "sh -c 'setsid sleep 900 & echo $!; sleep 901 & echo $!'; exit 3")
@@ -119,6 +122,7 @@ def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_en
             os.kill(process, 0)
 
 
+@pytest.mark.slow
 def test_processes_that_exit_on_their_own_are_not_reported() -> None:
     """As the resource tracker of Python's multiprocessing does, which each web server with workers leaves behind."""
     patient = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
@@ -127,6 +131,7 @@ def test_processes_that_exit_on_their_own_are_not_reported() -> None:
     assert (result.returncode, "left running" in result.stderr) == (3, False)
 
 
+@pytest.mark.slow
 def test_the_command_gets_signals_and_its_status_is_returned() -> None:
     running = run("sh", "-c", "trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done")
     assert running.stdout is not None
@@ -136,6 +141,7 @@ def test_the_command_gets_signals_and_its_status_is_returned() -> None:
     assert running.returncode == 7
 
 
+@pytest.mark.slow
 def test_the_command_exits_even_if_callboard_run_is_killed() -> None:
     running = run("sh", "-c", "trap 'echo ended; exit' TERM; echo ready; while :; do sleep 0.05; done")
     assert running.stdout is not None
@@ -159,6 +165,7 @@ def test_a_program_does_not_begin_after_its_parent_has_died() -> None:
     assert "the parent 1 died before" in result.stderr
 
 
+@pytest.mark.slow
 def test_a_command_that_cannot_run_is_reported() -> None:
     running = run("no-such-program")
     _, errors = running.communicate(timeout=DEADLINE_S)

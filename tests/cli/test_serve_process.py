@@ -34,6 +34,7 @@ async def rejection(server: ServerProcess, *flags: str) -> str:
     return line
 
 
+@pytest.mark.slow
 async def test_a_second_signal_stops_immediately(server: ServerProcess) -> None:
     """Both signals wait for a stopped process, which then takes them one right after the other."""
     server.start()
@@ -46,6 +47,7 @@ async def test_a_second_signal_stops_immediately(server: ServerProcess) -> None:
     assert "second signal: stopping immediately" in server.log_path.read_text()
 
 
+@pytest.mark.slow
 async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server: ServerProcess) -> None:
     server.start()
     await wait_until(server.ready, what="it is ready")
@@ -54,6 +56,7 @@ async def test_a_replica_survives_sighup_and_logs_that_it_reloads_nothing(server
     assert await server.ready()
 
 
+@pytest.mark.slow
 async def test_an_unusable_data_directory_is_rejected(server: ServerProcess, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
     assert "--data-dir" in await rejection(server, f"--data-dir={tmp_path}/file/data")

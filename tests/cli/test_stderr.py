@@ -78,6 +78,7 @@ async def piped(tmp_path: Path) -> AsyncIterator[tuple[ServerProcess, int]]:
     os.close(pipe)
 
 
+@pytest.mark.slow
 async def test_a_replica_starts_and_stops_with_a_full_pipe(piped: tuple[ServerProcess, int]) -> None:
     server, pipe = piped
     os.write(pipe, bytes(fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)))
@@ -86,6 +87,7 @@ async def test_a_replica_starts_and_stops_with_a_full_pipe(piped: tuple[ServerPr
     assert await server.stop() == 0
 
 
+@pytest.mark.slow
 async def test_the_last_line_is_written_after_a_second_signal(piped: tuple[ServerProcess, int]) -> None:
     server, pipe = piped
     server.start()

@@ -27,20 +27,13 @@ from harness.modelcheck.traces import Trace, diagnose, validate_traces
 RUNS = 2
 """`make verify ONLY=traces` has 200."""
 SEEDS_MAX = 100
-SLOW = ("ExclusiveHandoff", "Leases")
-"""The specifications whose rare actions take many seeds to find."""
 
 
-@pytest.mark.parametrize(
-    ("name", "whole"),
-    [
-        *((name, name not in SLOW) for name in SUBJECTS),
-        *(pytest.param(name, True, marks=pytest.mark.slow) for name in SLOW),
-    ],
-)
-def test_traces_are_accepted(name: str, whole: bool) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SUBJECTS)
+def test_traces_are_accepted(name: str) -> None:
     """Each change of the code changes which seeds have the rare actions. So the test searches further seeds for them,
-    and has TLC judge those of their traces that add an action. Without `whole` it skips that search."""
+    and has TLC judge those of their traces that add an action."""
     subject = SUBJECTS[name]
     gathered = subject.simulate(range(RUNS), 3)
     missing = (
@@ -49,11 +42,11 @@ def test_traces_are_accepted(name: str, whole: bool) -> None:
         - count_actions(gathered.traces).keys()
     )
     further = (trace for seed in range(RUNS, SEEDS_MAX) for trace in subject.simulate([seed], 3).traces)
-    while whole and missing and (trace := next(further, None)):
+    while missing and (trace := next(further, None)):
         if added := missing & count_actions([trace]).keys():
             gathered.traces.append(trace)
             missing -= added
-    result = run(name, gathered, whole=whole)
+    result = run(name, gathered, whole=True)
     assert [trace.label for trace, _ in result.stuck] == []
     assert result.zero == [], "actions that no trace has"
 
@@ -101,6 +94,7 @@ def test_a_store_access_without_a_lease_check_is_rejected() -> None:
     assert validate_traces(subject.spec, gathered.traces).accepted == {0}
 
 
+@pytest.mark.slow
 def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
     subject = SUBJECTS["Membership"]
     (trace,) = subject.simulate([1], 1).traces

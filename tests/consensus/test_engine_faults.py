@@ -42,6 +42,7 @@ def numbered(count: int, name: bytes = b"") -> list[bytes]:
     return [(b"%s%d" % (name, number)).ljust(40) for number in range(count)]
 
 
+@pytest.mark.slow
 async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages() -> None:
     """V1: the library's leader sends accepted entries again, and the first of them cuts the log of the follower."""
     for messages in range(1, 30, 4):
@@ -234,6 +235,7 @@ async def test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome() ->
         assert await settled(cluster) == [b"x"]
 
 
+@pytest.mark.slow
 async def test_acknowledged_commands_survive_a_power_cut_at_any_write() -> None:
     """D1, D2, D3: a follower loses its power in the middle of a write, and the leader, which has counted it, dies."""
     for write in range(0, 60, 6):
@@ -403,6 +405,7 @@ def failing(operation: str, prefix: str, number: int) -> Callable[[str, str], in
     return fault
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
 async def test_a_disk_that_fails_stops_its_replica_and_nothing_is_lost(victim_leads: bool) -> None:
     commands, ends = list[bytes](), []

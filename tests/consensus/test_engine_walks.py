@@ -60,6 +60,7 @@ class EngineWalk(Walk):
             self.cluster.engine(name).compact_now()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_outcomes_are_correct_under_random_faults(seed: int) -> None:
     random = Random(seed)

@@ -68,6 +68,7 @@ async def test_a_lost_directory_is_replaced_and_nothing_is_lost(live: bool) -> N
         await cluster.append(b"with it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgets", [True, False])
 async def test_a_leader_that_accepts_a_replacement_forgets_what_was_acknowledged(
     forgets: bool, monkeypatch: pytest.MonkeyPatch

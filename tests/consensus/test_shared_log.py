@@ -203,6 +203,7 @@ async def walk_often() -> Counter[CoverageGoal]:
     return sum([await walk(seed) for seed in range(12)], start=Counter())
 
 
+@pytest.mark.slow
 async def test_the_contract_holds_under_all_faults_and_every_situation_occurs() -> None:
     assert set(await walk_often()) == set(CoverageGoal)
 

@@ -22,6 +22,7 @@ from tests.core.protocol_walk import walk
 WALK_STEPS = 120
 
 
+@pytest.mark.slow
 def test_walks_serve_slots_and_lose_them() -> None:
     """Walks in which nothing happens prove nothing."""
     networks = [ProtocolNetwork(Random(seed)) for seed in range(20)]
@@ -32,6 +33,7 @@ def test_walks_serve_slots_and_lose_them() -> None:
     assert sum(network.rejoins for network in networks) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_isolation_ms", [0, 2000])
 def test_walks_of_policy_eventual(max_isolation_ms: int) -> None:
     times = evolve(SETTINGS, max_isolation_ms=max_isolation_ms)

@@ -97,11 +97,13 @@ def stall_at_any_step(seed: int, policy: Policy) -> int:
     return network.cancelled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
 def test_a_stall_cancels_no_turn_and_keeps_membership_within_the_lease(policy: Policy) -> None:
     assert sum(stall_at_any_step(seed, policy) for seed in range(4)) > 0
 
 
+@pytest.mark.slow
 def test_seeded_bug_a_host_counts_the_time_of_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     next(bug for bug in BUGS if bug.name == "stalls_count_for_turns").prepare(monkeypatch)
     with pytest.raises(PropertyViolation, match="DrainIsGiven"):

@@ -300,6 +300,7 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
+@pytest.mark.slow
 def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
     """Tries each order of five steps. A store would serve two clusters that have the same generation."""
     for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):

@@ -24,6 +24,7 @@ def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
     return after
 
 
+@pytest.mark.slow
 def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host() -> None:
     """Five hosts join in turn; then the first host leaves and joins again."""
     for slots, weights in product((7, 64), product((1, 3, 20), repeat=5)):

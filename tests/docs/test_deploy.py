@@ -28,6 +28,7 @@ KUBERNETES = DEPLOY / "kubernetes"
 RULES = DEPLOY / "prometheus-rules.yml"
 
 
+@pytest.mark.slow
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     analyze = find_program("systemd-analyze", "sudo apt-get install systemd")
     for unit in (DEPLOY / "systemd").glob("*.service"):
@@ -56,6 +57,7 @@ def manifests() -> dict[tuple[str, str], Any]:
     return {(each["kind"], each["metadata"]["name"]): each for each in found if "metadata" in each}
 
 
+@pytest.mark.slow
 def test_kubernetes_schemas_accept_the_manifests() -> None:
     for manifest in manifests().values():
         if not manifest["apiVersion"].startswith(("cert-manager.io", "monitoring.coreos.com")):
@@ -160,6 +162,7 @@ async def start_replicas(
         await replies(port, "/readyz", tls)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_the_replicas_of_compose_become_ready(started: tuple[list[int], list[Process]], tmp_path: Path) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]

@@ -92,6 +92,10 @@ def find_broken_links(page: Path) -> Iterator[str]:
             yield f"{path}#{anchor}"
 
 
+def needs_postgres(page: Path) -> bool:
+    return "DATABASE_URL" in page.read_text(encoding="utf-8")
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
     """The address of a server, which runs as a process."""
@@ -108,7 +112,11 @@ def server() -> Iterator[str]:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("page", [page for page in PAGES if extract_blocks(page)], ids=lambda page: page.stem)
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(page, marks=[pytest.mark.slow] * needs_postgres(page)) for page in PAGES if extract_blocks(page)],
+    ids=lambda page: page.stem,
+)
 def test_the_python_of_a_page_runs(
     page: Path, server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
@@ -120,7 +128,7 @@ def test_the_python_of_a_page_runs(
     CliRunner().invoke(command_line, ["namespace", "take-store", "default"])  # each page has a store of its own
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", None)  # a process can set it once
     monkeypatch.setattr(trace, "_TRACER_PROVIDER_SET_ONCE", Once())
-    if "DATABASE_URL" in page.read_text(encoding="utf-8"):
+    if needs_postgres(page):
         monkeypatch.setenv("DATABASE_URL", request.getfixturevalue("database_server").new_database())
     program = ModuleType(f"page_{page.stem.replace('-', '_')}")
     del program.__spec__  # else Python 3.15 warns of its missing loader in each traceback
@@ -215,10 +223,8 @@ def test_every_page_is_in_the_navigation_once(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.parametrize("pages", ["first-steps.md", pytest.param("*.md", marks=pytest.mark.slow)])
-async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_dark(
-    tmp_path: Path, pages: str
-) -> None:
+@pytest.mark.slow
+async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_dark(tmp_path: Path) -> None:
     site = make(GUIDE, tmp_path / "guide")
     async with page_of(site.as_uri()) as page:
         requests: list[str] = []
@@ -229,13 +235,14 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
         await page.get_by_text(re.compile(r"\d+ results")).wait_for()
         assert [url for url in requests if not url.startswith(("file:", "data:", "blob:"))] == []
     async with page_of(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
-        for name in sorted(path.stem for path in GUIDE.glob(pages)):
+        for name in sorted(path.stem for path in GUIDE.glob("*.md")):
             await page.goto(site.with_name(f"{name}.html").as_uri())
             for scheme in ("default", "slate"):  # the theme's names of light and dark
                 await page.evaluate("(scheme) => (document.body.dataset.mdColorScheme = scheme)", scheme)
                 assert (name, scheme, await hard_to_read(page)) == (name, scheme, [])
 
 
+@pytest.mark.slow
 def test_the_guide_awaits_test_cluster_coroutines() -> None:
     """A reader who copies `cluster.isolate(host)` gets a test that passes without any fault."""
     called = {name for page in PAGES for name in re.findall(r"`cluster\.(\w+)\(", page.read_text())}

@@ -452,6 +452,7 @@ def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
     return host_pb2.HostMessage(hello=convert.encode_hello(Hello(namespace, Policy.EXCLUSIVE, record)))
 
 
+@pytest.mark.slow
 async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors: Impostors) -> None:
     """Each port of one kind admits the same."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
@@ -468,6 +469,7 @@ async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors:
     assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"the page has to say:\n\n{table}"
 
 
+@pytest.mark.slow
 async def test_the_bug_services_admit_everybody_is_caught(tmp_path: Path, impostors: Impostors) -> None:
     with (
         inject_bug(BUGS["services_admit_everybody"]),

@@ -61,6 +61,7 @@ async def service(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ser
             lease.release()
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_requests_reach_the_owner_of_a_conversation(service: Service) -> None:
@@ -118,6 +119,7 @@ async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypa
         assert [word async for word in (await asking).body_iterator] == [""]
 
 
+@pytest.mark.slow
 async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:
     web = example("conversations/web.py")
     monkeypatch.setattr(web, "WORD_SECONDS", 2)
@@ -141,6 +143,7 @@ async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch)
         await asyncio.gather(*stopping)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_web_server_ends_by_a_signal_even_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
     directory = str(REPOSITORY / "impl" / "examples" / "conversations")

@@ -40,6 +40,7 @@ class Hook:
         return web.Response(status=500 if self.broken else 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
 async def test_a_job_keeps_running_through_failures(
     jobs: ModuleType, database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest

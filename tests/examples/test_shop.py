@@ -30,6 +30,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return module
 
 
+@pytest.mark.slow
 async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     reached, going_on = asyncio.Event(), asyncio.Event()
     held: set[str] = set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
     return sorted(history, key=lambda entry: entry.called_ns)
 
 
+@pytest.mark.slow
 @given(small_histories())
 @settings(max_examples=200, deadline=None)
 def test_the_checker_agrees_with_brute_force(history: list[Operation]) -> None:

@@ -31,6 +31,7 @@ def check(directory: Path, *events: Operation | Note, schedule: Schedule = SCHED
     return RunReport.from_directory(directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALID | INVALID)
 def test_membership_is_rechecked_and_a_violation_is_rendered(name: str, tmp_path: Path) -> None:
     result = check(tmp_path, acked("join", 0), *(VALID | INVALID)[name]).results[-1]
@@ -53,7 +54,8 @@ def draw_operation(random: Random, kind: str, number: int) -> Operation:
     return operation(function, called, called + random.randrange(3), argument, result, key=key)
 
 
-@pytest.mark.parametrize("count", [20, pytest.param(300, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [20, 300])
 def test_both_checkers_agree_on_random_histories(count: int, tmp_path: Path) -> None:
     random, seen = Random(1), set[tuple[str, Verdict]]()
     for _ in range(count):
@@ -64,6 +66,7 @@ def test_both_checkers_agree_on_random_histories(count: int, tmp_path: Path) -> 
     assert seen >= {(checker, verdict) for checker in KINDS for verdict in (Verdict.VALID, Verdict.INVALID)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
 def test_only_eventual_allows_stale_reads(policy: Policy, tmp_path: Path) -> None:
     stale = operation("append", 0, 1, 7, [7], key="list/k"), operation("read", 2, 3, None, [], key="list/k")
@@ -71,6 +74,7 @@ def test_only_eventual_allows_stale_reads(policy: Policy, tmp_path: Path) -> Non
     assert (result.verdict, result.stats["not linearizable"]) == (Verdict.VALID, policy is Policy.EXCLUSIVE)
 
 
+@pytest.mark.slow
 def test_a_checker_that_accepts_everything_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemberSet, "step", lambda *_: ())
     report = check(tmp_path, *LOST_JOIN)
@@ -80,6 +84,7 @@ def test_a_checker_that_accepts_everything_fails_the_run(tmp_path: Path, monkeyp
     assert 'href="porcupine-members.html"' in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemberSet, "initial", ("ghost",))
     control = evolve(SCHEDULED, expect=("membership_linearizable",))
@@ -88,12 +93,14 @@ def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pyte
     assert report.problems == [CHECKER]
 
 
+@pytest.mark.slow
 def test_a_recheck_of_other_keys_is_no_agreement(tmp_path: Path) -> None:
     check(tmp_path, operation("write", 0, 1, 7, key="mark/k"))
     result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 60)
     assert result.verdict is Verdict.INVALID
 
 
+@pytest.mark.slow
 def test_a_timeout_is_inconclusive(tmp_path: Path) -> None:
     report = check(tmp_path, *LOST_JOIN)
     result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 0)
@@ -101,6 +108,7 @@ def test_a_timeout_is_inconclusive(tmp_path: Path) -> None:
     assert evolve(report, results=[result]).passed
 
 
+@pytest.mark.slow
 def test_a_failure_of_the_program_is_reported(tmp_path: Path) -> None:
     find_binary()
     result = recheck(tmp_path / "missing.json", [], 1)

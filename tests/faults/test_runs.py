@@ -88,6 +88,7 @@ def test_the_detail_view_shows_the_operations_of_a_finding() -> None:
     assert len(set(shown)) == EXCERPT_ROWS_MAX
 
 
+@pytest.mark.slow
 async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command that a control prints would repeat the run without the bug otherwise."""
     correct, used = Client._attempt, []
@@ -123,6 +124,7 @@ def test_each_worker_of_a_web_server_gets_actors() -> None:
         assert [callers._pick_key("list", place).name for place in range(3)] == ["list/a", "list/b", "list/c"]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The deadlines are for starting and settling. On virtual time, two faults of hours outlast a run of seconds."""
@@ -404,6 +406,7 @@ def test_each_generated_schedule_begins_with_a_long_fault_of_the_leader_on_its_o
         assert first.at_s + first.duration_s < min(each.at_s for each in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_the_shortest_campaign_covers_all_policies_engines_and_stores(seed: int, tmp_path: Path) -> None:
     leave_run(tmp_path / "earlier", stale=False)
@@ -601,6 +604,7 @@ def leave_run(directory: Path, *, stale: bool) -> None:
     save(recorder.history(), directory / HISTORY)
 
 
+@pytest.mark.slow
 def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("good", "bad"):
         leave_run(tmp_path / name, stale=name == "bad")
@@ -633,6 +637,7 @@ def test_saved_runs_are_checked_again_and_explained(tmp_path: Path, capsys: pyte
     assert "history.json: Expected `object`" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_unfinished_run_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("finished", "killed"):
         leave_run(tmp_path / name, stale=False)
@@ -641,6 +646,7 @@ def test_an_unfinished_run_is_reported(tmp_path: Path, capsys: pytest.CaptureFix
     assert "killed: failed: the run did not finish" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> None:
     for seed, exit_code in ((1, 1), (2, 0)):
         leave_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
@@ -682,6 +688,7 @@ def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) 
         pytest_plugin.pytest_configure(config)
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     leave_run(tmp_path, stale=True)
     unproved = Fault("kill", "replica-2", 1, 2, problem="it ran on")
@@ -699,6 +706,7 @@ def test_a_terminal_shows_a_run_in_80_columns(tmp_path: Path) -> None:
     assert first.index("█") < second.index("█") < first.rindex("█"), "when each host served calls"
 
 
+@pytest.mark.slow
 def test_a_run_names_its_bug_and_unusual_times(tmp_path: Path) -> None:
     leave_run(tmp_path, stale=False)
     for changed, shown in ((True, ["bug saves_are_dropped", "lease_ms 2600"]), (False, [])):
@@ -708,6 +716,7 @@ def test_a_run_names_its_bug_and_unusual_times(tmp_path: Path) -> None:
         assert re.findall(r", ((?:bug|\w+_ms) \w+)", (tmp_path / PAGE).read_text()) == shown
 
 
+@pytest.mark.slow
 def test_a_control_reports_what_found_its_bug_and_what_else_was_found(tmp_path: Path) -> None:
     run = tmp_path / "controls" / "stale" / "run-1"
     leave_run(run, stale=True)

@@ -68,6 +68,7 @@ def test_delta_size_compared_with_full_tables() -> None:
         assert min(join.apply_ms, join.leader_ms, join.host_ms) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_engine_benchmark_runs(tmp_path: Path) -> None:
     result = await engines.measure(tmp_path, "memory", failovers=1, seconds=0.2)

@@ -9,6 +9,7 @@ import gc
 import pytest
 
 
+@pytest.mark.slow
 def test_asyncio_may_log_the_exception_of_a_task_while_python_parses(caplog: pytest.LogCaptureFixture) -> None:
     async def fail() -> None:
         task = asyncio.current_task()  # a cycle, so that only the garbage collector frees the task

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from harness.cluster.processes import ENVIRONMENT
 
 TESTS = """
@@ -22,6 +24,7 @@ def test_with_it():
 """
 
 
+@pytest.mark.slow
 def test_missing_programs_are_summarized_and_fail_only_in_ci(tmp_path: Path) -> None:
     (tmp_path / "test_lifts.py").write_text(TESTS)
     options = ("-p", "tests.conftest", "-n1", "-ra", "--rootdir", str(tmp_path))

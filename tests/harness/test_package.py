@@ -13,6 +13,7 @@ from callboard.version import VERSION
 from harness.cluster.processes import REPOSITORY
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")
 def test_the_wheel_has_the_package_with_its_commit_and_nothing_else(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]

@@ -81,6 +81,7 @@ def test_leases_never_share_a_port() -> None:
         second.release()
 
 
+@pytest.mark.slow
 async def test_a_failed_process_is_reported_with_its_log(tmp_path: Path) -> None:
     cluster = Cluster(1, "memory", directory=tmp_path, flags=("--no-such-flag",))
     server = cluster.servers[0]

@@ -32,6 +32,7 @@ def test_an_unknown_part_is_rejected() -> None:
     assert "unknown part 'typo'" in result.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_each_command_accepts_its_arguments(size: str) -> None:
     for name, *arguments in (shlex.split(command) for part in plan_parts(size, 2) for command in part.commands):

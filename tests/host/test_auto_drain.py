@@ -100,6 +100,7 @@ async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, p
         assert (list_drained(cluster), cluster.owner(Worker, "a")) == ({}, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("faulty", "alert"), [(1, "CallboardHostDrained"), (2, "CallboardHostFaulty")])
 async def test_an_alert_fires_until_faulty_hosts_recover(
     without_store: set[str], caplog: pytest.LogCaptureFixture, faulty: int, alert: str
@@ -177,6 +178,7 @@ async def test_an_owned_function_keeps_its_time_to_clean_up(without_store: set[s
         assert (events, name in cluster.hosts) == ((["start"], False) if cleanup_s > 10 else (["end", "start"], True))
 
 
+@pytest.mark.slow
 async def test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2, replicas=3) as cluster:
         for leader, wait_ms in (("replica-2", 15_000), ("replica-3", 30_000)):
@@ -299,6 +301,7 @@ async def test_the_bug_one_witness_drains_a_host_is_caught() -> None:
         await test_one_witness_drains_nobody(3)
 
 
+@pytest.mark.slow
 async def test_the_bug_readmissions_do_not_back_off_is_caught(without_store: set[str]) -> None:
     with inject_bug(BUGS["readmissions_do_not_back_off"]), pytest.raises(AssertionError):
         await test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store)

@@ -63,6 +63,7 @@ async def exit_code(work: Callable[[], object]) -> int | None:
     return child.exitcode
 
 
+@pytest.mark.slow
 async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> None:
     async with Router(cluster=",".join(host.runner.connection.replicas.addresses)) as router:
         for number in range(10):
@@ -70,6 +71,7 @@ async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> N
             assert [await exit_code(int) for _ in range(2)] == [0, 0]
 
 
+@pytest.mark.slow
 async def test_a_forked_process_that_uses_what_it_has_inherited_gets_one_clear_error(host: Host) -> None:
     cluster = ",".join(host.runner.connection.replicas.addresses)
 
@@ -98,6 +100,7 @@ async def test_a_forked_process_that_uses_what_it_has_inherited_gets_one_clear_e
         assert await exit_code(rejected) == 0, what
 
 
+@pytest.mark.slow
 async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() -> None:
     arrived: asyncio.Queue[str] = asyncio.Queue()
     on_signal(signal.SIGTERM, lambda: arrived.put_nowait("SIGTERM"))

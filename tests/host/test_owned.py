@@ -210,6 +210,7 @@ async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.Log
         await cluster.until(lambda: not any(cluster.activations().values()))
 
 
+@pytest.mark.slow
 async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover() -> None:
     work, kills = Work(), []
 

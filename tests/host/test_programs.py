@@ -167,6 +167,7 @@ STALL = re.compile(r"the event loop stalled|a turn held the event loop")
 """What hosts log on a busy machine."""
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("what", PROGRAMS)
 async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) -> None:
@@ -188,6 +189,7 @@ async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) 
     assert re.fullmatch(expected, f"{printed}exit {done.returncode}", re.DOTALL), done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_actors_can_be_tested_without_unix_only_apis() -> None:
     program = """

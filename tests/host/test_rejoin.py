@@ -62,6 +62,7 @@ async def test_a_removed_host_rejoins(goes_out: Callable[[ActorTestCluster], Awa
         assert OUT in cluster.hosts
 
 
+@pytest.mark.slow
 async def test_a_host_whose_name_another_process_took_rejoins_when_the_name_is_free() -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host, twin = cluster.hosts[OUT], cluster._start_process("twin")

@@ -69,6 +69,7 @@ def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority,
         Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
 
 
+@pytest.mark.slow
 async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
     ca: CertificateAuthority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -97,6 +97,7 @@ def deltas(draw: st.DrawFn) -> TableDelta:
     return TableDelta(draw(NUMBERS), to_version, 10, hosts, gone, tuple(changes), ("Old",), b"digest")
 
 
+@pytest.mark.slow
 @given(deltas())
 def test_table_deltas_round_trip(delta: TableDelta) -> None:
     assert convert.decode_delta(_over(convert.encode_delta(delta))) == delta

@@ -38,6 +38,7 @@ def console_of(replica: Replica) -> str:
     return f"http://127.0.0.1:{replica.healthz_port}/"
 
 
+@pytest.mark.slow
 async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> None:
     store = MemoryStore()
     async with (
@@ -98,6 +99,7 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
         assert "2 running, 1 waiting to start" in found.stdout
 
 
+@pytest.mark.slow
 async def test_actors_of_sidecars_are_found_too() -> None:
     async with (
         serving() as replica,
@@ -110,6 +112,7 @@ async def test_actors_of_sidecars_are_found_too() -> None:
         await page.get_by_text("Cart alice is placed on 10.0.0.1:50002").wait_for()
 
 
+@pytest.mark.slow
 async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
@@ -167,6 +170,7 @@ async def test_the_console_answers_under_an_advertised_name_with_capitals() -> N
         assert (await asked(console_of(replica), "state", {}, headers))[0] == 200
 
 
+@pytest.mark.slow
 async def test_replicas_forward_the_browser_identity_to_the_leader(tmp_path: Path) -> None:
     ca = CertificateAuthority()
 

@@ -39,6 +39,7 @@ async def test_a_replica_without_a_quorum_closes_host_streams() -> None:
             process.kill()
 
 
+@pytest.mark.slow
 async def test_a_long_admission_queue_is_reported() -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         (replica,) = cluster.replicas.values()

@@ -39,6 +39,7 @@ def test_no_replica_relays_to_itself() -> None:
         resolve_leader_address("r1", ANNOUNCED, evolve(OURS, advertise_host="r1.example"), 7000)
 
 
+@pytest.mark.slow
 async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_path: Path) -> None:
     """With TLS: the leader takes relayed hosts from replicas of its group alone."""
     ca = CertificateAuthority()

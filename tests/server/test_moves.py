@@ -171,6 +171,7 @@ async def test_an_interrupted_move_continues_without_the_former_group_and_in_no_
         assert new.state.deleted == former.state.deleted
 
 
+@pytest.mark.slow
 async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:
     new = Cluster(3, directory=tmp_path)
     for server in new.servers:

@@ -41,6 +41,7 @@ async def end_all_leases(cluster: ActorTestCluster) -> None:
     cluster.processes[REPLICA].thaw()
 
 
+@pytest.mark.slow
 async def test_an_actor_of_every_slot_answers_after_a_restore_and_the_end_of_all_leases() -> None:
     async with ActorTestCluster(KINDS, slot_bits=SLOT_BITS) as cluster:
         await restore_and_scatter(cluster)

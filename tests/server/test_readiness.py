@@ -25,6 +25,7 @@ def sockets_in(directory: str) -> list[Path]:
     return list(Path(directory).glob("callboard-*/grpc"))
 
 
+@pytest.mark.slow
 async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = CertificateAuthority()
     settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
@@ -62,6 +63,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             assert "/healthz" in finding.remedy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "alone"), [(Policy.EVENTUAL, 200), (Policy.EXCLUSIVE, 503)])
 async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: int) -> None:
     """Without replicas, a host of policy `eventual` goes on serving, and one of `exclusive` loses its lease."""

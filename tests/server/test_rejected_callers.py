@@ -24,6 +24,7 @@ from tests.support.cart import Cart
 H1 = HostIdentity("default", "h1")
 
 
+@pytest.mark.slow
 async def test_an_expired_certificate_is_reported_everywhere_and_remembered(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -69,6 +70,7 @@ async def test_a_replica_remembers_the_newest_rejections_and_survives_a_damaged_
     assert (len(kept), kept[0].caller, len(kept[0].reason)) == (REJECTIONS_KEPT, "1", 500)
 
 
+@pytest.mark.slow
 def test_a_host_logs_time_and_level_until_the_application_sets_up_logging() -> None:
     program = (
         "from callboard.host.common.logs import log, logging; log.warning('a'); logging.basicConfig(); log.warning('b')"

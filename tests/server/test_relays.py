@@ -132,6 +132,7 @@ async def test_a_leader_redirects_hosts_to_relays(monkeypatch: pytest.MonkeyPatc
         assert len(service._redirected) == service._settings.streams_max, "the oldest host is forgotten"
 
 
+@pytest.mark.slow
 async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
     monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
@@ -145,6 +146,7 @@ async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatc
         assert (len(members), leader.state.host_namespaces["test"].members) == (7, members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stalls_s", [[0.6] * 8, [1] * 3, [2.5]])
 async def test_a_stalling_follower_redirects_its_hosts(stalls_s: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
     # The hosts never leave on their own, as happens when each reply arrives just before the timeout.

@@ -46,6 +46,7 @@ async def serves(replica: Replica, certificates: CertificateReloader) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     former, newer = CertificateAuthority(), CertificateAuthority()
     files = former.write(tmp_path, *REPLICA)
@@ -98,6 +99,7 @@ def _looked(replica: Replica, reported: bool) -> bool:
     return reported
 
 
+@pytest.mark.slow
 async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None:
     former, newer = CertificateAuthority(), CertificateAuthority()
     store = MemoryStore()

@@ -53,6 +53,7 @@ async def close_port(cluster: ActorTestCluster, name: str) -> None:
     await cluster.run(server.stop(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "condition"),
     [(FIRST, Condition.SLOW_QUORUM), (FIRST, Condition.PORT_UNREACHABLE), ("replica-2", Condition.PORT_UNREACHABLE)],
@@ -85,6 +86,7 @@ async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
         assert (cluster.log.leader, count_step_downs(cluster), list_unready(cluster)) == (successor, 1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", ["", "step_downs_do_not_back_off"])
 async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off(bug: str) -> None:
     async with make_cluster() as cluster:
@@ -153,6 +155,7 @@ async def test_elections_stop_when_all_ports_are_unreachable() -> None:
         assert any(each.leads() for each in cluster.replicas.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cpu_percent", "busy_s", "idle_s", "step_downs"),
     [

@@ -45,6 +45,7 @@ async def examined(replicas: list[Replica]) -> DiagnosticReport:
     return DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
 
 
+@pytest.mark.slow
 async def test_the_leader_waits_for_the_last_replica_and_names_it(
     engine: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ QUIET = evolve(draw(2, embedded=True), duration_ms=6000, sidecars=0, long_percen
 POWER = evolve(QUIET, faults=(Fault(1000, "power_all", for_ms=200), Fault(3000, "die_writing", 1, 1, 2000)))
 
 
+@pytest.mark.slow
 def test_a_cluster_survives_the_loss_of_its_power_and_a_run_can_be_repeated() -> None:
     result = run_plan(POWER)
     assert not result.violated, result.text
@@ -19,6 +20,7 @@ def test_a_cluster_survives_the_loss_of_its_power_and_a_run_can_be_repeated() ->
     assert run_plan(POWER).digest == result.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["break_disk", "replace_disk"])
 def test_a_cluster_survives_what_happens_to_one_disk(kind: str) -> None:
     result = run_plan(evolve(QUIET, faults=(Fault(1000, kind, 1, 1, 1000),)))

@@ -16,6 +16,7 @@ from harness.seeded_bugs import BUGS
 from tests.seeded_bugs.detectors import Limits, matrix
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 @pytest.mark.parametrize("name", ["leader/port/black-hole", "host/store/refused", "control/restart-replicas"])
 def test_cell_meets_its_targets(name: str) -> None:
@@ -44,6 +45,7 @@ def test_cell_catches_seeded_bug(bug: str) -> None:
     assert matrix(BUGS[bug], Limits()).found
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 def test_fault_without_effect_is_an_error() -> None:
     cell = Cell("unused-links", Group.PERMANENT, (Fault("leader", "hosts", "black-hole"),))

@@ -34,6 +34,7 @@ async def freeze_leader(after_ms: int) -> bool:
             process.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.simulated
 def test_hosts_keep_their_leases_and_never_move_to_the_frozen_leader() -> None:
     went_there = [run(freeze_leader(after_ms)) for after_ms in range(4000, 5400, 350)]

@@ -21,6 +21,7 @@ def holds(plan: Plan) -> None:
     assert not result.violated, f"{result.violated}: {result.text}"
 
 
+@pytest.mark.slow
 def test_a_replica_that_could_not_read_its_disk_is_started_again() -> None:
     """The simulator did not do what a service manager does, and the replica with the newest log was missing."""
     engine = CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
@@ -29,6 +30,7 @@ def test_a_replica_that_could_not_read_its_disk_is_started_again() -> None:
     holds(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
 
 
+@pytest.mark.slow
 def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
     """After the last fault, a host used to wait at a lost replica for longer than the failure timeout."""
     lines: list[str] = []
@@ -38,6 +40,7 @@ def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
     assert "stopped renewing its lease" not in after_faults
 
 
+@pytest.mark.slow
 def test_a_namespace_starts_over_with_a_host_that_may_own_nothing() -> None:
     """An operator gives the store back while the only host is cordoned. Its slots have no owner, and no fence yet."""
     cordoned, lost = Fault(300, "mark", 0, 0, 3500), Fault(400, "lose_store", 0, 0, 500)

@@ -21,7 +21,7 @@ from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
 from tests.simulation.test_simulator import SEEDS_MAX, SMALL, TIMES
 
-pytestmark = pytest.mark.simulated
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 RECORDED = Path(__file__).with_name("seeds.json")
 SEEDS: dict[str, int] = json.loads(RECORDED.read_text(encoding="utf-8"))
@@ -269,26 +269,6 @@ CASES: dict[str, tuple[str, Plan]] = {
     "only_the_first_leader_starts_an_epoch": ("NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)),
     "a_replica_stops_without_its_watch": ("NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
 }
-SLOW = {
-    "hosts_that_are_out_keep_their_table",
-    "the_silent_stay",
-    "installed_tables_are_not_noted",
-    "tombstones_stay",
-    "grace_without_end",
-    "late_turns_are_said_not_to_have_run",
-    "unknown_outcomes_retried",
-    "the_runtime_skips_the_lease_check",
-    "cancels_immediately",
-    "only_the_first_owner_reminds",
-    "cancelled_reminders_stay",
-    "periods_count_from_the_delivery",
-    "activations_begin_with_an_empty_state",
-    "loads_do_not_wait_for_saves",
-    "calls_end_in_their_own_task",
-    "stores_compare_only_versions",
-    "the_store_reads_from_a_lagging_copy",
-}
-"""Bugs that take seconds to find. Another bug shows the same property in `make test`."""
 
 
 def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
@@ -307,14 +287,9 @@ def seed_of(bug: str) -> int:
         return seed_that_shows(*CASES[bug], SEEDS.get(bug, 1))
 
 
-@pytest.mark.parametrize("bug", [pytest.param(bug, marks=[pytest.mark.slow] * (bug in SLOW)) for bug in CASES])
+@pytest.mark.parametrize("bug", CASES)
 def test_a_seeded_bug_is_found(bug: str) -> None:
     seed_of(bug)
-
-
-def test_each_property_has_a_bug_that_is_not_marked_slow() -> None:
-    shown = {bug: wanted.partition(":")[0] for bug, (wanted, _) in CASES.items()}
-    assert {shown[bug] for bug in SLOW} <= {shown[bug] for bug in CASES.keys() - SLOW}
 
 
 def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:

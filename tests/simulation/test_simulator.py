@@ -33,6 +33,7 @@ RUNS = 8
 """That have all kinds of faults together."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5, 10, 15])
 def test_every_property_holds(seed: int) -> None:
     """The last three are quiet runs, one of each kind."""
@@ -40,12 +41,14 @@ def test_every_property_holds(seed: int) -> None:
     assert not result.violated, result.text
 
 
+@pytest.mark.slow
 def test_a_caller_keeps_no_stream_to_an_incarnation_of_a_former_cluster() -> None:
     """In this run a cluster starts over, and gives the incarnations of two hosts to each other."""
     result = run_seed(3501)
     assert not result.violated, result.text
 
 
+@pytest.mark.slow
 def test_quiet_runs_notice_each_kind_of_waste() -> None:
     """The faults here stand for bugs."""
     faults = (
@@ -105,6 +108,7 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
     assert set(kinds) == {kind for kind, count in result.effective.items() if count}
 
 
+@pytest.mark.slow
 def test_faults_can_overlap() -> None:
     """A lost host was frozen before and stays lost; two sidecars that start together are two, and so are the requests
     of two operators."""

@@ -234,6 +234,7 @@ async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
             streams[0][1].close()
 
 
+@pytest.mark.slow
 async def test_a_killed_host_leaves_no_task_and_no_thread_to_wait_for() -> None:
     door, late = threading.Event(), list[str]()
 

@@ -196,6 +196,7 @@ async def test_an_isolated_host_stops_automatically_and_its_late_writes_are_reje
         assert await cart.add() == 4
 
 
+@pytest.mark.slow
 async def test_reminders_run_on_virtual_time() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
         await cluster.client.actor(Cart, "alice").remind(600_000)
@@ -294,6 +295,7 @@ async def test_wrong_arguments_are_rejected_when_a_program_runs_and_by_mypy() ->
         _: str = await cart.add()  # type: ignore[assignment]
 
 
+@pytest.mark.slow
 async def test_stop_waits_as_long_as_the_host_may_take_to_leave() -> None:
     async with ActorTestCluster([Cart], leave_timeout_ms=700_000) as cluster:
         held = asyncio.ensure_future(cluster.client.actor(Cart, "a", timeout_ms=700_000).hold("door"))

@@ -48,6 +48,7 @@ async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others
         assert after == before
 
 
+@pytest.mark.slow
 async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_continue() -> None:
     """Calls are tried again more often than a replica can answer, and each attempt looks for a silent replica."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
@@ -110,6 +111,7 @@ async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
         await cluster.until(cluster.settled, "others serve the slots of a host that is dead")
 
 
+@pytest.mark.slow
 async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
     """It is 4 MiB for a message."""
     labels = tuple((f"l{number:02}", "x" * 900) for number in range(31))

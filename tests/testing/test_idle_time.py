@@ -44,20 +44,24 @@ async def timers_of(duration_ms: int, times: HandoffSettings) -> int:
         return loop._last_timer - before
 
 
+@pytest.mark.slow
 def test_a_month_with_leases_of_a_day_takes_few_events() -> None:
     times = HandoffSettings(lease_ms=DAY_MS, failure_timeout_ms=2 * DAY_MS)
     assert run(timers_of(30 * DAY_MS, times)) < 10_000, "one each five minutes"
 
 
+@pytest.mark.slow
 def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
     renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1750
     assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3 * probes
 
 
+@pytest.mark.slow
 def test_a_week_with_ordinary_leases_takes_few_events_too() -> None:
     assert run(timers_of(7 * DAY_MS, HandoffSettings())) < 10_000, "of ten million, if nothing were skipped"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 2, 5])
 @pytest.mark.parametrize("latency_ms", [(0, 2), (1, 1), (50, 200)])
 async def test_periodic_messages_on_their_way_do_not_prevent_each_skip(hosts: int, latency_ms: tuple[int, int]) -> None:
@@ -108,6 +112,7 @@ async def test_no_time_is_skipped_while_a_thread_works() -> None:
         assert await cluster.client.actor(Worker, "a", timeout_ms=DAY_MS).export() < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3])
 async def test_a_cluster_continues_after_skipped_time(replicas: int, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Worker], hosts=3, replicas=replicas) as cluster:

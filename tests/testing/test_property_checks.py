@@ -34,12 +34,14 @@ def releases_delete_nothing(data: st.DataObject) -> None:
         check_releases(*data.draw(releases()), data=data)
 
 
+@pytest.mark.slow
 @TRIALS
 @given(st.data())
 def test_saved_and_sent_values_round_trip(data: st.DataObject) -> None:
     values_come_back(data)
 
 
+@pytest.mark.slow
 @TRIALS
 @given(st.data())
 def test_a_release_deletes_nothing_that_another_one_has_stored(data: st.DataObject) -> None:
@@ -103,6 +105,7 @@ class Door(Actor):
     async def open(self, code: Code) -> None: ...
 
 
+@pytest.mark.slow
 @settings(TRIALS, max_examples=20)
 @given(st.data())
 def test_generated_values_keep_constraints(data: st.DataObject) -> None:
@@ -114,6 +117,7 @@ def test_a_validator_that_changes_only_some_values_is_found() -> None:
         check_values(Article)
 
 
+@pytest.mark.slow
 def test_a_check_without_examples_does_not_pass() -> None:
     with pytest.raises(ValueError, match="failed validation: pass `strategies`"):
         check_values(Door)
@@ -134,12 +138,14 @@ class Names:
     items: list[str] = field(default_factory=list)
 
 
+@pytest.mark.slow
 def test_a_release_that_would_look_for_its_state_under_another_name_is_found() -> None:
     renamed = type("Basket", (release(Counts),), {})
     with pytest.raises(TypeError, match='Basket would not find the state of Cart: set `type_name = "Cart"`'):
         check_releases(release(Counts), renamed)
 
 
+@pytest.mark.slow
 def test_releases_that_cannot_read_each_other_are_found() -> None:
     with pytest.raises(AssertionError, match=r"release: Expected `\w+`, got `\w+` - at `Cart\.state\.items\[0\]`"):
         check_releases(release(Counts), release(Names))
@@ -162,6 +168,7 @@ def test_a_changed_limit_of_a_length_is_found(before: int | None, after: int, is
         check_releases(limited(before), limited(after))
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(TRIALS, max_examples=3)
 def test_the_spelling_of_an_optional_limit_does_not_matter(data: st.DataObject) -> None:
@@ -178,6 +185,7 @@ def test_the_spelling_of_an_optional_limit_does_not_matter(data: st.DataObject) 
                 check_releases(older, shorter, data=data)
 
 
+@pytest.mark.slow
 def test_only_these_checks_need_hypothesis() -> None:
     program = (
         "import sys; sys.modules['hypothesis'] = None; "

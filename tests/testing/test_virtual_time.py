@@ -256,6 +256,7 @@ async def test_all_that_a_process_creates_belongs_to_it() -> None:
     assert set(seen.values()) == {process}
 
 
+@pytest.mark.slow
 def test_nothing_of_a_killed_process_runs_while_the_simulation_continues(caplog: pytest.LogCaptureFixture) -> None:
     """Not even what Python runs when it frees a coroutine."""
     gc.collect()  # futures of earlier tests may log when Python frees them

@@ -150,6 +150,7 @@ def at_most_open(count: int, connections: list[socket.socket]) -> bool:
     return len(connections) - len(ends.poll(0)) <= count
 
 
+@pytest.mark.slow
 def test_every_port_is_covered(besieged: Besieged) -> None:
     """A new port of replicas or hosts belongs into attack_target.py."""
     process, own = Path(f"/proc/{besieged.pid}"), set()
@@ -161,6 +162,7 @@ def test_every_port_is_covered(besieged: Besieged) -> None:
     assert listening == {port.number for port in besieged.ports}
 
 
+@pytest.mark.slow
 async def test_a_flood_uses_at_most_half_the_descriptors_and_blocks_no_other_machine(besieged: Besieged) -> None:
     for port in besieged.patient():
         with ExitStack() as stack:
@@ -176,6 +178,7 @@ async def test_a_flood_uses_at_most_half_the_descriptors_and_blocks_no_other_mac
     assert "can serve only 37 concurrent clients: raise the open file limit" in besieged.log()
 
 
+@pytest.mark.slow
 async def test_a_silent_unauthenticated_client_is_disconnected(besieged: Besieged) -> None:
     hurried = [port for port in besieged.ports if port.hurried]
     client = besieged.certificates().current().client
@@ -226,6 +229,7 @@ async def attack(besieged: Besieged, port: Port, *, reset: bool) -> None:
         await channel.close()
 
 
+@pytest.mark.slow
 async def test_garbage_and_resets_leave_few_lines_in_the_log(besieged: Besieged) -> None:
     for port in besieged.patient():
         before, began_s = len(besieged.log()), time.monotonic()
@@ -235,6 +239,7 @@ async def test_garbage_and_resets_leave_few_lines_in_the_log(besieged: Besieged)
         assert not [line for line in lines if "[error" in line]
 
 
+@pytest.mark.slow
 async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged: Besieged) -> None:
     (besieged.directory / "verbose").touch()
     for port in besieged.patient():
@@ -247,6 +252,7 @@ async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged
     assert [line for line in log.split("\n") if not line.isprintable() or MARK in QUOTED.sub("", line)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["evil.example", "localhost", "127.0.0.1:1", socket.gethostname()])
 def test_pages_of_other_sites_read_no_metrics(name: str, besieged: Besieged) -> None:
     """A site can let its own name point to 127.0.0.1."""

@@ -98,6 +98,7 @@ async def test_a_client_of_another_ca_reads_the_reason_and_the_server_logs_it_on
     assert "self-signed certificate in certificate chain (it names 'h1', valid until" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path) -> None:
     """OpenSSL keeps its errors for each thread, not for each connection."""
     ca = CertificateAuthority()

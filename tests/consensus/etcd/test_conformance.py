@@ -11,7 +11,7 @@ from harness.cluster.etcd import EtcdCluster
 from tests.consensus.conformance import Cluster, EngineConformance
 from tests.consensus.etcd.support import EtcdReplicas
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 class TestThreeMembers(EngineConformance):

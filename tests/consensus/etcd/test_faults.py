@@ -28,7 +28,7 @@ from harness.cluster.processes import DEADLINE_S
 from tests.consensus.conformance import TIMEOUT_MS, Clients, assert_outcomes, eventually, outcome, settled
 from tests.consensus.etcd.support import EtcdReplicas
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from tests.consensus.conformance import TIMEOUT_MS, settled
 from tests.consensus.etcd.support import EtcdReplicas
 from tests.consensus.state_machine import ListMachine
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 def engine_on(etcd: EtcdCluster, directory: Path, replica_id: str = "a", **more: Any) -> EtcdEngine:

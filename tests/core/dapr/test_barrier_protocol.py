@@ -163,6 +163,7 @@ def test_reports_have_sorted_types() -> None:
     assert report_of(message) == expected
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         SidecarMessage,

@@ -28,6 +28,7 @@ def write_model(path: Path, definitions: str, config: str) -> None:
     path.with_suffix(".cfg").write_text(f"{config}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
@@ -45,6 +46,7 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
     assert complaint in done.stderr
 
 
+@pytest.mark.slow
 def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
     copy = shutil.copytree(CHECK.parent, tmp_path / "copy")
     cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}

@@ -227,6 +227,7 @@ def test_an_unrelated_model_need_not_follow_the_conventions(tmp_path: Path) -> N
     assert not faults_of_own(tmp_path, "VARIABLE x\nSpec == x = 0 /\\ [][x' = 1]_x\nView == 0", "VIEW View")
 
 
+@pytest.mark.slow
 def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path) -> None:
     case = "(CASE granted = {} -> TRUE [] OTHER -> FALSE)"
     invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", r'"\f" = ""', "Set")

@@ -48,6 +48,7 @@ def runs_of(result: Result) -> dict[str, dict[str, Any]]:
     return {run["name"]: run for run in json.loads(result.stdout)["runs"]}
 
 
+@pytest.mark.slow
 def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
     def modules(*tiers: str) -> set[Path]:
         tasks = plan(load_suite(REPOSITORY / "tla"), tiers=frozenset(tiers))
@@ -131,6 +132,7 @@ def test_a_deadlock_is_found_where_it_is_asked_for(run: Run, specs: Path) -> Non
     assert runs_of(result)["MCCounter"]["violated"] == "Deadlock"
 
 
+@pytest.mark.slow
 def test_a_parse_failure_is_unexpected(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= ")
     result = run("--only", "MCCounter", "-o", "json")
@@ -138,6 +140,7 @@ def test_a_parse_failure_is_unexpected(run: Run, specs: Path) -> None:
     assert runs_of(result)["MCCounter"]["result"] == "error"
 
 
+@pytest.mark.slow
 def test_an_unfinished_run_is_inconclusive(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Init == sent", "Init == (\\A n \\in 1..2000000000 : n > 0) /\\ sent")
     change(specs, "counter/Counter.toml", "depth = 8\n", "depth = 8\ntimeout_s = 1\n")

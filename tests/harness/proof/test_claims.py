@@ -16,6 +16,8 @@ from harness.proof.obligations import Theory, find_gaps, generate_obligations, p
 from harness.proof.shapes import NUMBER, TEXT, Shape, function, growing, messages, record, subset
 from harness.proof.symbols import Kind, SymbolicSet, Value, numbers
 
+pytestmark = pytest.mark.slow
+
 INTEGER = z3.IntSort()
 NATURAL = SymbolicSet(lambda each: each >= 0, INTEGER)
 LETTERS = messages(a=Kind({"kind": "a", "n": INTEGER}), b=Kind({"kind": "b", "m": INTEGER}))

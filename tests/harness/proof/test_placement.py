@@ -7,11 +7,15 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import pytest
+
 from harness.modelcheck.graph import build_state_graph
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.plan import make_config_task
 from harness.modelcheck.values import State
 from harness.proof.theorems import PAGE, TLA
+
+pytestmark = pytest.mark.slow
 
 HOSTS = ("a", "b")
 TABLES_MAX = 3

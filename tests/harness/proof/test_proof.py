@@ -13,6 +13,8 @@ from harness.proof.obligations import find_gap_after
 from harness.proof.states import load_model, successors
 from harness.proof.theorems import THEORIES, TLA, list_mutants
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
     """In every fourth state of a small model."""

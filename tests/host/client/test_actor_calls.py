@@ -102,6 +102,7 @@ class Export(Actor):
         self.cursor = rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["host-1", "host-2"])
 async def test_a_stream_lasts_while_its_reader_takes_results_wherever_its_changes_fall(reader: str) -> None:
     async with ActorTestCluster(actors=[Export], hosts=2) as cluster:
@@ -164,6 +165,7 @@ async def test_streamed_results_apply_backpressure(session: Session) -> None:
     assert Session.ended == ["answered 100", f"answered {100 + 3 + ahead}"]
 
 
+@pytest.mark.slow
 async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -> None:
     parts = session.reply(1_000, pause_ms=9_000)
     taken = [await anext(parts) for _ in range(5)]
@@ -195,6 +197,7 @@ async def test_a_reader_that_leaves_while_results_come_is_not_a_failure_of_the_a
     assert "an actor raised an exception" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_event_subscribers_do_not_delay_a_move() -> None:
     async with ActorTestCluster(actors=[Session], hosts=2) as cluster:
         followed = asyncio.ensure_future(_count(cluster.client))

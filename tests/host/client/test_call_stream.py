@@ -100,6 +100,7 @@ def serve(caller: Caller, actors: Actors) -> asyncio.Task[Status]:
     return asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, 2 * MB, {}).serve())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["large", "slow large"])
 async def test_unread_replies_are_bounded_and_no_call_is_lost(method: str, caller: Caller, actors: Actors) -> None:
     serving = serve(caller, actors)

@@ -77,6 +77,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_arguments_and_attributes_arrive_with_their_types(value: object) -> None:
     error = ValueError(value)

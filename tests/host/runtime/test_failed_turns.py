@@ -250,6 +250,7 @@ async def test_a_long_turn_learns_that_its_actor_should_move(cluster: ActorTestC
     assert await read(cluster) == ["False", "True", "resume"]
 
 
+@pytest.mark.slow
 async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluster) -> None:
     await play(cluster, lambda actor: actor.context.remind("forever", due_ms=0))
     for deploys in range(4):

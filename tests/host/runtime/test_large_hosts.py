@@ -168,6 +168,7 @@ async def test_deactivated_actors_are_freed_without_the_garbage_collector(kind: 
         gc.enable()
 
 
+@pytest.mark.slow
 async def test_an_idle_actor_takes_at_most_3_kb() -> None:
     host = LoneHost(Counter)
     host.give()

@@ -330,6 +330,7 @@ async def test_a_clock_that_is_wrong_for_a_minute_changes_nothing(
     assert Counter(name for _, name, _ in Sleeper.woken) == {**counts, "soon before": 1, "soon meanwhile": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["is set right", "leaves"])
 async def test_due_times_from_a_wrong_clock_are_recomputed(
     hosts: Hosts, then: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -350,6 +351,7 @@ async def test_due_times_from_a_wrong_clock_are_recomputed(
     assert "set by a clock that was ahead" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_host_that_starts_with_its_clock_behind_spoils_no_reminder(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,6 +368,7 @@ async def test_a_host_that_starts_with_its_clock_behind_spoils_no_reminder(
     assert len(Sleeper.woken) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
 async def test_handlers_that_hang_stop_no_others(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
@@ -388,6 +391,7 @@ async def test_handlers_that_hang_stop_no_others(
     assert host.runtime.reminders.delivery.count_running() == (0, 30), "none is delivered again while its handler runs"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
 async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts, mishap: str) -> None:
     await hosts.store.save_reminder(Reminder(ActorKey(NAMESPACE, "Sleeper", "a"), "again", 0, None, b"", "t"), fence=0)
@@ -405,6 +409,7 @@ async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts
     assert (Sleeper.woken[1:], await hosts.kept()) == ([("a", "again", b"next")], [])
 
 
+@pytest.mark.slow
 async def test_a_failing_handler_does_not_undo_the_reminder_that_a_background_task_has_set(hosts: Hosts) -> None:
     sleeper, Sleeper.failures = hosts.add().actor(Sleeper), 1
     await sleeper.remind("again", 1000)
@@ -724,6 +729,7 @@ class RepliesLate(MemoryStore):
         return await asyncio.sleep(0.02 if named.get("replaces") else 0, written)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["r", "another"])
 @pytest.mark.parametrize("replaces", [False, True])
 @pytest.mark.parametrize("is_active", [False, True])
@@ -817,6 +823,7 @@ async def test_a_deletion_just_before_a_delivery_is_not_a_failure(
     assert not caplog.messages
 
 
+@pytest.mark.slow
 async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     random, store = Random(1), MemoryStore()
 

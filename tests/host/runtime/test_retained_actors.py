@@ -89,6 +89,7 @@ async def replace_everything(cluster: ActorTestCluster) -> list[asyncio.Task[boo
     return stops
 
 
+@pytest.mark.slow
 async def test_long_turns_survive_a_rolling_deploy_and_delay_no_other_actor() -> None:
     """Only the limit of an orderly stop is set: the default would cut off turns of twelve minutes."""
     async with ActorTestCluster(actors=[Export], hosts=3, replicas=3, leave_timeout_ms=2 * TURN_MS) as cluster:
@@ -175,6 +176,7 @@ async def test_a_turn_beyond_the_limit_of_a_stop_is_cut_off_and_the_actor_does_n
     assert any("turns are cancelled" in each.message and f"Export/a.{name}" in each.message for each in caplog.records)
 
 
+@pytest.mark.slow
 @both_kinds_of_methods
 async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytest.LogCaptureFixture) -> None:
     """Only that one."""

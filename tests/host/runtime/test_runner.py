@@ -88,6 +88,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
     assert "this host can never rejoin; sending SIGTERM to its process" in caplog.text
 
 
+@pytest.mark.slow
 async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)

@@ -232,6 +232,7 @@ async def test_a_turn_that_computes_in_steps_does_not_starve_long_turns() -> Non
         await running
 
 
+@pytest.mark.slow
 async def test_the_bug_turns_queue_in_the_store_is_caught() -> None:
     with inject_bug(BUGS["turns_queue_in_the_store"]), pytest.raises(AssertionError, match="goodput collapsed"):
         await test_overload_is_shed("write", 1000, 2, 1_000, local=True)
@@ -253,6 +254,7 @@ async def test_bursts_are_served_as_far_as_their_deadlines_allow(name: str, acto
             assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trip_ms", "other_callers"), [(20, 0), (80, 3)])
 async def test_a_burst_of_turns_that_wait_before_they_write_is_served(round_trip_ms: int, other_callers: int) -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(round_trip_ms)) as cluster:
@@ -287,7 +289,8 @@ async def test_a_flooded_store_is_not_flooded_again() -> None:
         assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
-@pytest.mark.parametrize(("factor", "seconds"), [(2, 20), pytest.param(5, 70, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("factor", "seconds"), [(2, 20), (5, 70)])
 async def test_overload_by_turns_that_wait_before_they_write_is_shed(factor: int, seconds: int) -> None:
     capacity = 20
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=1000 // capacity)) as cluster:
@@ -321,6 +324,7 @@ async def test_uneven_arrivals_count_by_their_average(arrivals: tuple[int, ...],
     assert any(verdicts) == all(verdicts[-8:]) == overloaded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local", [False, True])
 @pytest.mark.parametrize("expire", [False, True])
 async def test_shed_calls_are_freed_without_garbage_collection(expire: bool, local: bool) -> None:

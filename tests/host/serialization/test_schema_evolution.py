@@ -424,6 +424,7 @@ def test_only_identity_or_an_unambiguous_key_keeps_fields(kind: Any, stored: Any
     assert encode(after_turn(kind, stored, change)).count(b"secret") == kept
 
 
+@pytest.mark.slow
 @given(st.lists(st.booleans(), min_size=1, max_size=5), st.data())
 def test_unknown_fields_never_reach_another_entity(keyed: list[bool], data: st.DataObject) -> None:
     """Over several saves, items that differ at most in their id are kept, copied, replaced, removed and shuffled."""
@@ -566,6 +567,7 @@ def test_a_value_that_python_shares_does_not_make_an_object_a_copy(kind: Any, sh
     assert [each.get("admin") for each in after] == [True, None]
 
 
+@pytest.mark.slow
 @given(
     pairs=st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3)), unique=True),
     hook=st.sampled_from(

@@ -51,6 +51,7 @@ def primary() -> Iterator[PostgresServer]:
         yield server
 
 
+@pytest.mark.slow
 async def test_after_a_failover_old_fences_are_rejected_and_hosts_load_their_actors_again(
     primary: PostgresServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -105,6 +106,7 @@ async def test_a_switchover_during_a_commit_blames_no_actor(
     assert "an actor raised an exception" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: PostgresServer) -> None:
     """The former primary keeps running, read-only. A store that only reads gets no error from it."""
     async with AsyncExitStack() as stack:
@@ -140,6 +142,7 @@ async def test_the_bug_pool_stays_on_former_primary_is_caught(primary: PostgresS
         await test_one_access_after_a_switchover_moves_the_whole_pool(primary)
 
 
+@pytest.mark.slow
 async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: PostgresServer) -> None:
     """The server would show it to everybody. The errors name what was slow."""
     dsn = primary.dsn("shop")

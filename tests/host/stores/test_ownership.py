@@ -62,6 +62,7 @@ async def live(store: StateStore, handoff: HandoffSettings | None = None, genera
     return first, took_ms
 
 
+@pytest.mark.slow
 async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -101,7 +102,7 @@ async def test_the_dev_server_logs_the_start_and_end_of_a_takeover_wait_once(
     assert capsys.readouterr().err == f"{begins}\nNamespace {NAMESPACE} is no longer waiting.\n"
 
 
-@pytest.mark.parametrize("in_postgres", [False, True])
+@pytest.mark.parametrize("in_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_test_cluster_begins_immediately_with_the_store_of_an_earlier_one(
     in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -132,6 +133,7 @@ class Alarm(Actor):
         self.rings += 1
 
 
+@pytest.mark.slow
 async def test_the_wall_clock_continues_in_the_next_cluster_of_a_store() -> None:
     store, dates = MemoryStore(), []
     for days in (1, 2, 3):

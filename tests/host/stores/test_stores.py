@@ -99,6 +99,7 @@ async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
         await check_reuse(store, key, [second])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_the_bug_forget_unused_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
     with (
@@ -192,6 +193,7 @@ async def test_accesses_in_a_batch_fail_independently(kind: str, connect: Connec
         assert (type(outcomes[number]), loaded[number]) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None:
     store = await connect()
@@ -207,6 +209,7 @@ async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None
     assert set(await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)))) == {Stored(large, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", ["existing", "uncommitted"])
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> None:
@@ -274,6 +277,7 @@ class TwoSteps(MemoryStore):
         return present + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
 )
@@ -514,6 +518,7 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_a_takeover_during_a_batch_fails_the_commit(connect: Connect) -> None:
     """A trigger on the first access plays the other cluster, which takes the store and loads the second actor."""

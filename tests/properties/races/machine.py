@@ -20,6 +20,7 @@ from functools import cache, partial
 from random import Random
 from typing import Any, ClassVar
 
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
@@ -291,4 +292,4 @@ def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], Non
 
     for script in fixed_scripts(scripts):
         test = example(script)(test)
-    return test
+    return pytest.mark.slow(test)

@@ -74,8 +74,9 @@ class GrpcAdapter(TcpAdapter):
                 assert await call.read() is None
 
 
+@pytest.mark.slow
 @each_disruption
-@pytest.mark.parametrize("tls", [pytest.param(False, marks=pytest.mark.slow), True])
+@pytest.mark.parametrize("tls", [False, True])
 async def test_grpc_survives_a_disruption_at_each_await(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
@@ -200,6 +201,7 @@ async def test_raft_survives_a_disruption_at_each_await(disruption: Disruption) 
     await sweep(RaftAdapter(), disruption)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @each_disruption
 async def test_raft_links_recover_from_a_disruption_at_each_step_of_a_dial(disruption: Disruption) -> None:

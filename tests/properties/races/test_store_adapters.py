@@ -115,6 +115,7 @@ async def test_postgres_survives_a_disruption_at_each_await(
     await sweep(PostgresAdapter(database_server, monkeypatch), disruption)
 
 
+@pytest.mark.slow
 async def test_the_bug_failed_access_keeps_its_permit_is_caught(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
         await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)

@@ -318,6 +318,7 @@ def test_turns_are_atomic(machine: type[TurnMachine], kind: str) -> None:
     run_state_machine_as_test(machine, settings=settings(max_examples=examples, stateful_step_count=10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory"])
 @pytest.mark.parametrize("bug", [name for name, bug in BUGS.items() if "TurnsAreAtomic" in bug.properties])
 def test_the_machine_catches_a_seeded_bug(machine: type[TurnMachine], bug: str) -> None:

@@ -8,10 +8,12 @@ from spec import catalogue
 from spec.catalogue import find_drift, main
 
 
+@pytest.mark.slow
 def test_the_table_in_the_readme_is_up_to_date() -> None:
     assert main(["--check"]) == 0, "python -m spec.catalogue --write"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("find", "put", "words"),
     [

@@ -31,6 +31,7 @@ settings_ = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(HOSTS, HOSTS)
 def test_rings_match_the_model(before: list[str], after: list[str]) -> None:
     """OwnerAgreement beside the implementation; MinimalMovement of the model, and so of both."""
@@ -84,6 +85,7 @@ def histories(draw: st.DrawFn) -> tuple[Times, Clock, Clock, Fraction, Fraction,
     return times, host, leader, sent, answered, over + draw(st.fractions(-2, 2, max_denominator=50))
 
 
+@pytest.mark.slow
 @given(histories())
 def test_gone_implies_gate_shut(history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]) -> None:
     times, host, leader, sent, answered, believed = history

@@ -20,6 +20,7 @@ def test_seeded_bug_patch_targets_exist(name: str) -> None:
         assert BUGS[name].what
 
 
+@pytest.mark.slow
 def test_a_simulation_is_interrupted_even_if_its_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     interrupted = []
 

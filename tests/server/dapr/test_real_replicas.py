@@ -23,6 +23,7 @@ LONG_TIMEOUTS = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
 QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_pause_s=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tmp_path: Path) -> None:
     sidecars, checks = list[Sidecar](), OrderChecker()
@@ -71,6 +72,7 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
             await asyncio.gather(*(sidecar.kill() for sidecar in sidecars))
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_half_close_ends_the_stream_whatever_is_being_written(tmp_path: Path) -> None:
     """Sidecars that half-close with their first message race the server's first orders; none may be left waiting."""

@@ -186,6 +186,7 @@ async def test_placement_state_is_upstreams_json() -> None:
             assert "is not a leader" in json.loads(await reply.text())["error"]
 
 
+@pytest.mark.slow
 async def test_fuzzed_bytes_on_both_ports_harm_nobody() -> None:
     """Random bytes, HTTP/2 prefaces followed by garbage, and random protobuf fields on open streams."""
     noise = random.Random(20)
