@@ -438,6 +438,8 @@ async def test_snapshots_wait_while_no_file_can_be_opened(operation: str, prefix
         for command in numbered(60, b"more"):
             await cluster.append(command, [leader])
         assert cluster.group.disks[leader].failed, "the leader has tried"
+        applied = cluster.view(lagging).applied_index
+        assert all(index <= applied for index, _ in cluster.state_machines[lagging].entries), "a partial installation"
         for disk in cluster.group.disks.values():
             disk.fault = no_fault
         assert await settled(cluster) == [*numbered(60), *numbered(60, b"more")]

@@ -417,19 +417,21 @@ class Core:
         return self._receiver.finish() if message.last else None
 
     def install(self, data: bytes, base: Base) -> None:
-        """Durably install the leader's snapshot. If this raises NoDescriptorError, the journal is unchanged."""
+        """Durably install the leader's snapshot. After a NoDescriptorError, the log and the state are unchanged."""
         try:
             snapshot = snapshots.decode(data)
             if snapshot.base != base:
                 raise snapshots.SnapshotCorrupt(f"it ends at entry {snapshot.base.index}")
             self._store.save(base, data)
+            # The journal comes first. If it cannot be replaced, the replica continues with its old log, and would apply
+            # those entries on top of the snapshot (tla/membership/Snapshots.tla).
+            self._journal.install(base, [snapshot.previous, snapshot.last])
             self._state_machine.restore(snapshot.state)
         except NoDescriptorError as error:
             self._warn_no_descriptor(error)
             raise
         except ValueError as error:
             raise EngineFailed(f"the leader's snapshot of entry {base.index} cannot be restored: {error}") from error
-        self._journal.install(base, [snapshot.previous, snapshot.last])
         self._adopt_snapshot(base)
         logger.info("installed the leader's snapshot of entry %d", base.index)
 
