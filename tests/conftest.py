@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequen
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Verbosity, settings
+from hypothesis import HealthCheck, Phase, Verbosity, settings
 
 from callboard.testing.virtual_time import VirtualLoop
 from harness.cluster.postgres import PostgresServer
@@ -41,6 +41,7 @@ settings.register_profile(
     verbosity=Verbosity.normal,
     suppress_health_check=_SLOW,
 )
+settings.register_profile("no-shrinking", settings.get_profile("usual"), phases=[Phase.explicit, Phase.generate])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 

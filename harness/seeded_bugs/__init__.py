@@ -17,6 +17,7 @@
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
+    repetition  a second change, fault, turn or namespace
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
@@ -36,6 +37,7 @@ from harness.seeded_bugs import (
     local,
     membership,
     owned,
+    repetition,
     resources,
     server,
     slots,
@@ -65,6 +67,7 @@ PARTS = (
     engine,
     resources,
     local,
+    repetition,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}
 assert len(BUGS) == sum(len(part.BUGS) for part in PARTS), "two bugs have one name"

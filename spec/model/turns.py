@@ -6,7 +6,9 @@ discards the copy. A commit without a response has happened entirely or not at a
 Turns of a batch run one after another on the same copy, and share one commit. A turn that fails there returns the copy
 to where that turn began. Every reply of the batch, including an exception, acknowledges the commit.
 
-Left out: turns that overlap, which share one copy, and the attempt counters of reminders.
+Overlapping turns share one copy. Any of them commits it, and a failure discards it only if no other turn is running.
+
+Left out: the attempt counters of reminders.
 """
 
 from __future__ import annotations

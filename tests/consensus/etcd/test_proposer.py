@@ -45,6 +45,10 @@ class Store:
         self.revision += 1
         self.keys.pop(key, None)
 
+    def range(self, key: bytes, range_end: bytes = b"") -> list[kv_messages.KeyValue]:
+        """Read a key, or a range in key order."""
+        return [kv for name, kv in sorted(self.keys.items()) if name == key or key < name < range_end]
+
     def holds(self, compare: rpc.Compare) -> bool:
         """Return whether a comparison (for equality of a revision) is true."""
         found = self.keys.get(compare.key, kv_messages.KeyValue())
@@ -56,7 +60,7 @@ class Store:
         """Run a transaction."""
         succeeded = all(self.holds(compare) for compare in request.compare)
         steps = request.success if succeeded else request.failure
-        if any(step.WhichOneof("request") == "request_put" for step in steps):
+        if any(step.WhichOneof("request") != "request_range" for step in steps):
             self.revision += 1
         response = rpc.TxnResponse(succeeded=succeeded, header=rpc.ResponseHeader(revision=self.revision))
         for step in steps:
@@ -64,6 +68,10 @@ class Store:
             if step.WhichOneof("request") == "request_range":
                 found = self.keys.get(step.request_range.key)
                 reply.response_range.CopyFrom(rpc.RangeResponse(kvs=[found] if found else []))
+                continue
+            if step.WhichOneof("request") == "request_delete_range":
+                for kv in self.range(step.request_delete_range.key, step.request_delete_range.range_end):
+                    del self.keys[kv.key]
                 continue
             put = step.request_put
             old = self.keys.get(put.key)

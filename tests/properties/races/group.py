@@ -31,16 +31,15 @@ BYTES_MAX = 1 << 20
 
 
 class Group(Machine):
-    """Replicas with held engines and wires, and the elections that the script wants. The replica that was elected last
-    leads in the end. The namespace "first" exists from the beginning."""
+    """Replicas with held engines and transports, and scripted elections. The namespace "first" already exists."""
 
     names: ClassVar[tuple[str, ...]] = ("r1", "r2")
     host_service: ClassVar = HostServiceSettings(slot_bits=4, handoff=HANDOFF)
     lingering = ("_write", "_take_repeated", "_admit_batch")
 
     async def begin(self) -> None:
-        self.deaf: str | None = None
-        """A replica that hears nothing of the others' engines."""
+        self.isolated: str | None = None
+        """A replica whose engine is partitioned from the others."""
         times = evolve(STEADY, heartbeat_ms=250, election_ms=(1e9, 1e9), check_quorum=False)
         self.log = SharedLog(Random(0), [*self.names, "voter"], self._reachable, times)
         self.voter = self.log.build_engine("voter", ReplicatedStateMachine())
@@ -71,7 +70,7 @@ class Group(Machine):
         return cast("Engine", self.engines[name])
 
     def _reachable(self, sender: str, receiver: str) -> bool:
-        return sender == receiver or self.deaf not in (sender, receiver)
+        return sender == receiver or self.isolated not in (sender, receiver)
 
     def dial(self, replica: str) -> Channel:
         self.channels.append(self.network.transport("client").dial(f"{replica}:50005", message_bytes=BYTES_MAX))
@@ -92,17 +91,17 @@ class Group(Machine):
             elif name == self.log.leader:
                 yield "an election", f"{name} loses contact", engine.lose_contact
 
-    def _elect(self, name: str, deaf: str | None) -> None:
-        self.deaf = deaf
+    def _elect(self, name: str, isolated: str | None) -> None:
+        self.isolated = isolated
         self.log.elect(name)
 
-    async def calm_down(self) -> Replica:
+    async def stabilize(self) -> Replica:
         """Let all replicas learn who leads, and return the leader."""
-        self.deaf = None
+        self.isolated = None
         for engine in self.engines.values():
             engine.regain_contact()
         await advance(500)
-        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], "who leads?"
+        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], "not one leader"
         return self.replicas[self.log.leader or ""]
 
     async def end(self) -> None:

@@ -25,17 +25,20 @@ from callboard.util.futures import await_shielded
 Result = TypeVar("Result")
 
 Event: TypeAlias = tuple[str, object, Callable[[], object]]
-"""The kind of an event that can happen now, to whom it happens, and the function that lets it happen."""
+"""An enabled event: its kind, its target, and the function that triggers it."""
 
 
 async def nothing() -> None:
-    """The work of an access that only waits."""
+    """Do nothing, for an access that only waits."""
 
 
 @define(eq=False)
 class Access:
-    """An await that waits for the test. `rejection`: the error that says that `work` is never done; `unknown`: the
-    error that leaves this open. An access without such an error cannot end that way."""
+    """A suspended operation.
+
+    It can fail with `rejection`, which means that `work` never runs, or with `unknown`, which means that it may. None
+    disables that outcome.
+    """
 
     kind: str
     work: Callable[[], Awaitable[Any]]
@@ -45,20 +48,20 @@ class Access:
     """The context variables of the task that waits."""
     ended: asyncio.Future[None] = field(factory=lambda: asyncio.get_running_loop().create_future())
     outcome: asyncio.Future[Any] | None = None
-    """Of `work`, if that was begun before the access ended."""
+    """The result of `work`, if it started before the access ended."""
 
     def __str__(self) -> str:
         return self.kind
 
     def apply_effect(self) -> None:
-        """Do the work now. Its answer waits."""
+        """Run the operation, but keep holding its response."""
         if self.outcome is None:
             self.outcome = asyncio.ensure_future(self.work())
             self.outcome.add_done_callback(lambda done: done.cancelled() or done.exception())
 
 
 class Gate:
-    """Has all accesses that wait. `kinds`: of the accesses that can be held."""
+    """Holds suspended accesses. `kinds` lists the kinds that a script may hold."""
 
     def __init__(self, *kinds: str) -> None:
         self.kinds = kinds
@@ -66,8 +69,8 @@ class Gate:
         self.waiting: list[Access] = []
         self.failed: list[Access] = []
         """Accesses that the test has ended with an error."""
-        self._given_up: list[Access] = []
-        """Accesses that nobody waits for, and that can still be carried out."""
+        self._abandoned: list[Access] = []
+        """Abandoned accesses, which can still take effect."""
 
     async def access(
         self,
@@ -77,7 +80,7 @@ class Gate:
         rejection: Exception | None = None,
         unknown: Exception | None = None,
     ) -> Result:
-        """Return the result of `work`, when the test lets the access go."""
+        """Return the result of `work` once the test releases the access."""
         if kind not in self.held:
             return await work()
         access = Access(kind, work, rejection, unknown)
@@ -86,7 +89,7 @@ class Gate:
             await access.ended
         except (asyncio.CancelledError, Exception) as error:
             if unknown is not None and error is not rejection and access.outcome is None:
-                self._given_up.append(access)
+                self._abandoned.append(access)
             raise
         finally:
             with suppress(ValueError):
@@ -94,7 +97,7 @@ class Gate:
         return await (work() if access.outcome is None else await_shielded(access.outcome))
 
     def reply(self, access: Access) -> None:
-        """Let an access go on."""
+        """Release an access."""
         self.waiting.remove(access)
         if not access.ended.done():
             access.ended.set_result(None)
@@ -105,26 +108,26 @@ class Gate:
         if not access.ended.done():
             self.failed.append(access)
             access.ended.set_exception(error)
-            access.ended.exception()  # its task may be cancelled before it looks
+            access.ended.exception()  # its task may be cancelled before it retrieves the error
 
     def lose_reply(self, access: Access) -> None:
-        """Carry an access out, and end it with an unknown outcome."""
+        """Apply an access, and fail it with an unknown outcome."""
         assert access.unknown is not None
         access.apply_effect()
         self.fail(access, access.unknown)
 
     def free(self, *kinds: str) -> None:
-        """Let all accesses of these kinds go on, and hold no further ones. Without kinds: of all kinds."""
+        """Release and stop holding the given kinds of access, or by default all kinds."""
         self.held -= set(kinds or self.held)
         for access in [each for each in self.waiting if each.kind not in self.held]:
             self.reply(access)
 
     def _arrive_late(self, access: Access) -> None:
-        self._given_up.remove(access)
+        self._abandoned.remove(access)
         access.apply_effect()
 
     def events(self) -> Iterator[Event]:
-        """What the test can do to accesses now."""
+        """Yield the gate's enabled events."""
         for kind in self.kinds:
             if kind in self.held:
                 yield "no longer held", kind, partial(self.free, kind)
@@ -139,15 +142,15 @@ class Gate:
             if access.unknown is not None:
                 yield "timed out", access, partial(self.fail, access, access.unknown)
                 yield "answer lost", access, partial(self.lose_reply, access)
-        for access in self._given_up:
+        for access in self._abandoned:
             yield "carried out late", access, partial(self._arrive_late, access)
 
 
 class HeldStore:
-    """A state store whose accesses are of the kind "store". `stored` has the data, and never waits. `replies`:
-    whether every access gets its answer in the end.
+    """A state store whose accesses have the kind "store".
 
-    `on_access` gets the name and arguments of each access as it begins.
+    `stored` is the underlying store, which never waits. If `replies` is set, no response is lost. `on_access` receives
+    the name and arguments of each access as it begins.
     """
 
     def __init__(self, gate: Gate, on_access: Callable[[str, dict[str, Any]], None] = lambda *_: None) -> None:
@@ -170,7 +173,7 @@ class HeldStore:
 
 
 class HeldEngine:
-    """An engine whose proposals are of the kind "proposal", and whose confirmed reads of the kind "read"."""
+    """An engine whose proposals have the kind "proposal", and whose linearizable reads have the kind "read"."""
 
     def __init__(self, gate: Gate, engine: Engine) -> None:
         self._gate, self._engine = gate, engine
@@ -186,11 +189,11 @@ class HeldEngine:
         return self._feed.current
 
     def lose_contact(self) -> None:
-        """Know no leader, as during an outage of etcd."""
+        """Report that no leader is known, as during an etcd outage."""
         self._feed.publish(Leadership(None, self._feed.current.term, is_local=False))
 
     def regain_contact(self) -> None:
-        """Know the leader again, which may lead in the same term as before."""
+        """Report the leader again, possibly in the same term."""
         self._feed.publish(self._engine.leadership())
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
@@ -208,7 +211,7 @@ class HeldEngine:
 
 @define
 class _HeldCall:
-    """One side of a stream. A held write has sent its message, and waits for room; a held read has not seen its one."""
+    """One end of a stream. A held write has been sent, as under flow control. A held read has not been delivered."""
 
     _gate: Gate
     _node: str
@@ -229,7 +232,7 @@ class _HeldCall:
 
 @define
 class HeldTransport:
-    """The wire of a node, on whose streams accesses are of the kinds "NODE reads" and "NODE writes"."""
+    """A node's transport. Its stream accesses have the kinds "NODE reads" and "NODE writes"."""
 
     _gate: Gate
     _node: str

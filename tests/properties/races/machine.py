@@ -33,29 +33,32 @@ from tests.support.leaks import wait_until_released
 
 STEPS = 40
 SCRIPT_BYTES = 2 + 3 * STEPS
-"""The first two bytes choose the weights of events, and what is held at first. Each step has three: the kind of its
-event, to whom it happens, and the gap that follows. A step that begins with 0 is left out, so that scripts shrink."""
+"""The length of a script.
+
+Two bytes select the event weights and the initially held operations. Each step then has three: the event's kind, its
+target, and the gap after it. A step whose first byte is 0 is skipped, so that scripts can shrink.
+"""
 GAPS = (None, 0, 1, 2, 3, 4, 5, 7, 0, 1, None, None, None, None)
-"""Iterations of the event loop after an event. None: until every task waits."""
+"""Event loop iterations after an event. None runs the loop until it is idle."""
 LEADS = (0, 1, -1, 2, -1, 3, -2, 4, 0, 5)
-"""In a race: the iterations from the event until the timer is due; below 0 the timer is due first."""
+"""Iterations between an event and the timer that it races with. If negative, the timer fires first."""
 RACE = "a timer is almost due"
 WEIGHTS = (1, 0, 1, 2, 4)
-"""Each script favours some kinds of events and leaves out others, so that it gets far in one direction."""
+"""Each script favors some kinds of events and omits others, to reach deeper states (swarm testing)."""
 ALMOST_S = 1e-5
 HORIZON_S = 120
 """Machines disable a timer by setting it later than this."""
 FAKES = ("callboard.testing", "callboard.transport", "tests")
-"""The modules whose timers belong to the surroundings of the code under test."""
+"""Timers from these modules belong to the test environment."""
 
 
 class Machine:
-    """The code under test, its surroundings, and its promises. Subclasses fill in the six methods that come first."""
+    """The code under test, its environment and its invariants. Subclasses override the first six methods."""
 
     held: ClassVar[tuple[str, ...]] = ()
     """The kinds of accesses that scripts hold."""
     pauses_ms: ClassVar[tuple[int, ...]] = ()
-    """How much time may pass in one step."""
+    """The durations by which a step can advance the clock."""
     lingering: ClassVar[tuple[str, ...]] = ()
     """The names of functions whose timers may outlast the code."""
 
@@ -63,20 +66,20 @@ class Machine:
         """Start the code."""
 
     def events(self) -> Iterable[Event]:
-        """Return what can happen now, besides what the gate and time do."""
+        """Return the enabled events, other than those of the gate and the clock."""
         return ()
 
     async def check(self) -> None:
-        """Check what holds after each step."""
+        """Check the invariants after a step."""
 
     def check_at_rest(self) -> None:
-        """Check what holds when every task waits, and none of them at the gate."""
+        """Check the invariants that apply when the loop is idle and no access is held."""
 
     async def reuse(self) -> None:
         """Use the script's ids and connections again, and require success."""
 
     async def end(self) -> None:
-        """Check what holds once nothing is held any more, call `check_reuse`, and stop the code."""
+        """Check the final state, call `check_reuse`, and stop the code."""
 
     def __init__(self) -> None:
         self.loop = get_virtual_loop("a machine")
@@ -89,7 +92,7 @@ class Machine:
         self._list_held: Callable[[], list[str]] = list
 
     def system(self, node: str) -> System:
-        """Return the surroundings of a process, with a held wire."""
+        """Return a process's `System`, with a transport that the gate can hold."""
         return System(
             HeldTransport(self.gate, node, self.network.transport(node)), self.loop, Random(node), cpu_s=float
         )
@@ -125,7 +128,7 @@ class Machine:
     # -- playing a script ------------------------------------------------------------------------------------------
 
     async def play(self, script: bytes, steps: list[str]) -> None:
-        """Play a script, and note in `steps` what happens."""
+        """Play a script, and record its events in `steps`."""
         self.steps = steps
         self._waits_for_timers = script[0] % 2 == 0
         with track_resources() as self._list_held:
@@ -137,12 +140,12 @@ class Machine:
         await self.begin()
         await settle()
         self.gate.held.update(kind for bit, kind in enumerate(self.held) if script[1] >> bit & 1)
-        self.steps.append(f"held at first: {sorted(self.gate.held)}")
-        for kind, whom, gap in zip(script[2::3], script[3::3], script[4::3], strict=True):
+        self.steps.append(f"initially held: {sorted(self.gate.held)}")
+        for kind, target, gap in zip(script[2::3], script[3::3], script[4::3], strict=True):
             if kind:
-                await self._step(script[0], kind, whom, gap)
+                await self._step(script[0], kind, target, gap)
                 await self._after_step()
-        self.steps.append("nothing is held any more")
+        self.steps.append("all accesses are released")
         self.gate.free()
         await settle()
         await self._after_step()
@@ -150,21 +153,21 @@ class Machine:
         await self.end()
         await settle()
         self._raise_failures()
-        assert asyncio.all_tasks() == {asyncio.current_task()}, "a task is left"
+        assert asyncio.all_tasks() == {asyncio.current_task()}, "a task leaked"
         left = [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]
-        assert not left, "a timer is left"
+        assert not left, "a timer leaked"
 
-    async def _step(self, favours: int, kind: int, whom: int, gap: int) -> None:
+    async def _step(self, profile: int, kind: int, target: int, gap: int) -> None:
         due_s, self._almost_due_s = self._almost_due_s, None
         if due_s is None:
-            await self._happen([*self.events(), *self.gate.events(), *self._times()], favours, kind, whom)
+            await self._happen([*self.events(), *self.gate.events(), *self._times()], profile, kind, target)
         else:
             lead = LEADS[gap % len(LEADS)]
             if lead < 0:
                 self._reach(due_s)
                 await self._iterate(-lead)
             replies = [each for each in self.gate.events() if each[0] == "answered" and kind % 4]
-            await self._happen(replies or [*self.events(), *self.gate.events()], favours, kind // 4, whom)
+            await self._happen(replies or [*self.events(), *self.gate.events()], profile, kind // 4, target)
             if lead >= 0:
                 await self._iterate(lead)
                 self._reach(due_s)
@@ -172,14 +175,14 @@ class Machine:
         if self._almost_due_s is None:
             await self._iterate(GAPS[gap % len(GAPS)])
 
-    async def _happen(self, events: Iterable[Event], favours: int, kind: int, whom: int) -> None:
+    async def _happen(self, events: Iterable[Event], profile: int, kind: int, target: int) -> None:
         by_kind: dict[str, list[Event]] = {}
         for event in events:
             by_kind.setdefault(event[0], []).append(event)
-        kinds = [each for each in by_kind for _ in range(_weight(favours, each))] or list(by_kind)
+        kinds = [each for each in by_kind for _ in range(_weight(profile, each))] or list(by_kind)
         if kinds:
             possible = by_kind[kinds[(kind - 1) % len(kinds)]]
-            name, subject, function = possible[whom % len(possible)]
+            name, subject, function = possible[target % len(possible)]
             self.steps.append(f"{name}: {subject}")
             if inspect.iscoroutine(work := function()):
                 await work
@@ -216,7 +219,7 @@ class Machine:
                 yield RACE, name, partial(self._approach, due_s)
 
     def _timers(self) -> Iterator[tuple[float, str]]:
-        """When the timers of the code under test are due, and the names of their functions."""
+        """Yield the due time and callback name of each timer of the code under test."""
         for due_s, _, timer in self.loop._timers:
             function = getattr(timer.callback, "func", timer.callback)
             if function is not None and not (getattr(function, "__module__", "") or "").startswith(FAKES):
@@ -227,16 +230,16 @@ class Machine:
         self._almost_due_s = due_s
 
     def _reach(self, due_s: float) -> None:
-        """Set the clock, and run nothing: the timer shares the next iteration with what is ready."""
+        """Advance the clock without running the loop, so that the timer races with the ready callbacks."""
         self.steps.append("the timer is due")
         self.loop._now_s = max(due_s, self.loop.time())
 
 
 @cache
-def _weight(favours: int, kind: str) -> int:
+def _weight(profile: int, kind: str) -> int:
     if kind == RACE:
         return 3
-    return WEIGHTS[zlib.crc32(f"{favours} {kind}".encode()) % len(WEIGHTS)] if favours else 1
+    return WEIGHTS[zlib.crc32(f"{profile} {kind}".encode()) % len(WEIGHTS)] if profile else 1
 
 
 @contextmanager
@@ -276,8 +279,10 @@ def fixed_scripts(count: int) -> list[bytes]:
 
 
 def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
-    """Return a test that plays so many fixed scripts, so that what it notices is no matter of luck. Then Hypothesis
-    draws a fifth as many new ones; with the profile `nightly` twenty times as many."""
+    """Return a test that plays fixed scripts, for repeatable coverage, and then generated ones.
+
+    Hypothesis generates a fifth as many as `scripts`, or twenty times as many with the `nightly` profile.
+    """
 
     @settings(
         max_examples=max(1, scripts * settings().max_examples // 250),

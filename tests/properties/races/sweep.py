@@ -5,6 +5,7 @@ At the chosen await it stalls the backend, starts the same operation for a secon
 New awaits in the adapter are covered without any change here. Each trial requires that:
 
 - both callers get a result or a documented error, and only a cancelled caller sees CancelledError;
+- the backend has every acknowledged change, and none that was reported as rejected;
 - all permits, locks and queue entries are released while the adapter is still open;
 - every operation works again after the adapter's timers have fired.
 """

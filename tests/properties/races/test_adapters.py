@@ -13,7 +13,7 @@ import pytest
 
 from callboard.consensus.etcd_engine.client import EtcdClient
 from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
-from callboard.consensus.interface import ProposalError, ReadFailed
+from callboard.consensus.interface import NotApplied, ProposalError, ReadFailed
 from callboard.transport import OK, ServerCall, Service, Status, StatusError, grpc_transport
 from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import CertificateReloader
@@ -76,11 +76,11 @@ class GrpcAdapter(TcpAdapter):
 
 @each_disruption
 @pytest.mark.parametrize("tls", [pytest.param(False, marks=pytest.mark.slow), True])
-async def test_grpc_survives_a_disruption_at_each_await(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
+async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
-async def test_the_bug_shared_dial_is_not_shielded_is_caught(tmp_path: Path) -> None:
+async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
     with inject_bug(BUGS["shared_dial_is_not_shielded"]), pytest.raises(AssertionError, match="nobody cancelled"):
         await sweep(GrpcAdapter(tmp_path), Disruption.TIMEOUT)
 
@@ -129,27 +129,36 @@ class EngineAdapter(Adapter):
 
     async def find_roles(self) -> None:
         self.leader_id = await self.cluster.leader()
-        self.leader = self.cluster.engines[self.leader_id]
-        self.follower = next(each for each in self.cluster.engines.values() if each is not self.leader)
-        self.acknowledged = 0
+        self.follower_id = next(name for name in self.cluster.engines if name != self.leader_id)
+        self.acknowledged: set[tuple[int, bytes]] = set()
+        self.rejected: set[bytes] = set()
 
     async def close(self) -> None:
-        await asyncio.gather(self.leader.stop(), self.follower.stop())
+        await asyncio.gather(*(self.cluster.engines[name].stop() for name in (self.leader_id, self.follower_id)))
 
     async def propose(self, timeout_ms: int) -> None:
         name = next((name for name, each in self.cluster.engines.items() if each.leadership().is_local), self.leader_id)
         command = b"%d" % next(self.numbers)
-        applied = await self.cluster.engines[name].propose(command, timeout_ms=timeout_ms)
-        assert [index for index, each in self.cluster.state_machines[name].entries if each == command] == [
-            applied.index
-        ]
-        self.acknowledged = applied.index
+        try:
+            applied = await self.cluster.engines[name].propose(command, timeout_ms=timeout_ms)
+        except NotApplied:
+            self.rejected.add(command)
+            raise
+        assert (applied.index, command) in self.cluster.state_machines[name].entries
+        self.acknowledged.add((applied.index, command))
+
+    async def read(self, name: str, timeout_ms: int) -> None:
+        acknowledged, state = set(self.acknowledged), self.cluster.state_machines[name]
+        index = await self.cluster.engines[name].read_barrier(timeout_ms=timeout_ms)
+        assert acknowledged <= {each for each in state.entries if each[0] <= index}, "a read misses a command"
+        assert self.rejected.isdisjoint(state.commands), "a rejected command was applied"
+        assert len(set(state.commands)) == len(state.commands), "a command was applied twice"
 
     async def read_at_leader(self, timeout_ms: int) -> None:
-        assert self.acknowledged <= await self.leader.read_barrier(timeout_ms=timeout_ms)
+        await self.read(self.leader_id, timeout_ms)
 
     async def read_at_follower(self, timeout_ms: int) -> None:
-        assert self.acknowledged <= await self.follower.read_barrier(timeout_ms=timeout_ms)
+        await self.read(self.follower_id, timeout_ms)
 
 
 class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
@@ -168,7 +177,7 @@ class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
 @pytest.mark.process
 @each_disruption
 @pytest.mark.parametrize("adapter", [EtcdClientAdapter, EtcdEngineAdapter])
-async def test_etcd_survives_a_disruption_at_each_await(
+async def test_etcd_sweep(
     adapter: type[EtcdClientAdapter | EtcdEngineAdapter], disruption: Disruption, etcd: EtcdCluster
 ) -> None:
     await sweep(adapter(etcd), disruption)
@@ -196,13 +205,13 @@ class RaftAdapter(EngineAdapter):
 
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_survives_a_disruption_at_each_await(disruption: Disruption) -> None:
+async def test_raft_sweep(disruption: Disruption) -> None:
     await sweep(RaftAdapter(), disruption)
 
 
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_links_recover_from_a_disruption_at_each_step_of_a_dial(disruption: Disruption) -> None:
+async def test_raft_dial_sweep(disruption: Disruption) -> None:
     """Replicas dial in background tasks, so this sweep counts messages instead of awaits. r2 dials r1."""
     async with EngineCluster(handshake_ms=1000, silence_ms=1000, reconnect_ms=100) as cluster:
         await cluster.leader()

@@ -30,9 +30,11 @@ STREAMED = 3
 
 
 class Callers(Machine):
-    """A call runs at most once, gets its own reply, and did not run if its error says so. It fails only for a
-    cause of its own, and its turn is cancelled when its caller has given up. The machine is the client's
-    `TableSource`."""
+    """A call runs at most once, gets its own reply, and has not run if its error is definite.
+
+    It fails only if a fault affects it, and its turn is cancelled when its caller gives up. The machine is the client's
+    `TableSource`.
+    """
 
     incarnation, last_error = 0, ""
     view: TableView | None = None
@@ -115,7 +117,7 @@ class Callers(Machine):
             if error.definite:
                 self.not_run.add(number)
             if self.loop.now_ms() < deadline_ms - REPLY_MS and not self.has_cause(number, error):
-                raise AssertionError(f"call {number} has no cause to fail") from error
+                raise AssertionError(f"call {number} failed without a fault") from error
             assert self.loop.now_ms() <= deadline_ms + 1 or results, "a call outlasts its deadline"
             return
         finally:
@@ -139,7 +141,7 @@ class Callers(Machine):
             yield "cancelled", number, self.calls[number].cancel
 
     async def check(self) -> None:
-        assert self.ran.isdisjoint(self.not_run), "a call has run, and its error says that it has not"
+        assert self.ran.isdisjoint(self.not_run), "a call ran despite a definite error"
 
     def check_at_rest(self) -> None:
         self.broken = False
@@ -163,7 +165,7 @@ class Callers(Machine):
 
 
 class OneStream(Callers):
-    """Calls to one host, while their deadlines come, and streams are slow, end in order or break."""
+    """Calls to one host race with their deadlines and with streams that stall, close or break."""
 
     held = ("turn", "reader", "client reads", "client writes", "h1 reads", "h1 writes")
     pauses_ms = (30, 200)
@@ -198,14 +200,14 @@ class OneStream(Callers):
         await super().check()
         all_wait = not self.loop._soon and self.loop._next_due_s() > self.loop.time()
         if all_wait and all(each.kind in {"turn", "reader"} for each in self.gate.waiting):
-            assert self.running <= set(self.open_calls()), "a turn goes on though its caller has given up"
+            assert self.running <= set(self.open_calls()), "a turn continues after its caller gave up"
 
 
 test_calls_on_one_stream = guarantees_hold(OneStream, scripts=400)
 
 
 class Redirections(Callers):
-    """The actor moves, hosts die, and hosts and client learn it late. A call finds the owner, in few attempts."""
+    """A call finds the owner in a few attempts, although the actor moves, hosts die and tables arrive late."""
 
     held = ("turn", "client reads")
     pauses_ms = (30, 200)
@@ -271,11 +273,11 @@ class Redirections(Callers):
 test_a_call_finds_the_owner = guarantees_hold(Redirections, scripts=150)
 
 
-# -- what the machines have found ------------------------------------------------------------------------------------
+# -- regressions -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.virtual_time
-async def test_a_call_whose_deadline_comes_just_before_it_can_be_written_is_not_sent() -> None:
+async def test_expired_call_is_not_sent() -> None:
     machine = OneStream()
     await machine.begin()
     machine.call()
@@ -287,14 +289,14 @@ async def test_a_call_whose_deadline_comes_just_before_it_can_be_written_is_not_
     await settle()
     compute(200)
     await asyncio.sleep(0)
-    machine.gate.free()  # the writer goes on after the call's timer, and before its caller
+    machine.gate.free()  # the writer resumes after the call's timer, and before its caller
     await settle()
     assert (machine.ran, machine.not_run) == ({0, 1}, {2})
     await machine.end()
 
 
 @pytest.mark.virtual_time
-async def test_a_host_forgets_a_call_that_is_abandoned_before_it_begins() -> None:
+async def test_call_abandoned_before_start() -> None:
     machine = OneStream()
     await machine.begin()
     machine.call()
@@ -309,7 +311,7 @@ async def test_a_host_forgets_a_call_that_is_abandoned_before_it_begins() -> Non
 
 
 @pytest.mark.virtual_time
-async def test_a_call_follows_a_newer_table_of_a_host_without_a_pause() -> None:
+async def test_redirect_needs_no_pause() -> None:
     machine = Redirections()
     await machine.begin()
     machine._move(2, None)

@@ -25,8 +25,7 @@ from tests.properties.races.machine import Machine, guarantees_hold
 
 
 class Reads(Machine):
-    """A confirmed read of the leader or of a follower ends, and shows what was acknowledged before it began. The leader
-    confirms it by an entry that it has appended since."""
+    """Every linearizable read completes, and is confirmed by an entry that was appended after it began."""
 
     async def begin(self) -> None:
         self.leader, self.follower = LinearizableReads(retry_s=1), LinearizableReads(retry_s=1)
@@ -109,15 +108,17 @@ class Reads(Machine):
         assert self.waiting == self.leader.waiting_count == self.follower.waiting_count == 0, "a read does not end"
 
 
-test_a_read_shows_what_was_acknowledged_before_it = guarantees_hold(Reads, scripts=100)
+test_reads_are_linearizable = guarantees_hold(Reads, scripts=100)
 
 
 # -- etcd ------------------------------------------------------------------------------------------------------------
 
 
 class EtcdCalls(Machine):
-    """The client of etcd repeats a call until an endpoint answers or refuses it. Its error says that the call may have
-    run if any attempt may have. The machine is the endpoints."""
+    """The etcd client retries until an endpoint responds, and reports whether any attempt may have run.
+
+    The machine acts as the endpoints.
+    """
 
     held = ("attempt",)
     pauses_ms = (50,)
@@ -157,10 +158,10 @@ class EtcdCalls(Machine):
             if not error.may_have_run:
                 self.not_run.add(key)
             if isinstance(error, EtcdUnreachable) and self.loop.time() < deadline_s - 0.001:
-                raise AssertionError("a call is given up before its deadline") from error
+                raise AssertionError("a call is abandoned before its deadline") from error
 
     async def check(self) -> None:
-        assert self.ran.isdisjoint(self.not_run), "a call has run, and its error says that it has not"
+        assert self.ran.isdisjoint(self.not_run), "a call ran despite a definite error"
 
     async def reuse(self) -> None:
         await self.client.range(b"again", timeout_ms=200)
@@ -170,12 +171,11 @@ class EtcdCalls(Machine):
         await self.check_reuse()
 
 
-test_errors_of_etcd_say_whether_a_call_may_have_run = guarantees_hold(EtcdCalls, scripts=50)
+test_etcd_errors_report_possible_effects = guarantees_hold(EtcdCalls, scripts=50)
 
 
 class Candidates(Machine):
-    """A replica knows the candidates of the newest revision that it has heard of, though lists of them come late, and
-    its watch repeats what they say."""
+    """A replica keeps the candidates of the newest revision, despite late lists and duplicate watch events."""
 
     async def begin(self) -> None:
         self.keys, client = Keys("/test"), cast("Any", None)
@@ -218,4 +218,4 @@ class Candidates(Machine):
         assert self.election.leader() == next(((name, kv.create_revision) for name, kv in known.items()), None)
 
 
-test_no_late_answer_brings_back_a_candidate = guarantees_hold(Candidates, scripts=20)
+test_stale_candidate_lists_are_ignored = guarantees_hold(Candidates, scripts=20)

@@ -17,7 +17,7 @@ from tests.support.cart import Cart
 
 
 class SharedStore(MemoryStore):
-    """Opens and closes immediately, and says so when the test lets it."""
+    """Opens and closes immediately, but returns only when the gate allows."""
 
     def __init__(self, gate: Gate) -> None:
         super().__init__()
@@ -33,9 +33,8 @@ class SharedStore(MemoryStore):
         await self.gate.access("store", nothing)
 
 
-class Lives(Group):
-    """Hosts that share a store find it open. A host stops in time and leaves nothing behind, at whichever moment of
-    its start or of its leaving the program ends it, and however often."""
+class Lifecycles(Group):
+    """A shared store stays open while any host serves. A host stops cleanly whenever it is cancelled."""
 
     names = ("r1",)
     held = ("store", "proposal")
@@ -102,12 +101,12 @@ class Lives(Group):
         await super().end()
 
 
-test_hosts_start_and_stop_in_any_order = guarantees_hold(Lives, scripts=50)
+test_hosts_start_and_stop_in_any_order = guarantees_hold(Lifecycles, scripts=50)
 
 
 @pytest.mark.virtual_time
-async def test_a_stopping_host_does_not_close_the_store_that_another_one_is_opening() -> None:
-    machine = Lives()
+async def test_stopping_host_leaves_shared_store_open() -> None:
+    machine = Lifecycles()
     await machine.begin()
     machine.gate.held.add("store")
     machine._start("h1")

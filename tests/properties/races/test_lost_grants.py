@@ -34,10 +34,12 @@ class Ledger(Actor):
     total = persistent(int)
 
     async def save(self) -> None:
-        self.total += 1
+        total = self.total = self.total + 1
         await self.context.save_state()
+        OneHost.current.saved = max(OneHost.current.saved, total)
 
     async def attempt(self, operation: str) -> None:
+        OneHost.current.may_be_deleted |= operation == "delete"
         with suppress(CallError, StoreError, RuntimeError):
             await OPERATIONS[operation](self)
 
@@ -49,12 +51,12 @@ class Ledger(Actor):
     async def prepare(self) -> None:
         """Start a task that the runtime does not know, so that only the lease check can stop its operations."""
         await self.context.remind("later", due_ms=10_000_000)
-        OneHost.present.workers.append(OneHost.present.start(self.work()))
+        OneHost.current.workers.append(OneHost.current.start(self.work()))
 
     async def work(self) -> None:
         while True:
-            operation = await OneHost.present.requests.get()
-            OneHost.present.workers.append(OneHost.present.start(self.attempt(operation)))
+            operation = await OneHost.current.requests.get()
+            OneHost.current.workers.append(OneHost.current.start(self.attempt(operation)))
 
     @method
     async def add(self) -> int:
@@ -74,6 +76,7 @@ class LostGrants(OneHost):
 
     async def begin(self) -> None:
         await super().begin()
+        self.saved, self.may_be_deleted = 0, False
         self.requests = asyncio.Queue[str]()
         self.workers: list[asyncio.Task[Any]] = []
         await self.host.actor(Ledger).prepare()
@@ -116,7 +119,9 @@ class LostGrants(OneHost):
 
     async def reuse(self) -> None:
         ledger = self.host.actor(Ledger)
-        assert await ledger.add() < await ledger.add()
+        total = await ledger.add()
+        assert total > self.saved or self.may_be_deleted, "an acknowledged save was lost"
+        assert total < await ledger.add()
 
     async def end(self) -> None:
         self.workers[0].cancel()
@@ -151,15 +156,15 @@ def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> b
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_an_operation_is_disrupted_at_each_store_access(operation: str) -> None:
+def test_disruption_at_each_access(operation: str) -> None:
     for caller, disruption in product(CALLERS, DISRUPTIONS):
         accesses = next(each for each in count() if not disrupt_at(each, caller, operation, disruption))
         assert accesses > 1, "the operation never reached the store"
 
 
-def test_the_bug_delete_checks_the_lease_before_the_lock_is_caught() -> None:
+def test_finds_delete_checks_the_lease_before_the_lock() -> None:
     with (
         inject_bug(BUGS["delete_checks_the_lease_before_the_lock"]),
         pytest.raises(AssertionError, match="commit begins without"),
     ):
-        test_an_operation_is_disrupted_at_each_store_access("delete")
+        test_disruption_at_each_access("delete")

@@ -19,28 +19,29 @@ from callboard.host.common.limits import REPLY_MS, SHED_REASONS, RuntimeLimits
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing.virtual_time import advance, run, settle
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.host.lone_host import NAMESPACE, SETTINGS, LoneHost
 from tests.properties.races.held import Event, HeldStore, nothing
 from tests.properties.races.machine import Machine, fixed_scripts, guarantees_hold, play
 
 
 class OneHost(Machine):
-    """A host with a held store, and the calls that are made there. Each call has a number of its own."""
+    """A host with a held store. Each call has a unique number."""
 
     actor: ClassVar[type[Actor]]
     limits: ClassVar = RuntimeLimits()
     lingering = ("_check_ended",)
-    present: ClassVar[Any]
-    """The machine that is played, for the actors."""
+    current: ClassVar[Any]
+    """The running machine, to which the actors report."""
 
     async def begin(self) -> None:
-        OneHost.present = self
+        OneHost.current = self
         self.store = HeldStore(self.gate, self._check_access)
         self.host = LoneHost(self.actor, store=cast("StateStore", self.store), limits=self.limits)
         self.host.give()
         self.calls: dict[int, asyncio.Task[None]] = {}
         self.turns: dict[int, Turn | None] = {}
-        """Of the calls whose methods have begun."""
+        """The turn of each call whose method has started."""
         self.not_run: set[int] = set()
         """Calls whose errors say that their methods did not run."""
 
@@ -75,7 +76,7 @@ class OneHost(Machine):
                 self.not_run.add(number)
             was_shed = str(error) == SHED_REASONS["deadline"]
             if self.loop.now_ms() < deadline_ms - REPLY_MS and not was_shed and not self.has_cause(number, error):
-                raise AssertionError(f"{name} {number} has no cause to fail") from error
+                raise AssertionError(f"{name} {number} failed without a fault") from error
 
     async def make(self, called: Any, number: int) -> None:
         await called(number)
@@ -85,7 +86,7 @@ class OneHost(Machine):
         return False
 
     async def check(self) -> None:
-        assert self.not_run.isdisjoint(self.turns), "a call has run, and its error says that it has not"
+        assert self.not_run.isdisjoint(self.turns), "a call ran despite a definite error"
 
     async def end(self) -> None:
         await advance(600)
@@ -109,14 +110,14 @@ class Journal(Actor):
     entries = persistent(list[int])
 
     def add(self, number: int) -> list[int]:
-        OneHost.present.turns[number] = get_current_turn()
+        OneHost.current.turns[number] = get_current_turn()
         self.entries.append(number)
         return self.entries
 
     @method
     async def work(self, number: int) -> list[int]:
         self.add(number)
-        await OneHost.present.gate.access("work", nothing)
+        await OneHost.current.gate.access("work", nothing)
         return self.entries
 
     @method(interleave=True)
@@ -126,8 +127,13 @@ class Journal(Actor):
     @method
     async def remind(self, number: int) -> list[int]:
         self.add(number)
-        await self.context.remind("later", due_ms=1_000_000)
+        OneHost.current.reminding.add(number)
+        await self.context.remind("later", due_ms=1_000_000, payload=b"%d" % number)
         return self.entries
+
+    @method(interleave=True)
+    async def remind_interleaved(self, number: int) -> list[int]:
+        return await self.remind(number)
 
     @method
     async def deactivate(self, number: int) -> list[int]:
@@ -141,7 +147,7 @@ class Journal(Actor):
 
     @method(interleave=True)
     async def follow(self, number: int) -> AsyncIterator[list[int]]:
-        OneHost.present.turns[number] = get_current_turn()
+        OneHost.current.turns[number] = get_current_turn()
         for _ in range(3):
             yield self.entries
             await asyncio.sleep(0)
@@ -154,7 +160,7 @@ class Journal(Actor):
 
 
 class Saves(OneHost):
-    """What a caller has seen is stored, and stays. A call fails only for a cause of its own."""
+    """Everything that a caller has seen stays stored, and a call fails only if a fault affects it."""
 
     actor = Journal
     held = ("store", "work")
@@ -163,13 +169,15 @@ class Saves(OneHost):
     async def begin(self) -> None:
         await super().begin()
         self.seen: set[int] = set()
+        self.reminding: set[int] = set()
+        """The calls that also set the reminder, with their number as its payload."""
         self.call("note")
         await settle()
         self.gate.held.update(self.held)
 
     def events(self) -> Iterator[Event]:
         yield from super().events()
-        for name in ("work", "note", "count", "remind", "follow", "deactivate"):
+        for name in ("work", "note", "count", "remind", "remind_interleaved", "follow", "deactivate"):
             yield "a call", name, partial(self.call, name)
             yield "a call with a deadline", name, partial(self.call, name, 300)
 
@@ -192,9 +200,14 @@ class Saves(OneHost):
         return any(each.context.run(get_current_turn) is self.turns.get(number) for each in self.gate.failed)
 
     async def entries(self) -> set[int]:
-        """What is stored of the actor."""
-        stored = (await self.store.stored.load(ActorKey(NAMESPACE, "Journal", "a"), 0)).value
-        return set() if stored is None else set(msgspec.msgpack.decode(stored[len(MARK) :])[1])
+        """Return the stored entries, after checking that the stored reminder belongs to them."""
+        key = ActorKey(NAMESPACE, "Journal", "a")
+        stored = (await self.store.stored.load(key, 0)).value
+        entries = [] if stored is None else msgspec.msgpack.decode(stored[len(MARK) :])[1]
+        reminder = await self.store.stored.load_reminder(key, "later", fence=0)
+        last = next((b"%d" % each for each in reversed(entries) if each in self.reminding), None)
+        assert (reminder and reminder.payload) == last, "state and reminder were committed separately"
+        return set(entries)
 
     async def check(self) -> None:
         await super().check()
@@ -208,27 +221,30 @@ class Saves(OneHost):
         await super().end()
 
 
-test_what_a_caller_has_seen_is_stored = guarantees_hold(Saves, scripts=200)
+test_seen_is_stored = guarantees_hold(Saves, scripts=200)
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "failure"),
     [
-        (ActivationTransaction, "in_doubt", False, "has no cause to fail"),
+        (ActivationTransaction, "in_doubt", False, "failed without a fault"),
         (ActivationTransaction, "has_changes", lambda _: False, "a caller has seen what is not stored"),
     ],
 )
-def test_the_machine_finds_a_seeded_bug(
-    owner: type, name: str, wrong: object, failure: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An activation expects the version that it knew before a write without an answer; a result leaves unsaved."""
+def test_finds_seeded_bug(owner: type, name: str, wrong: object, failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One bug ignores a commit in doubt. The other sends a result before it is saved."""
     monkeypatch.setattr(owner, name, wrong)
     with pytest.raises(AssertionError, match=failure):
         list(map(partial(play, Saves), fixed_scripts(200)))
 
 
+def test_finds_commit_clears_later_reminders() -> None:
+    with inject_bug(BUGS["commit_clears_later_reminders"]), pytest.raises(AssertionError, match="separately"):
+        list(map(partial(play, Saves), fixed_scripts(200)))
+
+
 @pytest.mark.virtual_time
-async def test_a_late_write_of_an_earlier_activation_replaces_nothing_that_a_caller_has_seen() -> None:
+async def test_late_write_of_former_activation_is_rejected() -> None:
     """See spec/decisions.md."""
     machine = Saves()
     await machine.begin()
@@ -271,7 +287,7 @@ def test_a_turn_overlapping_an_unacknowledged_delete_learns_its_outcome(carried_
 
 
 @pytest.mark.virtual_time
-async def test_a_write_that_arrives_between_the_next_load_and_save_costs_no_call() -> None:
+async def test_late_write_between_load_and_save() -> None:
     machine = Saves()
     await machine.begin()
     machine.call("note")
@@ -289,22 +305,25 @@ async def test_a_write_that_arrives_between_the_next_load_and_save_costs_no_call
 
 
 class Page(Actor):
-    """Keeps bytes, and accesses them from several concurrent tasks."""
+    """Loads and saves raw state from concurrent turns."""
 
     @method(interleave=True)
     async def load(self, _number: int) -> None:
-        await self.context.load()
+        saved = OneHost.current.saved
+        loaded = int(await self.context.load() or 0)
+        OneHost.current.require(loaded >= saved, f"a load returns {loaded} after {saved} was saved")
 
     @method(interleave=True)
     async def save(self, number: int) -> None:
         await self.context.save(str(number).encode())
+        OneHost.current.saved = number
 
     async def on_activate(self) -> None:
         await self.context.load()
 
 
 class Accesses(OneHost):
-    """The loads and saves of one activation do not hinder each other, as long as the store answers."""
+    """Concurrent loads and saves of one activation succeed and take effect in order, if the store responds."""
 
     actor = Page
     held = ("store",)
@@ -312,6 +331,7 @@ class Accesses(OneHost):
     async def begin(self) -> None:
         await super().begin()
         self.store.replies = True
+        self.saved = 0
         self.call("save")
         await settle()
         self.gate.held.add("store")
@@ -321,14 +341,16 @@ class Accesses(OneHost):
             yield name, "a", partial(self.call, name)
 
     async def reuse(self) -> None:
+        stored = await self.store.stored.load(ActorKey(NAMESPACE, "Page", "a"), 0)
+        assert stored.value == b"%d" % self.saved, "the last acknowledged save is not stored"
         await self.host.actor(Page).save(1)
 
 
-test_accesses_of_one_activation_do_not_hinder_each_other = guarantees_hold(Accesses, scripts=60)
+test_concurrent_loads_and_saves = guarantees_hold(Accesses, scripts=60)
 
 
 @pytest.mark.virtual_time
-async def test_a_load_whose_answer_comes_after_a_save_does_not_bring_back_the_older_version() -> None:
+async def test_late_load_keeps_newer_version() -> None:
     machine = Accesses()
     await machine.begin()
     machine.call("load")
@@ -343,48 +365,48 @@ async def test_a_load_whose_answer_comes_after_a_save_does_not_bring_back_the_ol
     await asyncio.gather(*machine.calls.values())
 
 
-# -- turns and rights ------------------------------------------------------------------------------------------------
+# -- turns and grants ------------------------------------------------------------------------------------------------
 
 IDLE_MS, IDLE_CHECK_MS, EARLY_CALLS = 200, 20, 3
 
 
 class Worker(Actor):
-    """Reports all that it does to the machine."""
+    """Reports its turns and hooks to the machine."""
 
     idle_timeout_ms = IDLE_MS
 
     def __init__(self) -> None:
-        self.made_ms: int = OneHost.present.loop.now_ms()
+        self.created_ms: int = OneHost.current.loop.now_ms()
 
     @method
     async def work(self, number: int) -> None:
-        OneHost.present.begins(self, number)
-        await OneHost.present.turn(self, "work")
+        OneHost.current.begins(self, number)
+        await OneHost.current.turn(self, "work")
 
     @method
     async def plan(self, number: int) -> None:
-        OneHost.present.begins(self, number)
-        self.context.start_timer("timer", partial(OneHost.present.turn, self, "work"), due_ms=100)
+        OneHost.current.begins(self, number)
+        self.context.start_timer("timer", partial(OneHost.current.turn, self, "work"), due_ms=100)
 
     @method
     async def deactivate(self, number: int) -> None:
-        OneHost.present.begins(self, number)
+        OneHost.current.begins(self, number)
         self.context.deactivate()
 
     @method
     async def resist(self, _number: int) -> None:
         with suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
-        await OneHost.present.gate.access("work", nothing)
+        await OneHost.current.gate.access("work", nothing)
 
     async def on_activate(self) -> None:
-        await OneHost.present.turn(self, "hook")
+        await OneHost.current.turn(self, "hook")
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
-        idle_ms = OneHost.present.loop.now_ms() - self.made_ms
-        OneHost.present.require(reason is not DeactivationReason.IDLE or idle_ms >= IDLE_MS, "an actor is not idle yet")
-        await OneHost.present.turn(self, "hook")
-        del OneHost.present.used_ms[self]
+        idle_ms = OneHost.current.loop.now_ms() - self.created_ms
+        OneHost.current.require(reason is not DeactivationReason.IDLE or idle_ms >= IDLE_MS, "an actor is not idle yet")
+        await OneHost.current.turn(self, "hook")
+        del OneHost.current.used_ms[self]
 
 
 class Turns(OneHost):
@@ -399,7 +421,7 @@ class Turns(OneHost):
         await super().begin()
         self.running: set[str] = set()
         self.used_ms: dict[Worker, int] = {}
-        """When the active actors did something last."""
+        """The time of each active actor's last activity."""
 
     def events(self) -> Iterator[Event]:
         yield from super().events()
@@ -438,7 +460,7 @@ test_each_call_gets_its_turn = guarantees_hold(Turns, scripts=200)
 
 
 @pytest.mark.virtual_time
-async def test_idle_actors_are_deactivated_while_new_ones_keep_coming() -> None:
+async def test_new_actors_do_not_delay_idle_timeout() -> None:
     machine = Turns()
     await machine.begin()
     for number in range(10):
@@ -448,7 +470,7 @@ async def test_idle_actors_are_deactivated_while_new_ones_keep_coming() -> None:
 
 
 class HeldGrants(Turns):
-    """A call begins only under a right. A host releases the slots that it has lost, and stops in time."""
+    """A call starts only under a grant. A host releases the slots that it has lost, and stops in time."""
 
     pauses_ms = (120, 500)
 
@@ -460,7 +482,7 @@ class HeldGrants(Turns):
         self.may_fail: set[int] = set()
         """Calls that were open when the host lost slots, or while the leader was silent."""
         self.open_max = 0
-        """The most calls that were open since none was."""
+        """The peak number of open calls since the host was last idle."""
 
     def events(self) -> Iterator[Event]:
         yield from super().events()
@@ -537,4 +559,4 @@ class HeldGrants(Turns):
         await super().stop()
 
 
-test_calls_begin_only_under_a_right = guarantees_hold(HeldGrants, scripts=150)
+test_calls_need_a_grant = guarantees_hold(HeldGrants, scripts=150)

@@ -42,12 +42,14 @@ from tests.properties.races.group import NAMESPACES, TICK_MS, Group
 from tests.properties.races.held import Event, HeldEngine
 from tests.properties.races.machine import Machine, guarantees_hold
 
-# -- the way into the log --------------------------------------------------------------------------------------------
+# -- proposals ------------------------------------------------------------------------------------------------------
 
 
 class Proposals(Machine):
-    """A command has effect once if it was acknowledged, and never if its error says so. A leadership check is answered,
-    and succeeds only by an entry that was committed after its request."""
+    """An acknowledged command is applied once, and a rejected one never.
+
+    Every quorum check completes, and succeeds only through an entry that was committed after it was requested.
+    """
 
     held = ("proposal",)
     pauses_ms = (50,)
@@ -82,9 +84,9 @@ class Proposals(Machine):
         except OutcomeUnknown:
             assert self.gate.failed, "an outcome is unknown without a cause"
         else:
-            assert result.code.name == "OK", "a command that was repeated does not get its first answer"
+            assert result.code.name == "OK", "a retry does not get the original result"
             assert name in self.state_machine.state.namespaces
-            assert index or self.gate.failed, "the position of a command is not named"
+            assert index or self.gate.failed, "the command's log index is missing"
 
     def _check(self) -> None:
         asked_at = self.state_machine.state.applied_index
@@ -100,7 +102,7 @@ class Proposals(Machine):
         self.checks.request(answered)
 
     async def check(self) -> None:
-        assert self.not_applied.isdisjoint(self.state_machine.state.namespaces), "NotApplied, but it has effect"
+        assert self.not_applied.isdisjoint(self.state_machine.state.namespaces), "a rejected command applied"
 
     async def end(self) -> None:
         await advance(200)
@@ -114,7 +116,7 @@ class Proposals(Machine):
         assert len(session.answers) == 1, "the log keeps answers that nobody will ask for again"
 
 
-test_outcomes_of_proposals_are_true = guarantees_hold(Proposals, scripts=150)
+test_proposal_outcomes = guarantees_hold(Proposals, scripts=150)
 
 
 # -- operators' changes ----------------------------------------------------------------------------------------------
@@ -123,8 +125,10 @@ MARKS: tuple[dict[str, Any], ...] = ({"cordoned": True}, {"weight": 7}, {"draini
 
 
 class Changes(Group):
-    """An acknowledged change is made and stays, a refused one is never made, and a repeated request gets its first
-    answer. Three requests in a row change different marks of one host."""
+    """Acknowledged changes persist, rejected ones never apply, and a retry gets the original response.
+
+    Three consecutive requests change different marks of one host.
+    """
 
     held = ("proposal", "read")
     pauses_ms = (60, 300)
@@ -189,24 +193,24 @@ class Changes(Group):
             reply = await self._ask(replica, "MarkHost", request, timeout_ms)
         except StatusError as error:
             if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
-                raise AssertionError(f"request {number} is refused for what is not true") from error
+                raise AssertionError(f"request {number} is rejected for a false reason") from error
             self.rejections[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
         else:
             assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
 
-    def _is_made(self, number: int) -> bool:
+    def _is_applied(self, number: int) -> bool:
         mark = self.state.native[self.namespaces[number]].marks.get(f"h{number // 3}")
         return all(getattr(mark, name, None) == value for name, value in MARKS[number % 3].items())
 
     async def check(self) -> None:
         for number, attempts in self.attempts.items():
             if self.rejections[number] == attempts:
-                assert not self._is_made(number), f"nothing was changed, they say, but request {number} has effect"
+                assert not self._is_applied(number), f"request {number} was rejected, but took effect"
             if number in self.replies:
-                assert self._is_made(number), f"request {number} was acknowledged, and has no effect"
+                assert self._is_applied(number), f"request {number} was acknowledged, and has no effect"
 
     async def end(self) -> None:
-        self.leader = await self.calm_down()
+        self.leader = await self.stabilize()
         await super().end()
 
     async def reuse(self) -> None:
@@ -214,15 +218,15 @@ class Changes(Group):
         assert self.requests - 1 in self.replies, "the leader makes no more changes"
 
 
-test_operators_hear_the_truth_about_their_changes = guarantees_hold(Changes, scripts=70)
+test_admin_change_outcomes = guarantees_hold(Changes, scripts=70)
 
 
 # -- the streams of hosts --------------------------------------------------------------------------------------------
 
 
 @define(eq=False)
-class HandHost:
-    """Writes what a host writes, when the script says so, and checks what the leader answers."""
+class ScriptedHost:
+    """Sends a host's messages as the script directs, and checks the leader's responses."""
 
     machine: HostStreams
     name: str
@@ -230,12 +234,12 @@ class HandHost:
     stream: StreamCall | None = None
     connection: int = 0
     welcome: host_pb2.Welcome | None = None
-    """The newest one on this stream."""
+    """The latest welcome on this stream."""
     welcomes: int = 0
     incarnation: int = 0
     number: int = 0
     first_number: int = 0
-    """Of the first renewal since the newest welcome. The later ones build on each other."""
+    """The number of the first renewal since that welcome. Each later renewal is based on the previous one."""
     answered: int = 0
 
     async def connect(self, replica: str) -> None:
@@ -256,7 +260,7 @@ class HandHost:
         await self._write(host_pb2.HostMessage(hello=hello))
 
     async def renew(self, *, news: bool = False) -> None:
-        """Send a renewal. One without news repeats the one before, so that replicas gather it with others."""
+        """Send a renewal. Without `news` it repeats the previous one, so replicas may batch it."""
         assert self.welcome is not None
         base, self.number = self.number if self.number >= self.first_number else 0, self.number + 1
         self.machine.epochs[self, self.number] = self.machine.state.epoch
@@ -272,7 +276,7 @@ class HandHost:
 
     async def _write(self, message: host_pb2.HostMessage) -> None:
         assert self.stream is not None
-        with suppress(StatusError):  # the reader judges it
+        with suppress(StatusError):  # `_read` checks the error
             await self.stream.write(message.SerializeToString())
 
     async def _read(self, stream: StreamCall) -> None:
@@ -300,16 +304,22 @@ SESSION = "/callboard.host.v1.Placement/Session"
 
 
 class HostStreams(Group):
-    """The stream of a host stays open and reaches each new leader. Its renewals arrive in order, and only a replica
-    that leads answers them. The leader forgets streams that have ended."""
+    """A host's stream stays open and reaches each new leader.
+
+    Renewals arrive in order, only the leader answers them, and it forgets closed streams.
+    """
 
     held = ("proposal", "r1 reads", "r1 writes", "r2 reads", "r2 writes")
     pauses_ms = (20, 60, TICK_MS)
 
     async def begin(self) -> None:
         await super().begin()
-        self.hosts = [HandHost(self, "h1", "first"), HandHost(self, "h2", "first"), HandHost(self, "h3", "second")]
-        self.epochs: dict[tuple[HandHost, int], int] = {}
+        self.hosts = [
+            ScriptedHost(self, "h1", "first"),
+            ScriptedHost(self, "h2", "first"),
+            ScriptedHost(self, "h3", "second"),
+        ]
+        self.epochs: dict[tuple[ScriptedHost, int], int] = {}
         """The epoch in the log when a host sent a renewal."""
         for host, replica in zip(self.hosts, self.names, strict=False):
             await host.connect(replica)
@@ -330,12 +340,12 @@ class HostStreams(Group):
                 yield "a renewal", host.name, host.renew
                 yield "two renewals, the second with news", host.name, partial(self._renew_twice, host)
 
-    async def _renew_twice(self, host: HandHost) -> None:
+    async def _renew_twice(self, host: ScriptedHost) -> None:
         await host.renew()
         await host.renew(news=True)
 
     async def end(self) -> None:
-        self.leader = await self.calm_down()
+        self.leader = await self.stabilize()
         await advance(1000)  # the longest pause of a relay
         if any(host.stream is not None and host.welcome is None and host.namespace != "first" for host in self.hosts):
             # An election may have lost a proposal to create the namespace, even if another leader has created it.
@@ -364,7 +374,7 @@ class HostStreams(Group):
 
 @pytest.fixture
 def _small_relays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The relays of one script write more than the queue holds."""
+    """Shrink the relay queue, so that one script writes more than its capacity."""
     monkeypatch.setattr(relay, "WAITING_BYTES", 1000)
 
 
@@ -373,7 +383,7 @@ test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(guarante
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("committed", [False, True])
-async def test_a_host_joins_though_the_epoch_ends_while_its_namespace_is_created(committed: bool) -> None:
+async def test_epoch_ends_during_namespace_creation(committed: bool) -> None:
     machine = HostStreams()
     await machine.begin()
     machine.gate.held.add("proposal")
@@ -390,7 +400,7 @@ async def test_a_host_joins_though_the_epoch_ends_while_its_namespace_is_created
 
 
 @pytest.mark.virtual_time
-async def test_a_leader_whose_epoch_is_overtaken_while_it_starts_begins_another_one() -> None:
+async def test_overtaken_epoch_is_restarted() -> None:
     machine = HostStreams()
     await machine.begin()
     machine.gate.held.add("proposal")
@@ -413,8 +423,7 @@ WATCH = "/callboard.host.v1.Placement/Watch"
 
 
 class Watches(Group):
-    """Each watcher has the newest table of its own namespace without any time passing, however slowly it has read. A
-    watch that has ended leaves its place to another one."""
+    """Even a slow watcher gets its namespace's newest table without a timer. A closed watch frees its permit."""
 
     names = ("r1",)
     host_service = evolve(Group.host_service, streams_max=3)

@@ -18,8 +18,7 @@ from tests.server.support import HandSidecar, report_of
 
 
 class Sidecars(Group):
-    """A sidecar gets orders only from a replica that has led since it connected. Each replica counts the sidecars that
-    are connected to it, and the leader completes its rounds."""
+    """Deposed leaders send no orders, replicas count only connected sidecars, and rounds complete."""
 
     held = ("proposal", "read", "r1 writes")
     pauses_ms = (100,)
@@ -73,7 +72,7 @@ class Sidecars(Group):
         assert len(self.unlocked) == 3, "a round does not end"
 
     async def end(self) -> None:
-        self.leader = await self.calm_down()
+        self.leader = await self.stabilize()
         await super().end()
         await settle()
         self.check_at_rest()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, closing
 from itertools import count
 from pathlib import Path
 
@@ -36,15 +36,28 @@ class StoreAdapter(Adapter):
     store: StateStore
     numbers = count()
 
+    def __init__(self) -> None:
+        self.acknowledged, self.rejected = set[bytes](), set[bytes]()
+
     async def close(self) -> None:
         await self.store.close()
 
     async def write(self, _timeout_ms: int) -> None:
-        token, version = str(next(self.numbers)), (await self.store.load(KEY, 1)).version
-        change = ReminderChange("wake", Reminder(KEY, "wake", 1, None, b"", token))
-        commit = Commit(KEY, token.encode(), expected_version=version, fence=1, reminders=(change,))
-        with suppress(VersionConflictError):  # the other caller was first
+        """Append a number to the state, and copy the state to a reminder. Earlier trials' outcomes must hold."""
+        number, acknowledged = b"%d" % next(self.numbers), set(self.acknowledged)
+        stored = await self.store.load(KEY, 1)
+        numbers = (stored.value or b"").split()
+        assert acknowledged.issubset(numbers), "an acknowledged commit is missing"
+        assert self.rejected.isdisjoint(numbers), "a rejected commit was applied"
+        value, version = b" ".join([*numbers, number]), stored.version
+        change = ReminderChange("wake", Reminder(KEY, "wake", 1, None, value, number.decode()))
+        commit = Commit(KEY, value, expected_version=version, fence=1, reminders=(change,))
+        try:
             assert await self.store.commit(commit) == version + 1
+        except VersionConflictError:  # the other caller was first
+            self.rejected.add(number)
+        else:
+            self.acknowledged.add(number)
 
     async def conflict(self, _timeout_ms: int) -> None:
         with pytest.raises(VersionConflictError):
@@ -54,7 +67,7 @@ class StoreAdapter(Adapter):
         stored = await self.store.load(KEY, 1)
         reminder = await self.store.load_reminder(KEY, "wake", fence=1)
         if stored == await self.store.load(KEY, 1):  # an abandoned commit can still arrive between the reads
-            assert stored.value == (reminder and reminder.token.encode()), "a commit was applied in part"
+            assert stored.value == (reminder and reminder.payload), "a commit was applied in part"
 
 
 class SqliteAdapter(StoreAdapter):
@@ -63,6 +76,7 @@ class SqliteAdapter(StoreAdapter):
     isolated = ()  # the timeout is a setting of the store
 
     def __init__(self, directory: Path) -> None:
+        super().__init__()
         self.path = directory / "state.db"
 
     async def open(self, stack: AsyncExitStack) -> None:
@@ -88,6 +102,7 @@ class PostgresAdapter(StoreAdapter, TcpAdapter):
     isolated = (Disruption.CANCEL,)
 
     def __init__(self, server: PostgresServer, patched: pytest.MonkeyPatch) -> None:
+        super().__init__()
         self.port, self.dsn, self.skipped_s = server.port, server.new_database(), 0.0
         clock = asyncio.get_running_loop().time
         patched.setattr(asyncio.get_running_loop(), "time", lambda: clock() + self.skipped_s)
@@ -104,17 +119,17 @@ class PostgresAdapter(StoreAdapter, TcpAdapter):
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_sqlite_survives_a_disruption_at_each_await(disruption: Disruption, tmp_path: Path) -> None:
+async def test_sqlite_sweep(disruption: Disruption, tmp_path: Path) -> None:
     await sweep(SqliteAdapter(tmp_path), disruption)
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_postgres_survives_a_disruption_at_each_await(
+async def test_postgres_sweep(
     disruption: Disruption, database_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sweep(PostgresAdapter(database_server, monkeypatch), disruption)
 
 
-async def test_the_bug_failed_access_keeps_its_permit_is_caught(tmp_path: Path) -> None:
+async def test_finds_failed_access_keeps_its_permit(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
         await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)

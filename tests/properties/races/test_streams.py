@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -40,11 +40,12 @@ def build_requests(namespace: str, version: int = convert.PROTOCOL_VERSION) -> d
     }
 
 
-REQUESTS = (*map(build_requests, ("first", "missing", "not a name")), build_requests("first", version=0))
+INVALID = (build_requests("not a name"), build_requests("first", version=0))
+REQUESTS = (build_requests("first"), build_requests("missing"), *INVALID)
 
 
 class Streams(Group):
-    """However a stream ends, the replica releases what it held for the stream and accepts new ones."""
+    """A replica serves no invalid request. However a stream ends, it releases its resources and accepts new ones."""
 
     host_service = evolve(Group.host_service, streams_max=2)
     held = ("proposal", "read", "r1 reads", "r1 writes")
@@ -72,11 +73,17 @@ class Streams(Group):
         self.clients.append(self.start(self._call(replica, method, messages)))
 
     async def _call(self, replica: str, method: str, messages: list[bytes]) -> None:
-        with closing(self.dial(replica).stream(self.paths[method])) as stream, suppress(StatusError):
-            for message in messages:
-                await stream.write(message)
-            while await stream.read() is not None:
-                pass
+        invalid = [b"", b"\xff", *(each.get(method) for each in INVALID)]
+        must_reject = method in {"Session", "Watch"} and (not messages or messages[0] in invalid)
+        try:
+            with closing(self.dial(replica).stream(self.paths[method])) as stream:
+                for message in messages:
+                    await stream.write(message)
+                while (payload := await stream.read()) is not None:
+                    is_rejection = method == "Session" and host_pb2.ServerMessage.FromString(payload).HasField("gone")
+                    assert is_rejection or not must_reject, f"{method} serves an invalid request"
+        except StatusError as error:
+            self.require(error.code.name not in {"INTERNAL", "UNKNOWN"}, f"{method} fails with {error}")
 
     async def reuse(self) -> None:
         for client in self.clients:
@@ -91,14 +98,14 @@ class Streams(Group):
                 await advance(100)
 
     async def end(self) -> None:
-        await self.calm_down()
+        await self.stabilize()
         await super().end()
 
 
 test_streams_release_their_resources = guarantees_hold(Streams, scripts=30)
 
 
-def test_the_bug_rejected_watch_keeps_its_permit_is_caught() -> None:
+def test_finds_rejected_watch_keeps_its_permit() -> None:
     with (
         inject_bug(BUGS["rejected_watch_keeps_its_permit"]),
         pytest.raises(AssertionError, match="permits for watches"),

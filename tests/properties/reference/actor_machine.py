@@ -27,60 +27,60 @@ from tests.properties.reference.support import SideBySide, agree
 
 MAILBOX, EARLY, EARLY_WAIT_MS = 2, 3, 400
 STEP_MS = 25
-REENTRANT = frozenset({"Circle/a", "Circle/b"})
+REENTRANT = frozenset({"Reentrant/a", "Reentrant/b"})
 TIMES = Times(SETTINGS.lease_ms, SETTINGS.drain_ms, SETTINGS.margin_ms, SETTINGS.tick_ms, Fraction(1, 100), 1500)
 
 
-class Straight(Actor):
-    """Its turns last until their door opens."""
+class Serial(Actor):
+    """An actor whose turns run until the machine releases them."""
 
     mailbox_max = MAILBOX
     machine: ClassVar[ActorMachine]
 
     @method
     async def work(self, number: int) -> int:
-        """Note that the turn runs, and wait."""
-        machine = Straight.machine
+        """Record that the turn is running, and wait."""
+        machine = Serial.machine
         machine.ran.add(number)
         inside = machine.inside.setdefault(f"{type(self).__name__}/{self.context.actor_id}", [])
         inside.append(number)
         try:
-            await machine.doors.setdefault(number, asyncio.Event()).wait()
+            await machine.releases.setdefault(number, asyncio.Event()).wait()
         finally:
             inside.remove(number)
         return number
 
 
-class Circle(Straight):
-    """Calls of the chain that runs may run inside its turn."""
+class Reentrant(Serial):
+    """Also admits calls from the running turn's call chain."""
 
     reentrant = True
 
 
 class ActorMachine(SideBySide):
-    """Rules are what callers, turns, the leader and the clock may do."""
+    """The rules are the actions of callers, turns, the leader and the clock."""
 
     def __init__(self) -> None:
         super().__init__()
         self.loop = VirtualLoop()
         self.ran: set[int] = set()
         self.inside: dict[str, list[int]] = {}
-        self.doors: dict[int, asyncio.Event] = {}
+        self.releases: dict[int, asyncio.Event] = {}
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
-        Straight.machine = self
+        Serial.machine = self
         self.host = self.loop.run_until_complete(self._host())
         self.model = Host(MAILBOX, EARLY, EARLY_WAIT_MS, SETTINGS.drain_ms, reentrant=REENTRANT)
         self.model.now = self.host.clock.now_ms()
         self._follow_lease()
-        self.gives()
+        self.grant_all()
 
     async def _host(self) -> LoneHost:
-        host = LoneHost(Straight, Circle, limits=RuntimeLimits(early_calls_max=EARLY, early_wait_ms=EARLY_WAIT_MS))
+        host = LoneHost(Serial, Reentrant, limits=RuntimeLimits(early_calls_max=EARLY, early_wait_ms=EARLY_WAIT_MS))
         await settle()
         return host
 
     def _do(self, action: Callable[[], object]) -> None:
-        """Do it, and let every task come as far as it can."""
+        """Perform an action, and run the loop until it is idle."""
 
         async def act() -> None:
             action()
@@ -90,7 +90,7 @@ class ActorMachine(SideBySide):
         self._follow_lease()
 
     def _follow_lease(self) -> None:
-        """The lease of the model is that of the arithmetic in spec.model.leases."""
+        """Set the model's deadlines from `spec.model.leases`."""
         base = self.host.leased_ms
         self.model.admits_until = int(leases.admission_ends_at(TIMES, base))
         self.model.cancels_at = int(leases.turns_are_cancelled_at(TIMES, base))
@@ -111,14 +111,14 @@ class ActorMachine(SideBySide):
 
     # -- rules -------------------------------------------------------------------------------------------
 
-    def gives(self) -> None:
-        """Own everything, and serve it."""
+    def grant_all(self) -> None:
+        """Assign and grant all slots to the host."""
         self._do(self.host.give)
         self.model.assign_slots()
         self.model.grant_slots()
 
     @rule(
-        actors=st.lists(st.sampled_from(("Straight/a", "Circle/a", "Circle/b")), min_size=1, max_size=4),
+        actors=st.lists(st.sampled_from(("Serial/a", "Reentrant/a", "Reentrant/b")), min_size=1, max_size=4),
         timeout_ms=st.sampled_from((90, 450, 3000)),
     )
     def calls(self, actors: list[str], timeout_ms: int) -> None:
@@ -128,7 +128,7 @@ class ActorMachine(SideBySide):
     @precondition(lambda self: any(self.inside.values()))
     @rule(data=st.data())
     def call_back(self, data: st.DataObject) -> None:
-        """A chain of calls comes back to an actor whose turn it has."""
+        """Call an actor from the call chain of its own running turn."""
         actor = data.draw(st.sampled_from(sorted(name for name, inside in self.inside.items() if inside)))
         running = self.model.actors[actor].turn if actor in self.model.actors else None
         if running is not None:
@@ -137,14 +137,14 @@ class ActorMachine(SideBySide):
     @precondition(lambda self: any(self.inside.values()))
     @rule(data=st.data())
     def turn_ends(self, data: st.DataObject) -> None:
-        """Any one of an actor: a turn may end before those that its chain of calls runs within it."""
+        """End any running turn. An outer turn may end before its reentrant calls."""
         actor = data.draw(st.sampled_from(sorted(name for name, inside in self.inside.items() if inside)))
         number = data.draw(st.sampled_from(self.inside[actor]))
-        self._do(self.doors[number].set)
+        self._do(self.releases[number].set)
         self.model.finish(self.model.calls[number])
 
     @rule(what=st.sampled_from(("moved", "silent", "nothing")))
-    def last_error(self, what: str) -> None:
+    def lose_slots_or_leader(self, what: str) -> None:
         """The slots move to another host, or the leader falls silent so that the lease runs out."""
         if what == "moved" and self.model.owner:
             self._do(self.host.take_away)
@@ -154,7 +154,7 @@ class ActorMachine(SideBySide):
 
     @rule(granted=st.booleans())
     def recovery(self, granted: bool) -> None:
-        """The leader answers again, or the slots come back; who calls before they are granted comes early."""
+        """Resume renewals or return the slots. A call that arrives before the grant must wait for it."""
         if not self.host.replies:
             self.host.replies = True
             self._do(self.host.renew)
@@ -162,7 +162,7 @@ class ActorMachine(SideBySide):
         elif not self.model.owner and not self.model.granted and not self.host.holds():
             self._do(lambda: self.host.give(granted=False))
             self.model.assign_slots()
-            self._call("Straight/a", 3000, Chain(f"chain {len(self.tasks)}"))
+            self._call("Serial/a", 3000, Chain(f"chain {len(self.tasks)}"))
         if granted and self.model.owner and not self.model.granted:
             self._do(self.host.grant)
             self.model.grant_slots()
@@ -179,7 +179,7 @@ class ActorMachine(SideBySide):
     # -- invariants --------------------------------------------------------------------------------------
 
     def outcome(self, number: int) -> str | None:
-        """Return the end of a call, as its caller sees it."""
+        """Return a call's outcome, as its caller sees it."""
         task = self.tasks[number]
         if not task.done():
             return None
@@ -190,14 +190,14 @@ class ActorMachine(SideBySide):
         return NOT_RUN if error.definite else UNKNOWN
 
     @invariant()
-    def as_in_the_model(self) -> None:
-        """TurnBased first: what callers are told, and when a slot is let go, follows from who runs."""
+    def matches_model(self) -> None:
+        """Check TurnBased first, because call outcomes and slot releases depend on the running turns."""
         self._turn_based()
         self._definite_or_unknown()
-        agree("EventuallyServed", self.host.holds(), self.model.granted)  # a slot that was lost is let go in time
+        agree("EventuallyServed", self.host.holds(), self.model.granted)  # a lost slot is released in time
 
     def _turn_based(self) -> None:
-        """Compare who runs inside which actor, and ask the model's own rule."""
+        """Compare each actor's running calls with the model."""
         found = {actor: sorted(inside) for actor, inside in self.inside.items() if inside}
         expected = {
             name: sorted(call.number for call in actor.inside)
@@ -211,14 +211,14 @@ class ActorMachine(SideBySide):
         self.aim("calls of unknown outcome", sum(call.outcome == UNKNOWN for call in self.model.calls))
 
     def _definite_or_unknown(self) -> None:
-        """Every caller was told what the model tells it, and it is true of what ran."""
+        """Check that each outcome matches the model, and agrees with whether the method ran."""
         found = {number: self.outcome(number) for number in self.tasks}
         agree("DefiniteOrUnknown", found, {call.number: call.outcome for call in self.model.calls})
         for call in self.model.calls:
             agree("DefiniteOrUnknown", DefiniteOrUnknown(call, call.number in self.ran), True)
 
     def finish(self) -> None:
-        """No call is left hanging once all deadlines are over."""
+        """Check that every call ends by its deadline."""
         self.time_passes(3100)
         agree("DefiniteOrUnknown", [number for number in self.tasks if self.outcome(number) is None], [])
 

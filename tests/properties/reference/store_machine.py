@@ -38,11 +38,11 @@ from tests.properties.reference.support import SideBySide, agree
 
 Result = TypeVar("Result")
 CLUSTERS_MAX = 3
-"""Few, so that they come back to stores."""
+"""Small, so that clusters often return to a store."""
 
 
 def now(access: Coroutine[Any, Any, Result]) -> Result:
-    """The result of an access that waits for nothing."""
+    """Return the result of a coroutine that never suspends."""
     try:
         access.send(None)
     except StopIteration as done:
@@ -53,7 +53,7 @@ def now(access: Coroutine[Any, Any, Result]) -> Result:
 
 @define(eq=False)
 class Log:
-    """The log of one placement cluster, beside its model."""
+    """One placement cluster's replicated state, and its model."""
 
     cluster: Cluster = field(factory=Cluster)
     state: ReplicatedState = field(factory=ReplicatedState)
@@ -69,7 +69,7 @@ class Log:
 
 
 class FailingOver(MemoryStore):
-    """Refuses all fences after a failover, as `PostgresStore` does."""
+    """Rejects all fencing tokens after a failover, as `PostgresStore` does."""
 
     def _check(self, key: ActorKey, fence: int) -> None:
         if fence and FAILOVER in now(self.get_ownership(key.namespace)).owner:
@@ -79,27 +79,27 @@ class FailingOver(MemoryStore):
 
 @frozen(eq=False)
 class Place:
-    """A store, beside its model."""
+    """A store and its model."""
 
     store: MemoryStore = field(factory=FailingOver)
     model: Store = field(factory=Store)
 
 
 class StoreMachine(SideBySide):
-    """Clusters come at any time, in any generation, and live on. Each uses one of two stores at a time."""
+    """Clusters start at any time, in any generation, and keep running. Each uses one of two stores at a time."""
 
     def __init__(self) -> None:
         super().__init__()
         self.places = Place(), Place()
         self.logs: list[Log] = []
         self.granted: list[tuple[Place, Cluster, int, int]] = []
-        """Each fence that hosts got: for which store, by which cluster, and in which of its lives."""
+        """The store, cluster, generation and value of each granted fencing token."""
         self.unknown = self.failovers = 0
 
     @precondition(lambda self: len(self.logs) < CLUSTERS_MAX)
     @rule(generation=st.sampled_from((0, 0, 1, 3, 1_700_000_000)), takes_store=st.booleans())
-    def cluster_begins(self, generation: int, takes_store: bool) -> None:
-        """Recreated, on another engine, restored, or after its clock was put back."""
+    def cluster_starts(self, generation: int, takes_store: bool) -> None:
+        """Start a cluster that may have been restored, or whose clock was set back."""
         log = Log(Cluster(may_take=takes_store))
         log.apply(StartEpoch("r", str(len(self.logs) + 1)))
         if generation:
@@ -107,15 +107,15 @@ class StoreMachine(SideBySide):
         log.apply(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4, may_take_store=takes_store))
         self.logs.append(log)
 
-    def one(self, data: Any) -> Log:
+    def draw_cluster(self, data: Any) -> Log:
         found: Log = data.draw(st.sampled_from(self.logs), label="cluster")
         return found
 
     @precondition(lambda self: self.logs)
     @rule(data=st.data(), place=st.integers(0, 1))
     def host_joins(self, data: Any, place: int) -> None:
-        """It may, exactly if the store belongs to its cluster, or can be taken. Hosts with the other store leave."""
-        log = self.one(data)
+        """A host may join only if its cluster owns the store or may take it. Hosts of the other store leave."""
+        log = self.draw_cluster(data)
         log.hosts += 1
         at, name, store_id = self.places[place], f"h{log.hosts}", f"db{place}"
         found = now(at.store.get_ownership("shop"))
@@ -133,27 +133,27 @@ class StoreMachine(SideBySide):
         former = tuple(key for key in came if log.namespace.tombstones[key].name == EARLIER_HOSTS)
         agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
         if former:
-            self.all_wait(log, former)
+            self.check_lease_wait(log, former)
         fence = max(log.namespace.grants["Cart"].fences)
         self.granted.append((at, log.cluster, log.cluster.life, fence))
         self.access(*self.granted[-1], "known")
-        self.all_try("known")
-        self.all_try(f"new to {name} of {log.cluster.life}")
+        self.try_all_tokens("known")
+        self.try_all_tokens(f"new to {name} of {log.cluster.life}")
 
-    def all_wait(self, log: Log, former: tuple[int, ...]) -> None:
-        """Until the leases of the other cluster's hosts are over nobody may serve."""
+    def check_lease_wait(self, log: Log, former: tuple[int, ...]) -> None:
+        """Check that no slot is granted until the other cluster's leases have expired."""
         pending = log.namespace.grants["Cart"].pending
         waiting = all(set(former) & set(pending.get(slot, ())) for slot in range(log.namespace.slots))
         agree("SingleActivation", waiting, True)
         log.apply(RemoveTombstones("shop", former))
 
-    def all_try(self, actor: str) -> None:
-        """Every host that was ever granted a fence uses an actor: also zombies."""
+    def try_all_tokens(self, actor: str) -> None:
+        """Access an actor with every token that was ever granted."""
         for granted in self.granted:
             self.access(*granted, actor)
 
     def access(self, at: Place, cluster: Cluster, life: int, fence: int, actor: str) -> None:
-        """Read and write. What another host of the same cluster has overtaken is refused too, for another reason."""
+        """Load and commit. Only rejections for another cluster's ownership count, not those of stale tokens."""
         key = ActorKey("shop", "Cart", actor)
         version = now(at.store.load(key, 0)).version
         for access in (
@@ -169,8 +169,8 @@ class StoreMachine(SideBySide):
 
     @precondition(lambda self: self.logs)
     @rule(data=st.data())
-    def operator_gives_the_store_back(self, data: Any) -> None:
-        log = self.one(data)
+    def operator_allows_takeover(self, data: Any) -> None:
+        log = self.draw_cluster(data)
         assert log.apply(TakeStore("shop"))
         log.cluster.allow_takeover()
 
@@ -181,21 +181,21 @@ class StoreMachine(SideBySide):
         | st.integers(0, (1 << 31) - 1),
         rest=st.integers(0, (1 << 32) - 1),
     )
-    def somebody_writes_a_number_into_the_store(self, data: Any, generation: int, rest: int) -> None:
-        """By hand, or with the certificate of a host. Its next owner can use it all the same."""
+    def record_is_overwritten(self, data: Any, generation: int, rest: int) -> None:
+        """Overwrite the record, as an operator or a rogue host could. The next owner must still be able to work."""
         at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
         ownership = at.store._ownerships["shop"]
-        # Else a former cluster may have this generation or one of the next, and would get the store back. The present
-        # floor does not show that: after the last generation of all, others follow that are lower.
+        # Otherwise a former cluster could have this generation or a later one, and regain the store. The current
+        # record cannot rule that out, because generations wrap around.
         assume(generation > max(fence >> 32 for place, _, _, fence in self.granted if place is at))
         self.unknown += 1
         at.store._ownerships["shop"] = evolve(ownership, owner=f"nobody {self.unknown}", fence=generation << 32 | rest)
         at.model.owner = Cluster()
-        self.all_try("known")
+        self.try_all_tokens("known")
 
     @precondition(lambda self: self.granted)
     @rule(data=st.data())
-    def the_database_fails_over(self, data: Any) -> None:
+    def store_fails_over(self, data: Any) -> None:
         at = data.draw(st.sampled_from([each for each in self.places if each.model.owner]), label="store")
         ownership = at.store._ownerships["shop"]
         self.failovers += 1

@@ -6,16 +6,22 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, ClassVar, cast
 
 import pytest
 from attrs import evolve
-from hypothesis import Phase, seed, settings
+from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from callboard.host import (
     Actor,
@@ -36,9 +42,10 @@ from callboard.host.actor.state import Persistent
 from callboard.host.stores.base import Reminder, list_actor_reminders
 from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
-from harness.seeded_bugs import BUGS, inject_bug
+from harness.seeded_bugs import BUGS
 from spec.model import turns
 from spec.model.turns import Record, TurnsAreAtomic
+from tests.support.machines import assert_finds
 
 YEAR_MS = 365 * 24 * 3_600_000
 STATE = Persistent(int, 1, None)
@@ -50,6 +57,15 @@ ENDS = st.sampled_from(["return", "return", "raise", "delete", "delete and raise
 BATCHES = st.lists(st.sampled_from(["write", "read", "write and raise"]), min_size=2, max_size=5)
 FAULTS = st.lists(st.sampled_from(["none", "request lost", "response lost", "delayed"]), max_size=3)
 NUMBERS = count(1)
+
+
+@st.composite
+def schedules(draw: st.DrawFn) -> list[tuple[int, str]]:
+    """Draw an interleaving of the steps of three turns."""
+    steps = st.lists(st.sampled_from(["write", "remind a", "remind b", "cancel a", "try to save"]), max_size=3)
+    scripts = [[*draw(steps), draw(st.sampled_from(["return", "raise"]))] for _ in range(3)]
+    order = draw(st.permutations([turn for turn, script in enumerate(scripts) for _ in script]))
+    return [(turn, scripts[turn].pop(0)) for turn in order]
 
 
 def build_record(state: int, reminders: tuple[Reminder, ...]) -> Record:
@@ -128,7 +144,6 @@ class FaultyLink:
 class Scripted(Actor):
     """Applies each step to itself and to the model."""
 
-    batch_turns = True
     number = persistent(int)
     machine: ClassVar[TurnMachine]
 
@@ -152,26 +167,6 @@ class Scripted(Actor):
         if end == "hang":
             await asyncio.Event().wait()
         machine.returned = True
-
-    @method
-    async def hold(self) -> None:
-        """Keep the actor busy, so that the next calls queue up and form one batch."""
-        await self.play([], "return")
-        self.machine.holding.set()
-        await asyncio.sleep(0.1)
-
-    @method
-    async def play_batched(self, step: str) -> None:
-        model = self.machine.model
-        if self.number != model.copy.state:
-            self.machine.violations.append(f"a batched turn sees {self.number} instead of {model.copy.state}")
-        if "write" in step:
-            self.number = next(NUMBERS)
-            model.write(self.number)
-        if "raise" in step:
-            model.roll_back()
-            raise ValueError(step)
-        model.stage()
 
     async def apply(self, step: str, model: turns.Actor) -> None:
         number = next(NUMBERS)
@@ -197,6 +192,45 @@ class Scripted(Actor):
         self.machine.model.commit(acknowledged=False)
 
 
+class Batched(Scripted):
+    batch_turns = True
+
+    @method
+    async def hold(self) -> None:
+        """Keep the actor busy, so that the next calls queue up and form one batch."""
+        await self.play([], "return")
+        self.machine.holding.set()
+        await asyncio.sleep(0.1)
+
+    @method
+    async def play_batched(self, step: str) -> None:
+        model = self.machine.model
+        if self.number != model.copy.state:
+            self.machine.violations.append(f"a batched turn sees {self.number} instead of {model.copy.state}")
+        if "write" in step:
+            self.number = next(NUMBERS)
+            model.write(self.number)
+        if "raise" in step:
+            model.roll_back()
+            raise ValueError(step)
+        model.stage()
+
+
+class Overlapping(Scripted):
+    @method
+    async def follow(self, turn: int) -> None:
+        """Apply the steps that the machine sends to this turn, until one ends it."""
+        queue = self.machine.queues[turn]
+        while (step := await queue.get()) != "return":
+            if step == "raise":
+                raise ValueError(step)
+            await self.apply(step, self.machine.model)
+
+    @method(interleave=True)
+    async def follow_interleaved(self, turn: int) -> None:
+        await self.follow(turn)
+
+
 class TurnMachine(RuleBasedStateMachine):
     """Each example uses a new actor in a shared cluster."""
 
@@ -207,12 +241,16 @@ class TurnMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         Scripted.machine = self
-        self.key = ActorKey("test", "Scripted", str(next(NUMBERS)))
         self.model = turns.Actor()
         self.violations: list[str] = []
         self.jobs: list[tuple[list[str], str]] = []
+        self.queues: list[asyncio.Queue[str]] = []
         self.returned = False
         self.holding = asyncio.Event()
+
+    @initialize(kind=st.sampled_from([Batched, Overlapping]))
+    def choose_actor(self, kind: type[Scripted]) -> None:
+        self.kind, self.key = kind, ActorKey("test", kind.__name__, str(next(NUMBERS)))
 
     def check(self, found: Record) -> None:
         if not TurnsAreAtomic(self.model, found):
@@ -225,7 +263,7 @@ class TurnMachine(RuleBasedStateMachine):
     async def _call(self, steps: list[str], end: str, faults: list[str]) -> None:
         self.link.faults, self.returned = list(faults), False
         try:
-            await self.cluster.client.actor(Scripted, self.key.actor_id, timeout_ms=2000).play(steps, end)
+            await self.cluster.client.actor(self.kind, self.key.actor_id, timeout_ms=2000).play(steps, end)
         except CallError:
             if not faults and end in {"return", "delete"}:
                 raise
@@ -234,12 +272,13 @@ class TurnMachine(RuleBasedStateMachine):
         else:
             self.model.commit(acknowledged=True)
 
+    @precondition(lambda self: self.kind is Batched)
     @rule(steps=BATCHES, faults=FAULTS)
     def call_in_batch(self, steps: list[str], faults: list[str]) -> None:
         self.runner.run(self._call_in_batch(steps, faults))
 
     async def _call_in_batch(self, steps: list[str], faults: list[str]) -> None:
-        actor = self.cluster.client.actor(Scripted, self.key.actor_id)
+        actor = self.cluster.client.actor(Batched, self.key.actor_id)
         self.link.faults, self.holding = [], asyncio.Event()
         held = asyncio.ensure_future(actor.hold())
         await self.holding.wait()
@@ -250,6 +289,31 @@ class TurnMachine(RuleBasedStateMachine):
         acknowledged = outcomes == ["ValueError" if "raise" in step else None for step in steps]
         assert acknowledged or (faults and set(outcomes) == {"StoreUnavailableError"}), outcomes
         self.model.commit(acknowledged=acknowledged)
+
+    @precondition(lambda self: self.kind is Overlapping)
+    @rule(schedule=schedules(), faults=FAULTS)
+    def overlap_turns(self, schedule: list[tuple[int, str]], faults: list[str]) -> None:
+        """Overlapping turns share one working copy. Any of them commits it, and only the last can discard it."""
+        self.call([], "return", [])
+        self.runner.run(self._overlap_turns(schedule, faults))
+
+    async def _overlap_turns(self, schedule: list[tuple[int, str]], faults: list[str]) -> None:
+        actor = self.cluster.client.actor(Overlapping, self.key.actor_id)
+        self.queues = [asyncio.Queue() for _ in range(3)]
+        calls = {}
+        for turn, follow in enumerate([actor.follow, actor.follow_interleaved, actor.follow_interleaved]):
+            calls[turn] = asyncio.ensure_future(follow(turn))
+            await self.cluster.advance(20)
+        self.link.faults = list(faults)
+        for turn, step in schedule:
+            self.queues[turn].put_nowait(step)
+            await self.cluster.advance(1)
+            if step in {"return", "raise"}:
+                (error,) = await asyncio.gather(calls[turn], return_exceptions=True)
+                if step == "return":
+                    assert error is None or faults, error
+                    self.model.commit(acknowledged=error is None)
+            await self._read_store()
 
     @rule(steps=STEPS, end=ENDS, faults=FAULTS)
     def deliver_reminder(self, steps: list[str], end: str, faults: list[str]) -> None:
@@ -277,7 +341,7 @@ class TurnMachine(RuleBasedStateMachine):
     @rule(faults=FAULTS)
     def move(self, faults: list[str]) -> None:
         self.link.faults = list(faults)
-        self.runner.run(self.cluster.move(Scripted, self.key.actor_id))
+        self.runner.run(self.cluster.move(self.kind, self.key.actor_id))
 
     @invariant()
     def check_store(self) -> None:
@@ -303,7 +367,7 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
         store = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
 
     async def start() -> ActorTestCluster:
-        return await ActorTestCluster([Scripted], hosts=2, store=TurnMachine.link).__aenter__()
+        return await ActorTestCluster([Batched, Overlapping], hosts=2, store=TurnMachine.link).__aenter__()
 
     with nullcontext(store) if kind == "memory" else InstantStore(store) as store, asyncio.Runner() as runner:
         TurnMachine.runner, TurnMachine.link = runner, FaultyLink(store)
@@ -320,7 +384,5 @@ def test_turns_are_atomic(machine: type[TurnMachine], kind: str) -> None:
 
 @pytest.mark.parametrize("kind", ["memory"])
 @pytest.mark.parametrize("bug", [name for name, bug in BUGS.items() if "TurnsAreAtomic" in bug.properties])
-def test_the_machine_catches_a_seeded_bug(machine: type[TurnMachine], bug: str) -> None:
-    search = settings(max_examples=500, stateful_step_count=10, phases=[Phase.generate], report_multiple_bugs=False)
-    with inject_bug(BUGS[bug]), pytest.raises(AssertionError, match="TurnsAreAtomic"):
-        run_state_machine_as_test(seed(1)(partial(machine)), settings=search)  # type: ignore[arg-type]
+def test_finds_seeded_bug(machine: type[TurnMachine], bug: str) -> None:
+    assert_finds(machine, bug, "TurnsAreAtomic")

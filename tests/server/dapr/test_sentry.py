@@ -50,11 +50,12 @@ class Sentry:
     asked: list[SignCertificateRequest] = field(factory=list)
     spoil: Callable[[SignCertificateResponse], None] = lambda _reply: None
     """What else happens to an answer."""
+    token: str = TOKEN
 
     async def sign(self, message: bytes, _call: ServerCall) -> bytes:
         request = SignCertificateRequest.FromString(message)
         self.asked.append(request)
-        if request.token != TOKEN:
+        if request.token != self.token:
             raise StatusError(Code.PERMISSION_DENIED, "the token is not valid")
         key = x509.load_pem_x509_csr(request.certificate_signing_request).public_key()
         name = f"spiffe://{request.trust_domain}/ns/{request.namespace}/{request.id}"
@@ -113,6 +114,24 @@ async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkey
         monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.5)
         service.spoil = lambda _reply: None
         await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced again")
+        await identity.close()
+
+
+async def test_renewals_reread_token_and_anchors(tmp_path: Path) -> None:
+    service = Sentry(CertificateAuthority())
+    async with serving(tmp_path, service) as settings:
+        identity = SentryIdentity(settings, GrpcTransport())
+        files = await identity.open()
+        for token in ("second", "third"):
+            service.token, former = token, files.certificate.read_bytes()
+            with pytest.raises(SentryError, match="the token is not valid"):
+                await identity._renew()
+            (tmp_path / "token").write_text(f"{token}\n")
+            await identity._renew()
+            assert files.certificate.read_bytes() != former
+        settings.anchors.write_bytes(CertificateAuthority().certificate_pem)
+        with pytest.raises(SentryError, match="issuer certificate"):
+            await identity._renew()
         await identity.close()
 
 

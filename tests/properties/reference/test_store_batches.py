@@ -1,0 +1,170 @@
+"""Compares concurrent operations on the SQL stores, which batch them, with sequential ones on the memory store.
+
+Actors differ in only their namespace, type or id, and namespaces are in different generations. A statement that
+omits part of a key, or reuses a value from another request of its batch, therefore gives a different result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from copy import deepcopy
+from functools import partial
+from itertools import count, permutations
+from operator import methodcaller
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+
+from callboard.core.state.versions import COUNTER_BITS
+from callboard.host import (
+    ActorKey,
+    Commit,
+    MemoryStore,
+    PostgresStore,
+    SqliteStore,
+    StateStore,
+    StoreError,
+    StoreOwnership,
+)
+from callboard.host.stores.base import ActorQuery, Reminder, ReminderChange, list_actor_reminders
+from tests.support.machines import assert_finds
+
+pytestmark = pytest.mark.slow
+
+Access = Callable[[StateStore], Awaitable[object]]
+ACTORS = ("shop/Cart/a", "blog/Cart/a", "shop/User/a", "shop/Cart/b")
+TOKENS = (1, 2, 3)
+NUMBERS = count(1)
+
+
+class Operation(NamedTuple):
+    kind: str
+    actor: str
+    reminder: str
+    token: int
+    flaw: str | None
+
+
+OPERATIONS = st.builds(
+    Operation,
+    kind=st.sampled_from(
+        ["write", "load", "remind", "cancel", "delete", "save_reminder", "load_reminder", "delete_reminder"]
+    ),
+    actor=st.sampled_from(ACTORS),
+    reminder=st.sampled_from("xy"),
+    token=st.sampled_from(TOKENS),
+    flaw=st.none() | st.sampled_from(["older generation", "newer generation", "no token", "version", "reminder token"]),
+)
+
+
+async def attempt(access: Awaitable[object]) -> object:
+    try:
+        return await access
+    except StoreError as error:
+        return type(error)
+
+
+class BatchMachine(RuleBasedStateMachine):
+    """Each actor's results and final contents match some order of its own operations."""
+
+    def __init__(self, runner: asyncio.Runner, store: StateStore) -> None:
+        super().__init__()
+        self.runner, self.store = runner, store
+        self.prefix = str(next(NUMBERS))  # examples share the database
+        self.keys = {actor: ActorKey(*(self.prefix + actor).split("/")) for actor in ACTORS}
+        self.models = {key: MemoryStore() for key in self.keys.values()}
+        """One store per actor, so that the model cannot confuse them."""
+        self.generations: dict[str, int] = {}
+        for namespace in ("shop", "blog", "blog"):
+            self.take_over(namespace)
+
+    @rule(namespace=st.sampled_from(["shop", "blog"]))
+    def take_over(self, namespace: str) -> None:
+        namespace = self.prefix + namespace
+        former = self.generations.get(namespace, 0)
+        self.generations[namespace] = former + 1
+        ownership = StoreOwnership(str(former + 1), (former + 1) << COUNTER_BITS, 1)
+        for store in (self.store, *self.models.values()):
+            assert self.runner.run(store.set_ownership(namespace, ownership, replaces=str(former or "")))
+
+    @rule(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=5), min_size=1, max_size=3))
+    def run_batches(self, batches: list[list[Operation]]) -> None:
+        for batch in batches:
+            self.runner.run(self.run_batch(batch))
+
+    async def run_batch(self, batch: list[Operation]) -> None:
+        accesses = [await self.prepare(each) for each in batch]
+        results = await asyncio.gather(*(attempt(access(self.store)) for access in accesses))
+        contents = await asyncio.gather(*(self.inspect(self.store, key) for key in self.keys.values()))
+        for (actor, key), content in zip(self.keys.items(), contents, strict=True):
+            own = {number: results[number] for number, each in enumerate(batch) if each.actor == actor}
+            for order in permutations(own):
+                model = deepcopy(self.models[key])
+                outcomes = {number: await attempt(accesses[number](model)) for number in order}
+                if (expected := (outcomes, await self.inspect(model, key))) == (own, content):
+                    self.models[key] = model
+                    break
+            else:
+                raise AssertionError(
+                    f"no order explains {actor}: found {own, content}, expected for example {expected}"
+                )
+
+    async def prepare(self, operation: Operation) -> Access:
+        key, name, flaw, unique = self.keys[operation.actor], operation.reminder, operation.flaw, next(NUMBERS)
+        generation = self.generations[key.namespace] + (flaw == "newer generation") - (flaw == "older generation")
+        fence = 0 if flaw == "no token" else generation << COUNTER_BITS | operation.token
+        version = (await self.models[key].load(key, 0)).version + (flaw == "version")
+        tokens = {each.name: each.token for each in await list_actor_reminders(self.models[key], key)}
+        token = "replaced" if flaw == "reminder token" else tokens.get(name)
+        value = b"%d" % unique * operation.token  # lengths differ, because a batch concatenates its states
+        x, y = (Reminder(key, each, unique, None, value, f"{each}{unique}") for each in "xy")
+        reminder, other = (x, y) if name == "x" else (y, x)
+        both = ReminderChange(name, reminder, token), ReminderChange(other.name, other)
+        commit = partial(Commit, key, expected_version=version, fence=fence)
+        return {
+            "write": methodcaller("commit", commit(value)),
+            "load": methodcaller("load", key, fence),
+            "remind": methodcaller("commit", commit(value, reminders=both)),
+            "cancel": methodcaller("commit", commit(reminders=(ReminderChange(name, None, token),))),
+            "delete": methodcaller("commit", commit(delete=True)),
+            "save_reminder": methodcaller("save_reminder", reminder, fence=fence, replaces=token),
+            "load_reminder": methodcaller("load_reminder", key, name, fence=fence),
+            "delete_reminder": methodcaller("delete_reminder", key, name, fence=fence, token=token),
+        }[operation.kind]
+
+    async def inspect(self, store: StateStore, key: ActorKey) -> object:
+        """Return everything stored for an actor. A commit with a wrong version shows whether its token is stale."""
+        fences = (self.generations[key.namespace] << COUNTER_BITS | token for token in TOKENS)
+        probes = (attempt(store.commit(Commit(key, expected_version=1 << 40, fence=fence))) for fence in fences)
+        found = await asyncio.gather(store.load(key, 0), list_actor_reminders(store, key), *probes)
+        return found, key.actor_id in await store.list_actors(ActorQuery(key.namespace, key.actor_type))
+
+
+@pytest.fixture
+def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[[], BatchMachine]]:
+    store: StateStore
+    if kind == "sqlite":
+        store = SqliteStore(tmp_path / "state.db", timeout_ms=60_000)
+    else:
+        store = PostgresStore(request.getfixturevalue("database_server").new_database(), timeout_ms=60_000)
+    with asyncio.Runner() as runner:
+        runner.run(store.open())
+        yield lambda: BatchMachine(runner, store)
+        runner.run(store.close())
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
+    run_state_machine_as_test(
+        machine, settings=settings(max_examples=settings().max_examples // 2, stateful_step_count=8)
+    )
+
+
+@pytest.mark.parametrize("kind", ["postgres"])
+def test_finds_batch_uses_one_namespace(machine: Callable[[], BatchMachine]) -> None:
+    assert_finds(machine, "batch_uses_one_namespace", "no order explains")
