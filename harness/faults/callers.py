@@ -14,7 +14,6 @@ from attrs import Factory, define, field
 from callboard.core.state.versions import Policy
 from callboard.host import ActorFailedError, CallError, CallSettings, Router
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.transport import StatusError
 from harness.checkers.activations import DEFINITE
 from harness.checkers.history import Outcome, Phase, Recorder
@@ -95,11 +94,6 @@ async def call_actor(call: Awaitable[Any], *, reads: bool = False) -> Any:
         if reads or rejected or error.definite:
             raise NotExecutedError(f"{DEFINITE if error.definite else ''}{type(error).__name__}: {error}") from None
         raise
-
-
-def was_not_executed(error: StatusError) -> bool:
-    """Return whether this error guarantees that the replica changed nothing."""
-    return not error.sent or ONLY_THE_LEADER in error.text or NOTHING_CHANGED in error.text
 
 
 @define
@@ -304,7 +298,7 @@ class Callers:
                     await self._ask(source, replica, "MarkHost", request)
                 except StatusError as error:
                     last = str(error)
-                    if not was_not_executed(error):
+                    if not error.had_no_effect:
                         raise
                 else:
                     return

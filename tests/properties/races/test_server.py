@@ -30,7 +30,6 @@ from callboard.core.state.table_view import TableView, build_view, empty_view
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.hosts import relay
 from callboard.server.leader.proposer import ProposalLimits, Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
@@ -194,12 +193,12 @@ class Changes(Group):
         except StatusError as error:
             if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
                 raise AssertionError(f"request {number} is rejected for a false reason") from error
-            self.rejections[number] += error.text.startswith((NOTHING_CHANGED, ONLY_THE_LEADER))
+            self.rejections[number] += error.had_no_effect
         else:
             assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
 
     def _is_applied(self, number: int) -> bool:
-        mark = self.state.native[self.namespaces[number]].marks.get(f"h{number // 3}")
+        mark = self.state.host_namespaces[self.namespaces[number]].marks.get(f"h{number // 3}")
         return all(getattr(mark, name, None) == value for name, value in MARKS[number % 3].items())
 
     async def check(self) -> None:
@@ -448,7 +447,7 @@ class Watches(Group):
                 yield "a watch begins", watcher, partial(self._open, watcher)
 
     def _change(self, name: str) -> None:
-        members = list(self.state.native[name].members.values())
+        members = list(self.state.host_namespaces[name].members.values())
         host = HostRecord(f"{name}-{self.state.applied_index}", "h:1", ("Cart",), process="token")
         removals = tuple(Removal(each.name, each.incarnation) for each in members[1:])
         self.start(self.leader.proposer.propose(CommitHostBatch(self.leader.number, name, (host,), removals=removals)))
@@ -484,7 +483,7 @@ class Watches(Group):
     def check_at_rest(self) -> None:
         self.closing = 0
         for watcher in self.watches:
-            newest = build_view(self.state.native[NAMESPACES[watcher % 2]])
+            newest = build_view(self.state.host_namespaces[NAMESPACES[watcher % 2]])
             assert self.views[watcher].hosts == newest.hosts, f"watcher {watcher} does not have the newest table"
 
     async def reuse(self) -> None:

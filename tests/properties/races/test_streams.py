@@ -40,7 +40,7 @@ def build_requests(namespace: str, version: int = convert.PROTOCOL_VERSION) -> d
     }
 
 
-INVALID = (build_requests("not a name"), build_requests("first", version=0))
+INVALID = (build_requests("two\nlines"), build_requests("first", version=0))
 REQUESTS = (build_requests("first"), build_requests("missing"), *INVALID)
 
 

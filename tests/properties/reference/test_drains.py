@@ -41,7 +41,7 @@ class DrainMachine(RuleBasedStateMachine):
     @rule()
     def change_leader(self) -> None:
         """Drains are replicated, but a new leader starts without evidence."""
-        self.policy = DrainPolicy(self.state.native["n"], is_enabled=True)
+        self.policy = DrainPolicy(self.state.host_namespaces["n"], is_enabled=True)
         self.policy.follow(self.policy.namespace, self.now_ms)
         self.faulty_for, self.healthy_for = Counter[str](), Counter[str]()
 
@@ -68,7 +68,7 @@ class DrainMachine(RuleBasedStateMachine):
             self.policy.observe(name, HealthReport(faults=own), self.now_ms)
         if changes := self.policy.decide(self.now_ms):
             self.state, _ = commit_batch(self.state, CommitHostBatch(0, "n", drains=tuple(changes)))
-            self.policy.follow(self.state.native["n"], self.now_ms)
+            self.policy.follow(self.state.host_namespaces["n"], self.now_ms)
 
     def check(self, name: str, faults: dict[str, HostFault]) -> None:
         self.healthy_for[name] = 0 if name in faults else self.healthy_for[name] + 1

@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from attrs import define, field
 
@@ -28,11 +28,15 @@ from callboard.consensus.interface import EngineFailed
 from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.journal import Base, Journal
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.consensus.pysyncobj_engine.raft_library import CANDIDATE, FOLLOWER, LEADER, LibraryRaft, ReplicaNode
+from callboard.consensus.pysyncobj_engine.raft_library import (
+    CANDIDATE,
+    FOLLOWER,
+    LEADER,
+    LibraryRaft,
+    RaftCallbacks,
+    ReplicaNode,
+)
 from callboard.consensus.pysyncobj_engine.snapshots import OutgoingChunk, SnapshotSender
-
-if TYPE_CHECKING:
-    from callboard.consensus.pysyncobj_engine.core import Core  # avoids an import cycle
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +83,7 @@ class GuardedRaft(LibraryRaft):
         replica_id: str,
         peer_ids: tuple[str, ...],
         *,
-        core: Core,
+        core: RaftCallbacks,
         journal: Journal,
         sender: SnapshotSender,
         settings: CoreSettings,
@@ -477,10 +481,10 @@ class GuardedRaft(LibraryRaft):
     def _on_timeout_now(self, node: ReplicaNode, message: codec.TimeoutNow) -> None:
         if message.term != self.term() or self.leader_id() != node.id:
             return
-        self._sequence += 1
-        self._takeover = _Takeover(message.term, self._sequence, self._clock() + self._takeover_s)
+        ping = self._generator.randrange(codec.LARGEST)  # a counter would match pongs meant for an earlier process
+        self._takeover = _Takeover(message.term, ping, self._clock() + self._takeover_s)
         for peer_id in self.connected_ids():
-            self._core.transmit(peer_id, codec.Ping(self._sequence), durable_first=False)
+            self._core.transmit(peer_id, codec.Ping(ping), durable_first=False)
 
     def _on_pong(self, node: ReplicaNode, message: codec.Pong) -> None:
         if self._takeover is not None and self._takeover.ping == message.number:
