@@ -79,6 +79,34 @@ def test_unwritten_sectors_of_the_last_frame_are_a_torn_tail() -> None:
         assert state_of(Journal.open(torn, "d1")) == states[before]
 
 
+def write_large_frames() -> tuple[bytes, list[int]]:
+    """Return a journal whose commands contain the frame marker, and the offsets of the appended frames."""
+    disk = SimDisk()
+    journal = Journal.create(disk, "d1")
+    marker, frames = disk.read(JOURNAL_FILE)[:4], []
+    for index in range(2, 6):
+        frames.append(len(disk.read(JOURNAL_FILE)))
+        journal.add(marker * 400, index, 1)
+        journal.sync()
+    return disk.read(JOURNAL_FILE), frames
+
+
+def test_zeroed_sector_before_last_frame_is_corruption() -> None:
+    """Mistaking it for a torn tail would silently drop every later entry."""
+    data, (*frames, last_frame) = write_large_frames()
+    for start in [*range(0, last_frame - 512, 512), *frames]:
+        end = start - start % 512 + 512
+        with pytest.raises(JournalCorrupt):
+            Journal.open(SimDisk({JOURNAL_FILE: data[:start] + bytes(end - start) + data[end:]}), "d1")
+
+
+def test_marker_in_torn_frame_is_not_a_frame() -> None:
+    data, (*_, last_frame) = write_large_frames()
+    end = last_frame - last_frame % 512 + 512
+    torn = data[:last_frame] + bytes(end - last_frame) + data[end:]
+    assert Journal.open(SimDisk({JOURNAL_FILE: torn}), "d1").last_index == 4
+
+
 def test_every_flipped_bit_is_detected() -> None:
     disk, _ = written()
     data = disk.read(JOURNAL_FILE)

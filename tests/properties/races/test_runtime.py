@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, ClassVar, cast
 
@@ -265,7 +265,7 @@ async def test_late_write_of_former_activation_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(("carried_out", "left"), [(False, {10, 20}), (True, set())])
-def test_a_turn_overlapping_an_unacknowledged_delete_learns_its_outcome(carried_out: bool, left: set[int]) -> None:
+def test_turn_overlaps_delete_in_doubt(carried_out: bool, left: set[int]) -> None:
     async def main() -> None:
         machine = Saves()
         await machine.begin()
@@ -279,7 +279,8 @@ def test_a_turn_overlapping_an_unacknowledged_delete_learns_its_outcome(carried_
         with pytest.raises(CallError, match="no answer"):
             await clearing
         gate.free()
-        assert await working == [10, 20]
+        with pytest.raises(CallError, match="deleted by another turn") if carried_out else nullcontext():
+            assert await working == [10, 20]
         assert await machine.entries() == left
         assert set(await journal.note(30)) == {*left, 30}
 

@@ -47,6 +47,7 @@ class Operation(NamedTuple):
     actor: str
     reminder: str
     token: int
+    size: int
     flaw: str | None
 
 
@@ -58,6 +59,7 @@ OPERATIONS = st.builds(
     actor=st.sampled_from(ACTORS),
     reminder=st.sampled_from("xy"),
     token=st.sampled_from(TOKENS),
+    size=st.sampled_from([1, 9, 10_000]),  # PostgreSQL concatenates a batch's states, and defers large results
     flaw=st.none() | st.sampled_from(["older generation", "newer generation", "no token", "version", "reminder token"]),
 )
 
@@ -121,7 +123,7 @@ class BatchMachine(RuleBasedStateMachine):
         version = (await self.models[key].load(key, 0)).version + (flaw == "version")
         tokens = {each.name: each.token for each in await list_actor_reminders(self.models[key], key)}
         token = "replaced" if flaw == "reminder token" else tokens.get(name)
-        value = b"%d" % unique * operation.token  # lengths differ, because a batch concatenates its states
+        value = (b"%d" % unique).ljust(operation.size)
         x, y = (Reminder(key, each, unique, None, value, f"{each}{unique}") for each in "xy")
         reminder, other = (x, y) if name == "x" else (y, x)
         both = ReminderChange(name, reminder, token), ReminderChange(other.name, other)
