@@ -71,7 +71,9 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
     if markers := {tier: each for tier, each in (("fast", "not slow"), ("slow", "slow")) if tier in tiers}:
         selection = f"({' or '.join(markers.values())}) and not live and not control"
         pytest = f"python -m pytest -q -n {WORKERS} --dist=worksteal --hypothesis-seed=0 -m '{selection}'"
-        stages.append(Stage("tests", f"the {' and '.join(markers)} tests", [pytest], is_pytest=True))
+        # In a fresh clone, each worker would otherwise compile every module. -k only shortens the output.
+        precompile = "python -m pytest -qqq --collect-only -k test_stages"
+        stages.append(Stage("tests", f"the {' and '.join(markers)} tests", [precompile, pytest], is_pytest=True))
     return stages
 
 

@@ -634,6 +634,7 @@ def test_each_seeded_engine_bug_has_a_scenario() -> None:
     assert CAUGHT_BY.keys() == {bug.name for bug in engine.BUGS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_a_scenario_catches_its_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending

@@ -246,6 +246,7 @@ def deny_what_is_unknown(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(shared_log, "OutcomeUnknown", NotApplied)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", [lose_a_commit, commit_twice, read_what_is_there, deny_what_is_unknown])
 async def test_a_log_that_breaks_the_contract_is_caught(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

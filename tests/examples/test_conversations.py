@@ -80,6 +80,7 @@ async def until_empty(socket: aiohttp.ClientWebSocketResponse) -> AsyncIterator[
         yield word
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(service: Service) -> None:
@@ -99,6 +100,7 @@ async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(servi
     await wait_until(both_are_kept, what="the actor has noticed that the browser left")
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_a_request_that_can_never_succeed_gets_status_400(service: Service) -> None:

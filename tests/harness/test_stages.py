@@ -39,7 +39,8 @@ def test_help_lists_every_target_on_one_screen() -> None:
     assert max(map(len, printed.splitlines())) <= 80
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 2])
 def test_excluded_slow_tests_are_counted(tmp_path: Path, workers: int) -> None:
     (tmp_path / "test_two.py").write_text("import pytest\ndef test_a(): ...\n@pytest.mark.slow\ndef test_b(): ...\n")
     command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", f"-n{workers}", "-m", "not slow"]

@@ -118,6 +118,7 @@ async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() ->
         asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("imports", "warned"), [("grpc, callboard", True), ("callboard, grpc", False)])
 def test_a_program_that_imports_grpc_before_callboard_is_warned_when_it_forks(imports: str, warned: bool) -> None:
     program = f"""

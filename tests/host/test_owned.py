@@ -154,6 +154,7 @@ async def test_ignoring_cancellation_exits_before_the_next_owner_starts(
         assert "exiting without releasing its key: key='Work/only'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError, None])
 async def test_a_function_that_ends_restarts_with_backoff(error: type[BaseException] | None) -> None:
     starts = []

@@ -46,7 +46,7 @@ async def test_last_host_restores_switch_interval(interval_s: float) -> None:
 
 
 async def test_newer_switch_interval_is_kept(interval_s: float) -> None:
-    async with serving() as replica, host_of(replica, "h1", Cart):
+    async with serving() as replica, host_of(replica, "h1", Cart, store=MemoryStore()):
         sys.setswitchinterval(2 * interval_s)
     assert sys.getswitchinterval() == 2 * interval_s
 
@@ -56,6 +56,7 @@ async def test_simulated_hosts_keep_switch_interval(interval_s: float) -> None:
         assert sys.getswitchinterval() == interval_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "verbosity"),
     [

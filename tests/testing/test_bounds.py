@@ -436,6 +436,7 @@ class Tally(Actor):
         self.count += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loads_max", [10, 300])
 async def test_a_burst_of_activations_completes_as_many_calls_as_the_store_allows(
     loads_max: int, monkeypatch: pytest.MonkeyPatch

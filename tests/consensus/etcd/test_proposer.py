@@ -224,6 +224,7 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposer_module, "SEND_PAUSE_S", 0)
 
 
+@pytest.mark.slow
 async def test_outcomes_are_correct_in_random_schedules() -> None:
     kinds: set[type] = set()
     for seed in range(SCHEDULES):

@@ -203,6 +203,7 @@ async def test_failures_are_retried(hosts: Hosts) -> None:
     assert await hosts.kept() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
 async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
@@ -313,6 +314,7 @@ def set_clock(monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
     monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) + ahead_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [0, 3 * MINUTE_MS, -3 * MINUTE_MS, YEAR_MS, -YEAR_MS])
 async def test_a_clock_that_is_wrong_for_a_minute_changes_nothing(
     hosts: Hosts, ahead_ms: int, monkeypatch: pytest.MonkeyPatch

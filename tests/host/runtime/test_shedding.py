@@ -243,6 +243,7 @@ async def test_the_bug_overload_counts_as_a_burst_is_caught() -> None:
         await test_overload_is_shed("write", 1, 2, 60_000, local=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actors", [1, 100])
 @pytest.mark.parametrize("name", ["write", "calculate"])
 async def test_bursts_are_served_as_far_as_their_deadlines_allow(name: str, actors: int) -> None:

@@ -261,6 +261,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
     assert all(each.due_at_ms > cluster.clock.wall_ms() for each in left)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("period_ms", [None, HOUR_MS])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:

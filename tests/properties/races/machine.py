@@ -285,6 +285,7 @@ def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], Non
     Hypothesis generates a fifth as many as `scripts`, or twenty times as many with the `nightly` profile.
     """
 
+    @pytest.mark.slow
     @settings(
         max_examples=max(1, scripts * settings().max_examples // 250),
         report_multiple_bugs=False,
@@ -297,4 +298,4 @@ def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], Non
 
     for script in fixed_scripts(scripts):
         test = example(script)(test)
-    return pytest.mark.slow(test)
+    return test
