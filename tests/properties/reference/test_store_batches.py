@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from copy import deepcopy
 from functools import partial
-from itertools import count, permutations
+from itertools import count, permutations, product
 from operator import methodcaller
 from pathlib import Path
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from typing import NamedTuple
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host import (
@@ -99,6 +99,18 @@ class BatchMachine(RuleBasedStateMachine):
         for batch in batches:
             self.runner.run(self.run_batch(batch))
 
+    @invariant()
+    def check_stale_writers(self) -> None:
+        self.runner.run(self.write_with_stale_tokens())
+
+    async def write_with_stale_tokens(self) -> None:
+        """Try each stale token with the right version and outside a batch, which is PostgreSQL's fast path."""
+        for actor, token, flaw in product(ACTORS, TOKENS, [None, "older generation", "no token"]):
+            write = await self.prepare(Operation("write", actor, "x", token, 1, flaw))
+            expected = await attempt(write(deepcopy(self.models[self.keys[actor]])))
+            if not isinstance(expected, int):
+                assert await attempt(write(self.store)) == expected, f"FenceMonotonic: {actor} accepts a stale token"
+
     async def run_batch(self, batch: list[Operation]) -> None:
         accesses = [await self.prepare(each) for each in batch]
         results = await asyncio.gather(*(attempt(access(self.store)) for access in accesses))
@@ -143,7 +155,8 @@ class BatchMachine(RuleBasedStateMachine):
         """Return everything stored for an actor. A commit with a wrong version shows whether its token is stale."""
         fences = (self.generations[key.namespace] << COUNTER_BITS | token for token in TOKENS)
         probes = (attempt(store.commit(Commit(key, expected_version=1 << 40, fence=fence))) for fence in fences)
-        found = await asyncio.gather(store.load(key, 0), list_actor_reminders(store, key), *probes)
+        reminders = (store.load_reminder(key, name, fence=0) for name in "xy")
+        found = await asyncio.gather(store.load(key, 0), list_actor_reminders(store, key), *reminders, *probes)
         return found, key.actor_id in await store.list_actors(ActorQuery(key.namespace, key.actor_type))
 
 
