@@ -186,7 +186,7 @@ def test_members_without_that_store_restart_with_the_namespace(reason: str) -> N
 
 def test_an_operator_may_take_an_unowned_store() -> None:
     assert LogDriver().add(TakeStore("shop")).code is ResultCode.OK
-    LogDriver(Policy.EVENTUAL).rejected(TakeStore("shop"), ResultCode.INVALID, "has policy eventual: it owns no store")
+    assert LogDriver(Policy.EVENTUAL).add(TakeStore("shop")).code is ResultCode.OK
 
 
 def test_the_newest_stores_are_remembered() -> None:
@@ -300,6 +300,7 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
+@pytest.mark.slow
 def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
     """Tries each order of five steps. A store would serve two clusters that have the same generation."""
     for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):

@@ -65,6 +65,7 @@ OWN_TESTS = {
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
     "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
     "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
+    "tokenless_writes_always_pass": "tests/host/stores/test_policy_changes.py",
     "step_downs_do_not_back_off": "tests/server/test_step_down.py",
     "leader_that_cannot_write_stays": "tests/server/test_step_down.py",
     "leader_with_expired_certificate_stays": "tests/server/test_step_down.py",

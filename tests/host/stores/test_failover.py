@@ -51,6 +51,7 @@ def primary() -> Iterator[PostgresServer]:
         yield server
 
 
+@pytest.mark.slow
 async def test_after_a_failover_old_fences_are_rejected_and_hosts_load_their_actors_again(
     primary: PostgresServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -105,6 +106,7 @@ async def test_a_switchover_during_a_commit_blames_no_actor(
     assert "an actor raised an exception" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: PostgresServer) -> None:
     """The former primary keeps running, read-only. A store that only reads gets no error from it."""
     async with AsyncExitStack() as stack:
@@ -123,7 +125,7 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
             assert await read_owners(store) == {"ours"}
         standby.switch_over()
 
-        commit = Commit(KEY, b"v", expected_version=0, fence=0)
+        commit = Commit(ActorKey("unclaimed", "Cart", "a"), b"v", expected_version=0, fence=0)
         await reader.get_ownership("shop")
         with pytest.raises(StoreUnavailableError, match="read-only transaction"):
             await writer.commit(commit)
@@ -131,7 +133,7 @@ async def test_one_access_after_a_switchover_moves_the_whole_pool(primary: Postg
             (owner,) = await read_owners(store)
             assert FAILOVER in owner
         assert await writer.commit(commit) == 1
-        assert (await reader.load(KEY, 0)).value == b"v"
+        assert (await reader.load(commit.key, 0)).value == b"v"
 
 
 @pytest.mark.slow
@@ -140,6 +142,7 @@ async def test_the_bug_pool_stays_on_former_primary_is_caught(primary: PostgresS
         await test_one_access_after_a_switchover_moves_the_whole_pool(primary)
 
 
+@pytest.mark.slow
 async def test_a_commit_that_waits_for_its_standby_is_never_cancelled(primary: PostgresServer) -> None:
     """The server would show it to everybody. The errors name what was slow."""
     dsn = primary.dsn("shop")

@@ -12,7 +12,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import asyncpg
 import pytest
 from attrs import asdict, evolve
 
@@ -126,6 +125,7 @@ async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
         await check_reuse(store, key, [second])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_the_bug_forget_unused_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
     with (
@@ -184,7 +184,7 @@ async def test_a_forgotten_actor_still_rejects_stale_writes(connect: Connect) ->
     for version in (1, 2):  # without a row, then with a row that a tool has created without a fence
         with pytest.raises(StaleFenceError):
             await store.commit(Commit(KEY, b"stale", expected_version=version, fence=6))
-        with pytest.raises((sqlite3.Error, asyncpg.RaiseError), match="another host serves"):
+        with pytest.raises((sqlite3.Error, StoreUnavailableError), match="another host serves"):
             await run_sql(store, store.fence_check(fenced(KEY, 6)))
         with pytest.raises(VersionConflictError):
             await store.commit(Commit(KEY, b"delayed", expected_version=0, fence=7))
@@ -220,6 +220,7 @@ async def test_accesses_in_a_batch_fail_independently(kind: str, connect: Connec
         assert (type(outcomes[number]), loaded[number]) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None:
     store = await connect()
@@ -235,6 +236,7 @@ async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None
     assert set(await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)))) == {Stored(large, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", ["existing", "uncommitted"])
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> None:
@@ -245,6 +247,7 @@ async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> 
     if rows == "existing":
         await asyncio.gather(*(store.load(key, 1) for key in keys))
     async with application._open_transaction() as connection:
+        await connection.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         await connection.execute(";".join(application.fence_check(fenced(key, 1)) for key in keys))
         blocked = [asyncio.create_task(store.commit(Commit(key, b"v", expected_version=0, fence=1))) for key in keys]
         for version in range(20):
@@ -302,6 +305,7 @@ class TwoSteps(MemoryStore):
         return present + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
 )
@@ -542,6 +546,7 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_a_takeover_during_a_batch_fails_the_commit(connect: Connect) -> None:
     """A trigger on the first access plays the other cluster, which takes the store and loads the second actor."""

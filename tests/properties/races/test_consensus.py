@@ -28,7 +28,10 @@ class Reads(Machine):
     """Every linearizable read completes, and is confirmed by an entry that was appended after it began."""
 
     async def begin(self) -> None:
-        self.leader, self.follower = LinearizableReads(retry_s=1), LinearizableReads(retry_s=1)
+        self.leader, self.follower = (
+            LinearizableReads(retry_s=1, last_number=0),
+            LinearizableReads(retry_s=1, last_number=0),
+        )
         self.appended = self.committed = self.followed = self.waiting = 0
         self.now_s = 0.0
         self.questions: list[codec.ReadIndex] = []

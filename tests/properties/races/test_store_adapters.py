@@ -130,6 +130,7 @@ async def test_postgres_sweep(
     await sweep(PostgresAdapter(database_server, monkeypatch), disruption)
 
 
+@pytest.mark.slow
 async def test_finds_failed_access_keeps_its_permit(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
         await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)
