@@ -63,7 +63,7 @@ NUMBERS = count(1)
 def schedules(draw: st.DrawFn) -> list[tuple[int, str]]:
     """Draw an interleaving of the steps of three turns."""
     steps = st.lists(st.sampled_from(["write", "remind a", "remind b", "cancel a", "try to save"]), max_size=3)
-    scripts = [[*draw(steps), draw(st.sampled_from(["return", "raise"]))] for _ in range(3)]
+    scripts = [[*draw(steps), draw(st.sampled_from(["raise", "return"]))] for _ in range(3)]
     order = draw(st.permutations([turn for turn, script in enumerate(scripts) for _ in script]))
     return [(turn, scripts[turn].pop(0)) for turn in order]
 
@@ -296,6 +296,7 @@ class TurnMachine(RuleBasedStateMachine):
         """Overlapping turns share one working copy. Any of them commits it, and only the last can discard it."""
         self.call([], "return", [])
         self.runner.run(self._overlap_turns(schedule, faults))
+        self.call([], "return", [])  # would see and commit whatever the failed turns left behind
 
     async def _overlap_turns(self, schedule: list[tuple[int, str]], faults: list[str]) -> None:
         actor = self.cluster.client.actor(Overlapping, self.key.actor_id)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host import (
@@ -99,8 +99,8 @@ class BatchMachine(RuleBasedStateMachine):
         for batch in batches:
             self.runner.run(self.run_batch(batch))
 
-    @invariant()
-    def check_stale_writers(self) -> None:
+    @rule()
+    def resume_former_owners(self) -> None:
         self.runner.run(self.write_with_stale_tokens())
 
     async def write_with_stale_tokens(self) -> None:
