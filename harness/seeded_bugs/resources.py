@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from callboard.core.state.slot_records import HostNamespace
-from callboard.host.common.demand import OverloadMeter
-from callboard.host.runtime.throttles import StoreThrottle
+from callboard.host.runtime import shedding
+from callboard.host.runtime.store_window import StoreWindow
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.stores import postgres_schema
 from callboard.host.stores.base import StateStore
@@ -80,10 +80,10 @@ def forget_unused_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
 @bug()
 def turns_queue_in_the_store(patched: pytest.MonkeyPatch) -> None:
     """Turns begin however many commits are waiting, and miss their deadlines after their methods have run."""
-    patched.setattr(StoreThrottle, "_has_room", lambda *_: True)
+    patched.setattr(StoreWindow, "has_room", lambda *_: True)
 
 
 @bug()
 def overload_counts_as_a_burst(patched: pytest.MonkeyPatch) -> None:
     """Calls queue until their deadlines however long an overload lasts, so the backlog outlives it."""
-    patched.setattr(OverloadMeter, "is_overloaded", lambda *_: False)
+    patched.setattr(shedding, "CALM_MS", 0)

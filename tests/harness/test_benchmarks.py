@@ -37,6 +37,7 @@ async def test_overload_benchmark_runs(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(overload, "RECOVERY_S", 0.1)
     (trial,) = await overload.measure(overload.Workload("cpu", 10, 1_000, local=False), [5], 1, print, tmp_path)
     assert trial.throughput >= trial.load.goodput > 0
+    assert trial.light.lags_s
     assert trial.load.rejected + trial.load.unknown + len(trial.load.latencies_s) == len(trial.load.lags_s)
 
 

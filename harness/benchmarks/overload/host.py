@@ -36,6 +36,11 @@ class Worker(Actor):
         self.count += 1
 
     @method
+    async def light(self) -> None:
+        """Serve the light caller, which needs both the CPU and the store."""
+        self.count += 1
+
+    @method
     async def count_runs(self, since_s: float, until_s: float) -> int:
         """Return how many `cpu` and `store` calls this host ran in the interval."""
         return bisect_left(_runs_s, until_s) - bisect_left(_runs_s, since_s)

@@ -37,6 +37,8 @@ CALLERS = 64
 CAPACITY_S = 2
 RECOVERY_S = 5
 PATIENT_MS = 60_000
+LIGHT_RATE = 5
+"""Calls per second of the light caller, which uses another method and other actors during each load."""
 
 
 @frozen
@@ -56,6 +58,7 @@ class Trial:
     capacity: float
     load: Phase
     after: Phase
+    light: Phase
     throughput: float = 0.0
     """Methods run per second, whether or not their callers got the result."""
     lease_min_s: float = float("inf")
@@ -132,12 +135,13 @@ async def measure(
         calls = [getattr(actor, workload.bottleneck) for actor in patient]
         capacity = max([await _measure_capacity(calls) for _ in range(3)])  # a disturbed round would flatter goodput
         calls = [getattr(actor, workload.bottleneck) for actor in actors]
+        light = [client.actor(Worker, f"light-{number}", timeout_ms=workload.timeout_ms).light for number in range(50)]
         for factor in factors:
             report(f"{workload.bottleneck}: {factor:g} x {capacity:.0f} calls/s for {seconds:g} s ...")
-            trial = Trial(capacity, Phase(factor * capacity, seconds), Phase(capacity / 2, 1))
+            trial = Trial(capacity, Phase(factor * capacity, seconds), Phase(capacity / 2, 1), Phase(LIGHT_RATE, seconds))
             recovery = (Phase(capacity / 2, RECOVERY_S), trial.after) if factor > 1 else ()
             load = asyncio.ensure_future(offer_load(calls, trial.load, *recovery))
-            await asyncio.gather(load, _probe(metrics, trial, load))
+            await asyncio.gather(load, offer_load(light, trial.light), _probe(metrics, trial, load))
             trial.throughput = await patient[0].count_runs(trial.load.began_s, trial.load.began_s + seconds) / seconds
             trials.append(trial)
     return trials

@@ -10,13 +10,14 @@ from rich.table import Table
 
 from harness.benchmarks.overload.generator import compute_p99
 from harness.benchmarks.overload.host import COMPUTE_MS
-from harness.benchmarks.overload.measure import RECOVERY_S, ROW_MS, Trial, Workload
+from harness.benchmarks.overload.measure import LIGHT_RATE, RECOVERY_S, ROW_MS, Trial, Workload
 from harness.benchmarks.plots import save_figure
 from harness.tools.documents import make_terminal_table
 
 TITLES = {"cpu": f"CPU-bound ({COMPUTE_MS} ms per call)", "store": f"Store-bound (PostgreSQL, {ROW_MS} ms per row)"}
 LEGEND = (
     "Throughput counts methods that ran; goodput counts results that arrived in time.\n"
+    f"The light caller makes {LIGHT_RATE} writes/s meanwhile, which goodput does not count.\n"
     f"Recovery is measured at half the capacity, {RECOVERY_S} s after the overload."
 )
 
@@ -42,6 +43,8 @@ def _format_trial(trial: Trial) -> dict[str, str]:
         "rejected (not executed)": f"{load.rejected / len(load.lags_s):.0%}",
         "unknown outcome": f"{load.unknown_share:.2%}",
         "latency p99, ms": _format_p99(load.latencies_s),
+        "light caller: served": f"{len(trial.light.latencies_s) / len(trial.light.lags_s):.0%}",
+        "light caller: latency p99, ms": _format_p99(trial.light.latencies_s),
         "shortest remaining lease, s": f"{trial.lease_min_s:.1f}",
         "slowest health probe, ms": f"{1000 * trial.probe_max_s:,.0f}",
         "recovery: failed calls": str(after.rejected + after.unknown) if after.lags_s else "-",

@@ -447,8 +447,8 @@ class Host:
     # -- callbacks that connect the parts ----------------------------------------------------------------
 
     def _call_local(self, call: Invocation) -> Awaitable[bytes]:
-        dispatcher, timeout_ms = self.runtime.dispatcher, call.deadline_ms - self._system.clock.now_ms()
-        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, timeout_ms, call.chain.path):
+        dispatcher, call.timeout_ms = self.runtime.dispatcher, call.deadline_ms - self._system.clock.now_ms()
+        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.chain.path):
             raise BusyError(reason)
         return dispatcher.call(call)
 

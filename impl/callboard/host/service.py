@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 
 from callboard.core.state.table_view import HostEntry
 from callboard.host.client.client import Client
-from callboard.host.client.stream import ReplySizes, ServerCallStream, compute_message_limit
+from callboard.host.client.stream import ServerCallStream, compute_message_limit, create_reply_buffer
 from callboard.host.common.errors import CallError, NotOwnerError, NotServedError
 from callboard.host.common.invocation import Invocation, encode_failure
 from callboard.host.common.limits import compute_reply_margin_ms, shorten_for_drift
@@ -26,6 +26,7 @@ from callboard.transport.identity import READERS
 from callboard.transport.listener import descriptor_limit
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import parse_host_port
+from callboard.util.permits import Permits
 
 SERVICE = "callboard.actors.v1.Actors"
 
@@ -59,7 +60,6 @@ class ActorService:
         self._last_call_ms = 0
         self._callers: dict[ServerCallStream, str] = {}
         """The open streams, each with the cluster id of its caller."""
-        self._reply_sizes: ReplySizes = {}
 
     @property
     def is_listening(self) -> bool:
@@ -121,8 +121,9 @@ class ActorService:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is not a CallerMessage") from None
         self._check_caller(opening, call)
         limit = self._settings.calls.payload_bytes_max
-        handle = partial(self._handle_call, opening.cluster_id)
-        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, self._reply_sizes, screen=self._screen)
+        unread_bytes = create_reply_buffer()
+        handle = partial(self._handle_call, opening.cluster_id, unread_bytes)
+        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, unread_bytes, screen=self._screen)
         self._callers[calls] = opening.cluster_id
         try:
             return await calls.serve()
@@ -148,7 +149,12 @@ class ActorService:
         return b""
 
     async def _handle_call(
-        self, cluster_id: str, request: InvokeRequest, result_bytes_max: int, results: Sink | None
+        self,
+        cluster_id: str,
+        unread_bytes: Permits,
+        request: InvokeRequest,
+        result_bytes_max: int,
+        results: Sink | None,
     ) -> InvokeReply:
         """Run a call that came from another process."""
         self._last_call_ms = now_ms = self._system.clock.now_ms()
@@ -167,7 +173,7 @@ class ActorService:
                 raise NotServedError("the call reached its host too late to start before the deadline")
             clock_error_ms = request.timeout_ms - timeout_ms
             call = Invocation.from_request(request, deadline_ms, clock_error_ms, result_bytes_max, results)
-            call.transit_ms = transit_ms
+            call.transit_ms, call.timeout_ms, call.unread_bytes = transit_ms, request.timeout_ms, unread_bytes
             result = await self._dispatcher.call(call)
         except CallError as error:
             if isinstance(error, NotOwnerError) and not error.at_turn:

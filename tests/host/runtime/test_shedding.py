@@ -14,7 +14,6 @@ import pytest
 from callboard.host import Actor, ActorKey, BusyError, CallError, Commit, MemoryStore, Stored, method, persistent
 from callboard.host.client import retries
 from callboard.host.client.stream import MESSAGES_AHEAD
-from callboard.host.common.demand import OverloadMeter
 from callboard.host.common.errors import NotServedError
 from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
@@ -312,17 +311,6 @@ async def test_a_read_does_not_overtake_a_throttled_write() -> None:
         _, count = await asyncio.gather(actor.write(), cluster.client.actor(Worker, "a", timeout_ms=8_000).read())
         assert count == 2
         await backlog
-
-
-@pytest.mark.parametrize(("arrivals", "overloaded"), [((150, 150, 20, 280), True), ((150, 150, 20, 80), False)])
-async def test_uneven_arrivals_count_by_their_average(arrivals: tuple[int, ...], overloaded: bool) -> None:
-    meter, verdicts = OverloadMeter(), []
-    for window, count in enumerate(arrivals * 10):
-        for _ in range(count):
-            meter.record_arrival(500 * window)
-        meter.started += 100
-        verdicts.append(meter.is_overloaded(10_000))
-    assert any(verdicts) == all(verdicts[-8:]) == overloaded
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings, Client
-from callboard.host.client.stream import ServerCallStream
+from callboard.host.client.stream import ServerCallStream, create_reply_buffer
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
 from callboard.host.common.invocation import encode_failure
 from callboard.host.common.limits import REPLY_MS
@@ -67,7 +67,7 @@ class Callers(Machine):
 
     async def _exchange(self, host: int, call: ServerCall) -> Status:
         await call.read()
-        served = ServerCallStream(call, partial(self._reply, host), 1000, 1000, {})
+        served = ServerCallStream(call, partial(self._reply, host), 1000, 1000, create_reply_buffer())
         self.served.append(served)
         try:
             return await served.serve()

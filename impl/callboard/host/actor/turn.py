@@ -9,8 +9,8 @@ from typing import Any
 
 from attrs import define, field
 
-from callboard.host.common.demand import Ticket
 from callboard.host.common.invocation import NO_CHAIN, Chain
+from callboard.host.common.tickets import Ticket
 from callboard.host.stores.base import ActorKey
 
 SAVE_GRACE_MS = 1_000
@@ -103,17 +103,17 @@ class Turn:
         """
         if not self.began:
             self.over = True
-            self.leave_throttle()
+            self.leave_queue()
         elif self.is_saving:
             self.stop_timer()
             self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
         elif not self.cancelled:  # a second cancellation would interrupt the method's `finally`
             self.cancel()
 
-    def leave_throttle(self) -> None:
-        """End the turn if it is waiting for the CPU or the store."""
-        if self.ticket is not None and self.ticket.waiter is not None:
-            self.ticket.waiter.cancel()
+    def leave_queue(self) -> None:
+        """End the turn if it is waiting in the fair queue."""
+        if self.ticket is not None and self.ticket.waiter is not None and not self.ticket.waiter.cancel():
+            self.ticket.waiter = None  # it was just woken, and must not go back to waiting
 
     def extend(self, deadline_ms: int) -> bool:
         """Extend the deadline after a streamed result. Return False if the caller is no longer waiting."""

@@ -17,12 +17,10 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
-from typing import TypeAlias
 
 from attrs import define
 from google.protobuf.message import DecodeError
 
-from callboard.host.common.invocation import CHAIN_MAX
 from callboard.host.common.limits import compute_reply_margin_ms
 from callboard.host.common.logs import get_logger
 from callboard.host.common.results import Results, Sink
@@ -44,23 +42,13 @@ BATCH_BYTES = 64 * 1024
 FAILURE_BYTES_MAX = 512 * 1024
 """Allowance per message, on top of the payload, for a call chain or an exception with its traceback."""
 REPLY_BYTES_MAX = 16 * 1024 * 1024
-"""The size of a stream's reply window, which covers unread replies and reservations for running calls."""
-FULL_WINDOWS = 4
-"""How many call chain depths get a full reply window. Deeper ones get a half, a third and so on. Depths that shared a
-window could deadlock, because outer calls hold their reservations while waiting for inner calls."""
+"""The size of a stream's reply buffer. While more is unread, no further call of the stream begins."""
+UNREAD_BYTES_MAX = 256 * 1024 * 1024
+"""Turns that have begun can overfill the reply buffer. Beyond this size, their large results are discarded."""
 ARGUMENT_BYTES_MAX = 256 * 1024 * 1024
 """The host stops reading a stream while its queued and running calls exceed this size."""
-SMALL_REPLY_BYTES = 4 * 1024
-"""Calls with a smaller expected reply skip the reservation queue while the caller keeps reading, so that slow calls
-with large replies cannot delay them."""
-SHRINKS_MAX = 16
-"""A call reserves at least 1/SHRINKS_MAX of its method's largest reply. If all replies are suddenly that large again,
-a stream keeps up to SHRINKS_MAX * REPLY_BYTES_MAX bytes for each depth."""
-FIRST_CALLS_MS = 100
-"""How long a call holds a worst-case reservation when its method's reply size is not known yet. Holding it until the
-call returned could deadlock with calls that cannot get a reservation."""
 UNREAD_MS = 10_000
-"""A stream is closed if its reply window is half full and the caller reads nothing for this long."""
+"""A stream is closed if its reply buffer is half full and the caller reads nothing for this long."""
 TAKEN_STEP = 16
 """A reader acknowledges streamed results in batches of this size, or after a quarter of the turn's timeout. It
 acknowledges immediately once it has caught up, since the turn may be waiting to save its state."""
@@ -358,43 +346,16 @@ class _RemoteSink(Sink):
         await self._calls.send_streamed(reply)
 
 
-@define(eq=False)
-class _Reservation:
-    """Window space reserved for a reply. `is_guess` is true if the method's reply size was not known yet."""
-
-    window: Permits
-    size_bytes: int
-    is_guess: bool
-
-    def release(self) -> None:
-        """Release the reserved bytes. Idempotent."""
-        self.window.release(self.size_bytes)
-        self.size_bytes = 0
-
-
-@define
-class ReplySize:
-    """A method's expected reply size, and its largest reply so far."""
-
-    expected_bytes: int = 0
-    largest_bytes: int = 0
-
-    def record(self, size_bytes: int) -> None:
-        """Update the estimate, which grows immediately but shrinks by at most half per reply."""
-        self.largest_bytes = max(self.largest_bytes, size_bytes)
-        self.expected_bytes = max(size_bytes, self.expected_bytes // 2, self.largest_bytes // SHRINKS_MAX)
-
-
-ReplySizes: TypeAlias = "dict[tuple[str, str], ReplySize]"
-"""Keyed by (actor type, method). Calls to unknown methods are rejected, so the size is bounded."""
+def create_reply_buffer() -> Permits:
+    """Return the counter for one stream's unread replies."""
+    return Permits("unread reply bytes", REPLY_BYTES_MAX)
 
 
 class ServerCallStream:
     """The host's end of a stream. It cancels a call if the caller abandons it or disconnects.
 
-    Before a call starts, it reserves window space for its reply, estimated from the host-wide `sizes`. This bounds the
-    memory used for a caller that does not read. A call fails as busy if it gets no reservation before its deadline, or
-    if `screen` returns a reason.
+    It counts replies in `unread_bytes` until the caller reads them. While that is overdrawn, it accepts no calls, and
+    admission control holds back those that it has accepted. A call fails as busy if `screen` returns a reason.
     """
 
     def __init__(
@@ -403,7 +364,7 @@ class ServerCallStream:
         result: Reply,
         payload_bytes_max: int,
         caller_bytes_max: int,
-        sizes: ReplySizes,
+        unread_bytes: Permits,
         *,
         screen: Callable[[InvokeRequest], str | None] = lambda _: None,
     ) -> None:
@@ -411,13 +372,7 @@ class ServerCallStream:
         self._reply = result
         self._screen = screen
         self._caller_bytes_max = caller_bytes_max
-        self._sizes = sizes
-        self._replies: dict[int, Permits] = {}
-        """The reply windows by call chain depth."""
         self._results = Permits("bytes of streamed results", REPLY_BYTES_MAX)
-        """Streamed results have their own window: calls that fill `_replies` may wait for the turn that streams."""
-        self._first_in_line: dict[Permits, asyncio.Lock] = {}
-        """Held by the call at the head of a window's queue. Each call estimates its size once it gets there."""
         self._argument_bytes = Permits("argument bytes", ARGUMENT_BYTES_MAX)
         self._reading_limit: asyncio.Timeout | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -429,8 +384,11 @@ class ServerCallStream:
         self._complete = False
         """The caller has finished sending."""
         self._first = HostMessage(payload_bytes_max=payload_bytes_max)
-        self._unsent: deque[tuple[bytes, Permits]] = deque()
-        self._unread_bytes = Permits("unread reply bytes", REPLY_BYTES_MAX)
+        self._unsent: deque[tuple[bytes, bool]] = deque()
+        """Each reply, and whether it is a streamed result."""
+        self._unread_bytes = unread_bytes
+        self._unsent_bytes = 0
+        """The part of `_unread_bytes` that has reached this stream."""
         self._wakeup = asyncio.Event()
         self._bytes_released = asyncio.Event()
         """Set when buffered arguments or unread replies are released."""
@@ -444,10 +402,8 @@ class ServerCallStream:
             if self._reading_limit is None or not self._reading_limit.expired():
                 raise
             text = "caller is not reading replies; cancelling its calls"
-            log.warning(
-                text, certificate=str(self._stream.peer or ""), unread_bytes=self._unread_bytes.held, ms=UNREAD_MS
-            )
-            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unread_bytes.held} bytes of replies were not read")
+            log.warning(text, certificate=str(self._stream.peer or ""), unread_bytes=self._unsent_bytes, ms=UNREAD_MS)
+            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unsent_bytes} bytes of replies were not read")
         finally:
             self._release_replies(len(self._unsent))
 
@@ -485,7 +441,7 @@ class ServerCallStream:
         try:
             while (payload := await self._stream.read()) is not None:
                 self._handle_message(CallerMessage.FromString(payload))
-                while self._unread_bytes.overdrawn or self._argument_bytes.overdrawn:
+                while self._unsent_bytes > REPLY_BYTES_MAX or self._argument_bytes.overdrawn:
                     self._bytes_released.clear()
                     await self._bytes_released.wait()
         except DecodeError:
@@ -531,7 +487,7 @@ class ServerCallStream:
             # A `finally` block would not run if the task were cancelled before its first step.
             task.add_done_callback(lambda _: self._on_ended(request.number, size))
         else:
-            self._send(request, InvokeReply(number=request.number).SerializeToString() + _encode_rejection(reason))
+            self._send(InvokeReply(number=request.number).SerializeToString() + _encode_rejection(reason))
 
     def _on_ended(self, number: int, size: int) -> None:
         del self._running[number]
@@ -545,103 +501,39 @@ class ServerCallStream:
         if request.results_wait_ms:
             wait_ms = request.results_wait_ms - compute_reply_margin_ms(request.results_wait_ms)
             sink = self._streamed[number] = _RemoteSink(self, number, wait_ms)
-        reservation = first = None
         try:
-            reservation = self._reserve_small(request) or await self._reserve(request)
-            if reservation is None:
-                reply = InvokeReply(failure=self._make_busy_failure(request))
-            else:
-                if reservation.is_guess:
-                    first = asyncio.get_running_loop().call_later(FIRST_CALLS_MS / 1000, reservation.release)
-                reply = await self._reply(request, self._caller_bytes_max, sink)
-            reply.number = number
-            payload = reply.SerializeToString()
-            if not reply.HasField("failure") or reply.failure.kind == Failure.ACTOR_FAILED:
-                self._sizes.setdefault((request.actor_type, request.method), ReplySize()).record(len(payload))
-            self._send(request, payload)
+            reply = await self._reply(request, self._caller_bytes_max, sink)
         finally:
-            if first is not None:
-                first.cancel()
-            if reservation is not None:
-                reservation.release()
             self._streamed.pop(number, None)
-
-    def _get_window(self, request: InvokeRequest) -> Permits:
-        depth = min(CHAIN_MAX, request.depth)
-        if (window := self._replies.get(depth)) is None:
-            window = self._replies[depth] = Permits("reply bytes", REPLY_BYTES_MAX // max(1, depth + 2 - FULL_WINDOWS))
-            self._first_in_line[window] = asyncio.Lock()
-        return window
-
-    def _estimate_reservation(self, request: InvokeRequest) -> _Reservation:
-        """Return the reservation that a call needs, without acquiring it."""
-        window = self._get_window(request)
-        if request.results_wait_ms:  # each streamed result reserves its own space
-            return _Reservation(window, 0, is_guess=False)
-        known = self._sizes.get((request.actor_type, request.method))
-        size_bytes = self._caller_bytes_max if known is None else known.expected_bytes
-        # A call that needed the whole window would be blocked by any running small call.
-        return _Reservation(window, min(size_bytes, window.limit * 3 // 4), is_guess=known is None)
-
-    def _reserve_small(self, request: InvokeRequest) -> _Reservation | None:
-        """Reserve space for a small reply without waiting, or return None if the call has to queue."""
-        reservation = self._estimate_reservation(request)
-        if reservation.size_bytes >= SMALL_REPLY_BYTES or self._unread_bytes.overdrawn:
-            return None
-        reservation.window.take(reservation.size_bytes)
-        return reservation
-
-    async def _reserve(self, request: InvokeRequest) -> _Reservation | None:
-        """Wait for a reservation and deduct the wait from the call's timeout. Returns None on timeout."""
-        loop = asyncio.get_running_loop()
-        came_s, first_in_line = loop.time(), self._first_in_line[self._get_window(request)]
-        try:
-            async with (
-                TimeLimit((request.timeout_ms - compute_reply_margin_ms(request.timeout_ms)) / 1000),
-                first_in_line,
-            ):
-                if (reservation := self._reserve_small(request)) is None:
-                    reservation = self._estimate_reservation(request)
-                    await reservation.window.acquire(reservation.size_bytes)
-        except TimeoutError:
-            return None
-        request.timeout_ms = max(0, request.timeout_ms - round((loop.time() - came_s) * 1000))
-        if request.issued_s:
-            request.issued_s += loop.time() - came_s
-        return reservation
-
-    def _make_busy_failure(self, request: InvokeRequest) -> Failure:
-        text = (
-            f"{request.actor_type}.{request.method} got no buffer space for its result before the deadline: it needs "
-            f"{self._estimate_reservation(request).size_bytes} bytes, and this caller's other calls fill "
-            f"{self._get_window(request).limit}"
-        )
-        return Failure(kind=Failure.BUSY, text=text)
-
-    def _send(self, request: InvokeRequest, payload: bytes) -> None:
-        """Send a reply with the next message."""
-        window = self._get_window(request)
-        window.take(len(payload))
-        self._queue(payload, window)
+        if self._unsent_bytes > UNREAD_BYTES_MAX and reply.ByteSize() > UNREAD_BYTES_MAX // CALLS_MAX:
+            text = (
+                f"the result of {request.actor_type}.{request.method} was discarded: this caller has yet to read "
+                f"{self._unsent_bytes} bytes of replies; make fewer such calls at once, or stream their results"
+            )
+            reply = InvokeReply(failure=Failure(kind=Failure.UNKNOWN_OUTCOME, text=text))
+        reply.number = number
+        self._send(reply.SerializeToString())
 
     async def send_streamed(self, reply: InvokeReply) -> None:
         """Send a streamed result with the next message, once the caller has read enough of those before."""
         payload = reply.SerializeToString()
         await self._results.acquire(len(payload))
-        self._queue(payload, self._results)
+        self._send(payload, is_streamed=True)
 
-    def _queue(self, payload: bytes, window: Permits) -> None:
-        was_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
-        self._unsent.append((payload, window))
+    def _send(self, payload: bytes, *, is_streamed: bool = False) -> None:
+        """Send a reply with the next message."""
+        was_within = self._unsent_bytes <= REPLY_BYTES_MAX // 2
+        self._unsent.append((payload, is_streamed))
+        self._unsent_bytes += len(payload)
         self._unread_bytes.take(len(payload))
         self._wakeup.set()
-        if was_within and self._unread_bytes.held > REPLY_BYTES_MAX // 2:
+        if was_within and self._unsent_bytes > REPLY_BYTES_MAX // 2:
             self._limit_reading()
 
     def _limit_reading(self) -> None:
-        """Give the caller UNREAD_MS to read the next message, if the reply window is half full."""
+        """Give the caller UNREAD_MS to read the next message, if the reply buffer is half full."""
         if self._reading_limit is not None and not self._reading_limit.expired():
-            is_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
+            is_within = self._unsent_bytes <= REPLY_BYTES_MAX // 2
             self._reading_limit.reschedule(None if is_within else asyncio.get_running_loop().time() + UNREAD_MS / 1000)
 
     async def _write(self) -> None:
@@ -659,6 +551,8 @@ class ServerCallStream:
     def _release_replies(self, count: int) -> None:
         """Remove the oldest `count` replies from the queue and release their bytes."""
         for _ in range(count):
-            payload, window = self._unsent.popleft()
+            payload, is_streamed = self._unsent.popleft()
+            self._unsent_bytes -= len(payload)
             self._unread_bytes.release(len(payload))
-            window.release(len(payload))
+            if is_streamed:
+                self._results.release(len(payload))

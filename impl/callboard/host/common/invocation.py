@@ -27,6 +27,7 @@ from callboard.host.common.remote_errors import SerializedException
 from callboard.host.common.results import Sink
 from callboard.protos.generated import actors_pb2
 from callboard.protos.generated.actors_pb2 import InvokeRequest
+from callboard.util.permits import Permits
 
 PAYLOAD_BYTES_MAX = 1024 * 1024
 """The default size limit for a call's encoded arguments, and for its result."""
@@ -80,6 +81,8 @@ class Invocation:
             in time. A method that has already started may run this much longer.
         transit_ms: The estimated transit time of the call and its reply. It is included in `clock_error_ms`, because
             the estimate can be too high.
+        timeout_ms: The timeout with which this attempt was sent to its host.
+        unread_bytes: Counts the replies that a remote caller has yet to read.
     """
 
     actor_type: str
@@ -93,6 +96,8 @@ class Invocation:
     trace_context: Mapping[str, str] | None = None
     clock_error_ms: int = 0
     transit_ms: int = 0
+    timeout_ms: int = 0
+    unread_bytes: Permits | None = None
 
     @classmethod
     def from_request(

@@ -34,7 +34,8 @@ SHED_REASONS = {
     "cpu": "the host is overloaded: calls arrive faster than its CPU runs them",
     "store": "the host is overloaded: calls arrive faster than its state store serves them",
     "actor": "the actor is overloaded: calls arrive faster than it runs them",
-    "deadline": "the call waited so long that its method would not end before the deadline",
+    "replies": "the connection is overloaded: results are produced faster than this caller reads them",
+    "deadline": "the host is overloaded: the call waited until its deadline",
 }
 """The error message for each load shedding reason, by metric label."""
 REPLY_MS = 50

@@ -16,10 +16,10 @@ from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.scope import Scope
 from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn, get_current_turn
-from callboard.host.common.demand import OverloadMeter
 from callboard.host.common.errors import BusyError, NotOwnerError, NotServedError, ReentrancyError
 from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeStats
+from callboard.host.common.tickets import Flow
 from callboard.host.stores.base import ActorKey, Finish, Reminder, ReminderChange
 from callboard.util.futures import Latch, fail
 
@@ -154,8 +154,8 @@ class Activation:
     """Running interleaved turns, mapped to whether they stream."""
     waiting: dict[Turn, tuple[Body, float]] = field(factory=dict)
     """The mailbox in arrival order: each turn with its body and enqueue time on the event loop's clock."""
-    meter: OverloadMeter | None = None
-    """Measures the mailbox, once calls have queued in it."""
+    overloaded_until_ms: dict[Flow, int] | None = None
+    """The flows that have overloaded the mailbox. Created on demand, to keep idle actors small."""
     cancelled_ms: int | None = None
     """When an operator cancelled the turn."""
     activated: bool = False
@@ -320,30 +320,26 @@ class Activation:
             return False
         return all(turn.what in self.kind.batched for turn in islice(self.waiting, count))
 
-    def queue(self, turn: Turn, body: Body, timeout_s: float | None) -> None:
-        """Add a turn to the mailbox. Its call fails if it is still queued after `timeout_s`.
+    def queue(self, turn: Turn, body: Body) -> None:
+        """Add a turn to the mailbox.
 
         Timers and reminders have no timeout and are always accepted, since their number per actor is bounded.
 
         Raises:
             BusyError: The mailbox is full.
         """
-        if timeout_s is not None:
-            if len(self.waiting) >= self.kind.actor_class.mailbox_max:
-                raise BusyError(f"mailbox full: {len(self.waiting)} calls are waiting for {self.name}")
-            turn.timer = self.loop.call_later(timeout_s, self._expire, turn)
-        if turn.ticket is not None:
-            turn.ticket.has_queued = True
+        if turn.deadline_ms is not None and len(self.waiting) >= self.kind.actor_class.mailbox_max:
+            raise BusyError(f"mailbox full: {len(self.waiting)} calls are waiting for {self.name}")
         self.waiting[turn] = body, self.loop.time()
         self.stats.waiting += 1
 
-    def _expire(self, turn: Turn) -> None:
+    def expire(self, turn: Turn) -> None:
+        """Fail a call that is still in the mailbox at its deadline."""
         text = f"{self.name} was busy with other calls until the deadline, most recently {self.turn_name}"
         if not self.activated:
             text = f"{self.name} was not activated before the deadline: it was waiting for its state or on_activate"
         self.dequeue(turn)
-        is_throttled = self.running and self.running.ticket and self.running.ticket.waiter
-        fail(turn.reply, BusyError(text) if is_throttled else NotServedError(text))
+        fail(turn.reply, NotServedError(text))
 
     def dequeue(self, turn: Turn) -> Body:
         """Remove a turn from the mailbox and return its body."""

@@ -81,9 +81,10 @@ class Dispatcher:
         Raises:
             CallError: The call failed. Unless `definite` is true, the method may have run.
         """
+        ticket = None
         try:
             called = self._resolve_method(call)
-            ticket = self._shedder.issue_ticket(call, called)
+            ticket = self._shedder.issue_ticket(call)
             arguments = called.decode_arguments(call.arguments)
             while True:
                 activation = self._find_activation(call, called)
@@ -101,6 +102,9 @@ class Dispatcher:
         except CallError as error:
             self._stats.record_failed_call(f"{call.actor_type}.{call.method}", error)
             raise
+        finally:
+            if ticket is not None:
+                ticket.close()
 
     def _resolve_method(self, call: Invocation) -> Method:
         """Validate a call and return its method. Raises BadCallError or ReentrancyError."""

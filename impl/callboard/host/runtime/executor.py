@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from callboard.host.actor.base import Actor, DeactivationReason
 from callboard.host.actor.definition import ActorType, Method
+from callboard.host.actor.state import PersistentAttribute
 from callboard.host.actor.turn import Turn, enter_turn
 from callboard.host.client import tracing
-from callboard.host.common.demand import Ticket
 from callboard.host.common.errors import (
     ActivationFailedError,
     ActorFailedError,
@@ -32,6 +32,7 @@ from callboard.host.common.errors import (
 )
 from callboard.host.common.invocation import Invocation
 from callboard.host.common.logs import TurnWarnings, get_logger
+from callboard.host.common.tickets import Ticket
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError, Body
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.batch import TurnBatch
@@ -118,13 +119,9 @@ class TurnExecutor:
                 self._start(activation, turn, body, interleaved=interleaved)
                 yield  # like `asyncio.sleep(0)`: a turn that never suspends has replied by the time this resumes
                 return reply.result() if reply.done() else (yield from reply)
-            limit_s = None if turn.deadline_ms is None else (turn.deadline_ms - self._clock.now_ms()) / 1000
-            activation.queue(turn, body, limit_s)
-            self._shedder.queued[turn] = activation
-            try:
-                return (yield from reply)
-            finally:
-                del self._shedder.queued[turn]
+            activation.queue(turn, body)
+            self._shedder.limit_mailbox_wait(activation, turn)
+            return (yield from reply)
         except asyncio.CancelledError:
             if turn in activation.waiting:
                 activation.dequeue(turn)
@@ -225,19 +222,25 @@ class TurnExecutor:
         else:
             if not turn.reply.done():
                 turn.reply.set_result(turn.result)
+                if turn.ticket is not None and not turn.is_batch:
+                    turn.ticket.hold_result(len(turn.result))
         turn.end()
         if not turn.is_timer:  # timers do not keep an activation alive
             self._table.record_use(activation, max(began_ms, turn.stepped_ms))
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
-        self._shedder.finish(activation, turn, turn.stepped_ms)
+        self._shedder.finish(turn)
         self._on_turn_ended(activation, turn)
 
     async def _run_batch(self, activation: Activation, turn: Turn) -> None:
         """Run queued turns within `turn`, commit once, and only then reply to their callers."""
         if turn.over:
             return
-        await self._shedder.admit_batch(activation, turn)
+        if first := next((each.ticket for each in activation.waiting), None):
+            turn.ticket = Ticket(first.flow, turn.since_ms, first.timeout_ms, first.unread_bytes)
+            store = self._shedder.get_commit_window(activation.kind, turn.method)
+            if not self._shedder.queue.try_acquire(turn.ticket, store, turn.since_ms):
+                await self._shedder.wait(turn.ticket, store)
         batch = TurnBatch(activation, self._admission, self._clock, self._trace_body)
 
         def run_turns() -> None:
@@ -258,7 +261,6 @@ class TurnExecutor:
             failed = self._make_cancelled_error(activation, turn)
         except GrantLostError as error:
             failed = error
-        self._shedder.finish_batch(activation, turn, batch.held)
         batch.reply(failed)
 
     def _trace_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> Coroutine[Any, Any, None]:
@@ -268,14 +270,14 @@ class TurnExecutor:
     async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
         """Activate the actor if necessary, and run `body`."""
         ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
-        if ticket and not turn.over and not self._shedder.try_acquire_store(activation, ticket, began_ms):
-            await self._wait_for_store(activation, ticket)
-            began_ms = self._clock.now_ms()
         if not activation.activated:
+            if ticket and not turn.over and activation.attribute is not None:
+                await self._admit_load(activation, ticket, began_ms)
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
-        if ticket and not turn.over and not self._shedder.cpu.try_acquire(ticket, began_ms):
-            await self._shedder.cpu.acquire(ticket)
+        store = self._shedder.get_commit_window(activation.kind, turn.method)
+        if ticket and not turn.over and not self._shedder.queue.try_acquire(ticket, store, began_ms):
+            await self._shedder.wait(ticket, store)
             began_ms = self._clock.now_ms()
         while activation.activated and activation.transaction.is_stale:  # another turn may roll back meanwhile
             await self._synchronize(activation, turn)
@@ -288,8 +290,6 @@ class TurnExecutor:
             )  # the event loop or `on_activate` took too long since the turn was admitted
         if not self._admission.passes_lease_check(activation, began_ms):
             raise self._make_moved_error(turn)
-        if turn.ticket is not None:
-            self._shedder.begin(activation, turn.ticket, began_ms)
         turn.began = True
         failed = None
         try:
@@ -305,9 +305,10 @@ class TurnExecutor:
     def _monitor(self, work: Awaitable[None], turn: Turn, now_ms: int) -> Awaitable[None]:
         return monitor_stalls(work, turn, now_ms, self._clock, waits=self._arm_deadline, ran=self._shedder.record_step)
 
-    async def _wait_for_store(self, activation: Activation, ticket: Ticket) -> None:
+    async def _admit_load(self, activation: Activation, ticket: Ticket, now_ms: int) -> None:
         try:
-            await self._shedder.wait_for_store(activation, ticket)
+            if not self._shedder.queue.try_acquire(ticket, self._shedder.loads, now_ms):
+                await self._shedder.wait(ticket, self._shedder.loads)
         except (BusyError, asyncio.CancelledError):
             if not activation.activated and not activation.waiting:  # interleaving calls may wait for the activation
                 self.begin_closing(activation, DeactivationReason.IDLE)
@@ -373,12 +374,10 @@ class TurnExecutor:
         failed, before = None, copy_context()
         try:
             if activation.attribute is not None:
-                with self._shedder.measure_load(turn.ticket):
-                    async with self._loading.reserve():
-                        if turn.over and not activation.waiting:  # every caller has given up, so skip the load
-                            self.begin_closing(activation, DeactivationReason.IDLE)
-                            return
-                        activation.attribute.load(await activation.transaction.load())
+                load = self._load(activation, activation.attribute, turn)
+                if not await (self._shedder.loads.measure(turn.ticket, load) if turn.ticket else load):
+                    self.begin_closing(activation, DeactivationReason.IDLE)
+                    return
             # Without a hook, defaults and upgrades are saved with the first turn, in one write instead of two.
             if activation.attribute is None or type(activation.actor).on_activate is not Actor.on_activate:
                 await self._run_hook(
@@ -398,6 +397,14 @@ class TurnExecutor:
                 activation.variables.run(variable.set, value)
         activation.activated = True
         activation.ready.set()
+
+    async def _load(self, activation: Activation, attribute: PersistentAttribute, turn: Turn) -> bool:
+        """Load the actor's state. Returns False, without loading it, if every caller has given up."""
+        async with self._loading.reserve():
+            if turn.over and not activation.waiting:
+                return False
+            attribute.load(await activation.transaction.load())
+            return True
 
     def _check_ended(self, turn: Turn) -> None:
         """Log the turn and cancel it again if it is still running OVERDUE_MS after its deadline."""
@@ -474,7 +481,7 @@ class TurnExecutor:
         if reason not in STAYING:
             self._table.reject_waiting(activation)
             if activation.running is not None:
-                activation.running.leave_throttle()
+                activation.running.leave_queue()
         if was_closing:
             return
         activation.cancel_timers()

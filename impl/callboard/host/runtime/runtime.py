@@ -109,7 +109,7 @@ class Runtime:
             stats=self.stats,
             admission=self.admission,
             executor=self.executor,
-            commits=self._shedder.commits,
+            shedder=self._shedder,
         )
         self._timers = Timers(self.executor.run_internal_turn, limits.timers_per_actor_max)
         self.reminders = Reminders(
@@ -223,4 +223,4 @@ class Runtime:
         if self._functions.running:  # their cleanup may take seconds, during which no queued turn must begin
             await asyncio.gather(self._functions.close(), self.executor.close(spared=set(self._functions.running)))
         await self.executor.close()
-        self._shedder.close()
+        self._shedder.queue.close()

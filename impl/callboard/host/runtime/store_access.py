@@ -8,14 +8,13 @@ from typing import TypeVar
 from callboard.core.hosts.host_events import Granted
 from callboard.core.state.versions import COUNTER_BITS
 from callboard.host.actor.base import DeactivationReason
-from callboard.host.actor.turn import get_current_turn
 from callboard.host.common.errors import StaleFenceError, StoreError, StoreTakenError, StoreUnavailableError
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
 from callboard.host.runtime.executor import TurnExecutor
-from callboard.host.runtime.throttles import StoreThrottle
+from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.stores.base import StateStore
 from callboard.system import Clock
 
@@ -35,14 +34,14 @@ class StoreAccess:
         stats: Stats,
         admission: Admission,
         executor: TurnExecutor,
-        commits: StoreThrottle,
+        shedder: LoadShedder,
     ) -> None:
         self._store = store
         self._clock = clock
         self._stats = stats
         self._admission = admission
         self._executor = executor
-        self._commits = commits
+        self._shedder = shedder
         self._rejected_generation: int | None = None
         """The generation whose tokens are rejected because another cluster has taken over the store."""
 
@@ -78,17 +77,9 @@ class StoreAccess:
                 self._handle_failure(activation, error)
             raise
 
-    async def run_commit(self, activation: Activation, commit: Awaitable[int]) -> int:
+    def run_commit(self, activation: Activation, commit: Awaitable[int]) -> Awaitable[int]:
         """Like `run`, and measure the commit for admission control."""
-        turn = get_current_turn()
-        ticket = turn.ticket if turn is not None and turn.began and not turn.over else None
-        if ticket is not None:
-            ticket.record_commit()
-        access = self._commits.begin_access(ticket)
-        try:
-            return await self.run(activation, commit)
-        finally:
-            self._commits.end_access(ticket, *access)
+        return self.run(activation, self._shedder.measure_commit(commit))
 
     def _handle_failure(self, activation: Activation, error: BaseException) -> None:
         """Record a failed store operation, and end the activation after its turn because its memory may be stale.

@@ -1,0 +1,59 @@
+"""What admission control records about a call and its flow. `host.runtime.shedding` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from attrs import define
+
+from callboard.util.permits import Permits
+
+WAIT_SHARE = 0.75
+"""A call may wait for this share of its timeout. The rest is for its turn."""
+
+
+@define(eq=False)
+class Flow:
+    """The calls of one method with similar timeouts. A host is shared equally between flows."""
+
+    overloaded_until_ms: float = -math.inf
+    resumed_cpu_ms: float = 0.0
+    """The moving average of `Ticket.resumed_cpu_ms`."""
+    paced_until_ms: float = -math.inf
+    """When that average becomes too old to use."""
+
+
+@define(eq=False)
+class Ticket:
+    """One call's claim on its host. Times are on the host's clock."""
+
+    flow: Flow
+    issued_ms: int
+    timeout_ms: int
+    unread_bytes: Permits | None
+    """Counts the replies that a remote caller has yet to read."""
+    result_bytes: int = 0
+    resumed_cpu_ms: int = 0
+    """How long the turn has computed since it first suspended."""
+    is_paced: bool = False
+    """Whether the call has caused its pause. It passes the fair queue twice if it has to load its actor's state."""
+    waiter: asyncio.Future[bool] | None = None
+    """Set once the call has had to wait in the fair queue. The result says whether it is the first of its slice."""
+
+    @property
+    def expires_ms(self) -> float:
+        """When the call has waited too long."""
+        return self.issued_ms + WAIT_SHARE * self.timeout_ms
+
+    def hold_result(self, size_bytes: int) -> None:
+        """Count a result as unread until `close`. Many more turns may begin before it reaches the caller's stream."""
+        if self.unread_bytes is not None:
+            self.result_bytes = size_bytes
+            self.unread_bytes.take(size_bytes)
+
+    def close(self) -> None:
+        """End the call. Its turn may still be running."""
+        if self.unread_bytes is not None:
+            self.unread_bytes.release(self.result_bytes)
+            self.unread_bytes = None

@@ -1,0 +1,178 @@
+"""The queue in which turns wait for the CPU, the store or their caller's connection before they begin.
+
+A turn begins once the event loop, its store window and its caller's reply buffer all have room. The flow that has used
+the least CPU time goes first, with its oldest call (start-time fair queuing; Goyal et al., 1996). The loop has room
+until turns have computed for `SLICE_MS`. It then serves its sockets and timers for one iteration, or for `REST_SHARE`
+of a long turn. What turns compute after an `await` cannot be held back, so each start is followed by a pause as long as
+its flow's turns have just computed there on average. No turn holds a place while it waits for another, so nested calls
+cannot deadlock here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from operator import itemgetter
+
+from attrs import Factory, define
+
+from callboard.host.common.tickets import Flow, Ticket
+from callboard.host.runtime.store_window import StoreWindow
+from callboard.system import Clock
+from callboard.util.futures import resolve
+from callboard.util.permits import Permits
+
+SLICE_MS = 5
+REST_SHARE = 1 / 32
+"""A reply or a lease renewal needs several iterations, and would be late if each ran a long turn."""
+PAUSE_MS_MAX = 100
+"""Limits the effect of a blocking call, a garbage collection or a frozen process."""
+PACE_MS = 2_000
+"""How long a flow is paced after one of its turns has computed after an `await`."""
+GAIN = 1 / 8
+"""The weight of a new sample in a moving average, as for TCP's round-trip time (RFC 6298)."""
+GIL_HANDOFF_S = 20e-6
+"""A real sleep after each slice. A busy event loop would otherwise keep gRPC's thread from getting the GIL."""
+
+
+@define(eq=False)
+class Lane:
+    """The calls of one flow that wait for the same resources. It has not been empty since `since_ms`."""
+
+    since_ms: int
+    tickets: OrderedDict[Ticket, None] = Factory(OrderedDict)
+    bottleneck: str = "cpu"
+    """The reason for rejections: "store" once the lane has found its store window full."""
+
+
+class FairQueue:
+    """Decides when each turn of a host begins."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.lanes: dict[tuple[Flow, StoreWindow | None, Permits | None], Lane] = {}
+        self._clock = clock
+        self._served_ms: dict[Flow, int] = {}
+        """Each flow's use of the CPU since the queue was last empty, on the scale of `_virtual_ms`."""
+        self._virtual_ms = self._slice_ms = self._started = 0
+        self._paused_until_ms = -math.inf
+        self._wakeup: asyncio.Handle | None = None
+        self._is_due = False
+
+    def try_acquire(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> bool:
+        """Admit the turn if it need not wait."""
+        if self.lanes or not self._has_cpu(now_ms) or not _has_room(ticket, store, ticket.unread_bytes, now_ms):
+            return False
+        self._take(ticket, store, now_ms)
+        return True
+
+    async def acquire(self, ticket: Ticket, store: StoreWindow | None, unread: Permits | None = None) -> bool:
+        """Wait until the turn is admitted. Returns False if its ticket expires first."""
+        loop, flow, now_ms = asyncio.get_running_loop(), ticket.flow, self._clock.now_ms()
+        lane = self.lanes.get((flow, store, unread)) or self.lanes.setdefault((flow, store, unread), Lane(now_ms))
+        if not lane.tickets:
+            self._served_ms.setdefault(flow, self._virtual_ms)
+            self._wake_soon()
+        lane.tickets[ticket] = None
+        expires_ms = max(ticket.expires_ms, now_ms + SLICE_MS)  # it may be late through no fault of this queue
+        timer = loop.call_later((expires_ms - now_ms) / 1000, _wake_turn, ticket, False)
+        try:
+            while True:
+                ticket.waiter = waiter = loop.create_future()
+                is_first, now_ms = await waiter, self._clock.now_ms()
+                if now_ms + 1 >= expires_ms or loop.time() >= timer.when():
+                    return False
+                # The first always begins, or one running turn that computes in steps could use up every slice.
+                if (is_first or self._has_cpu(now_ms)) and _has_room(ticket, store, unread, now_ms):
+                    break
+                if ticket.waiter is not waiter:  # see `Turn.leave_queue`
+                    raise asyncio.CancelledError
+        finally:
+            timer.cancel()
+            del lane.tickets[ticket]
+        self._started += 1
+        self._virtual_ms = max(self._virtual_ms, self._served_ms[flow])  # a flow cannot save up its share
+        self._served_ms[flow] = self._virtual_ms + 1  # turns that are too short to measure count too
+        self._take(ticket, store, now_ms)
+        return True
+
+    def record_step(self, ticket: Ticket | None, cpu_ms: int, resumed: bool) -> None:
+        """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
+        self._slice_ms += cpu_ms
+        if self._slice_ms >= SLICE_MS:
+            self._wake_soon()
+        if ticket is None:
+            return
+        if ticket.flow in self._served_ms:
+            self._served_ms[ticket.flow] += cpu_ms
+        if resumed:
+            ticket.resumed_cpu_ms += cpu_ms
+            ticket.flow.paced_until_ms = self._clock.now_ms() + PACE_MS
+        elif rest_ms := min(int(cpu_ms * REST_SHARE), PAUSE_MS_MAX):
+            self._paused_until_ms = max(self._paused_until_ms, self._clock.now_ms() + rest_ms)
+
+    def record_turn(self, ticket: Ticket) -> None:
+        """Record that a turn has run, which may have made room for another."""
+        ticket.flow.resumed_cpu_ms += GAIN * (min(ticket.resumed_cpu_ms, PAUSE_MS_MAX) - ticket.flow.resumed_cpu_ms)
+        if self.lanes:
+            self._wake_soon()
+
+    def close(self) -> None:
+        """Stop the timer. Waiting turns are cancelled by their executor."""
+        if self._wakeup is not None:
+            self._wakeup.cancel()
+
+    def _has_cpu(self, now_ms: int) -> bool:
+        return self._slice_ms < SLICE_MS and self._paused_until_ms <= now_ms
+
+    def _take(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> None:
+        if store is not None:
+            store.reserve(ticket, now_ms)
+        if now_ms < ticket.flow.paced_until_ms and not ticket.is_paced:
+            ticket.is_paced = True
+            self._paused_until_ms = max(self._paused_until_ms, now_ms - SLICE_MS) + ticket.flow.resumed_cpu_ms
+
+    def _wake_soon(self) -> None:
+        if not self._is_due:
+            self.close()
+            self._wakeup, self._is_due = asyncio.get_running_loop().call_soon(self._begin_slice), True
+
+    def _begin_slice(self) -> None:
+        if self._slice_ms >= SLICE_MS:
+            time.sleep(GIL_HANDOFF_S)
+        # Nobody knows how many turns will fit. So wake more than last time, and let each check for room again.
+        now_ms, count = self._clock.now_ms(), 2 * (self._started + 1)
+        self._wakeup, self._is_due, self._slice_ms, self._started = None, False, 0, 0
+        self.lanes = {key: lane for key, lane in self.lanes.items() if lane.tickets}
+        if not self.lanes:
+            self._served_ms.clear()
+        elif self._has_cpu(now_ms) and (ready := list(self._iter_ready(now_ms))):
+            for place, (_, ticket) in enumerate(itertools.islice(heapq.merge(*ready, key=itemgetter(0)), count)):
+                _wake_turn(ticket, place == 0)
+            self._wake_soon()
+        else:
+            wait_ms = SLICE_MS if self._has_cpu(now_ms) else math.ceil(self._paused_until_ms - now_ms)
+            self._wakeup = asyncio.get_running_loop().call_later(wait_ms / 1000, self._begin_slice)
+
+    def _iter_ready(self, now_ms: int) -> Iterator[Iterator[tuple[int, Ticket]]]:
+        """Yield the calls of each lane that has room, with their virtual start times."""
+        for (flow, store, unread), lane in self.lanes.items():
+            # A probe is the newest call: the oldest arrived with those that are stuck, and may be stuck as well.
+            order = reversed if store and store.needs_probe(next(reversed(lane.tickets)), now_ms) else iter
+            if _has_room(next(order(lane.tickets)), store, unread, now_ms):
+                yield enumerate(order(lane.tickets), self._served_ms[flow])
+            else:
+                lane.bottleneck = "store"
+
+
+def _has_room(ticket: Ticket, store: StoreWindow | None, unread: Permits | None, now_ms: int) -> bool:
+    return (unread is None or not unread.overdrawn) and (store is None or store.has_room(ticket, now_ms))
+
+
+def _wake_turn(ticket: Ticket, is_first: bool) -> None:
+    if ticket.waiter is not None:
+        resolve(ticket.waiter, is_first)

@@ -1,0 +1,108 @@
+"""Limits the loads or commits in flight, so that excess calls wait where they can still be rejected.
+
+The window is what the store completes in the target latency, at its measured throughput (Little's law, as in TCP BBR).
+The target is `LATENCY_MS` or an eighth of the call's timeout, whichever is less, but at least twice the latency of a
+lone access. An access that a later one has overtaken waits for its row, not for the store, and leaves the window. To
+find such accesses, a window that stays full admits single probes, at growing intervals. A turn reserves a place when it
+begins, but only for `RESERVATION_MS`, since its method may wait indefinitely. If the store is flooded nevertheless (an
+access takes twice the target), reservations last for the whole target, and shrink back over `RECOVERY_MS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from callboard.host.common.tickets import WAIT_SHARE, Ticket
+from callboard.system import Clock
+
+Result = TypeVar("Result")
+
+LATENCY_MS = 500
+RESERVATION_MS = 5
+RECOVERY_MS = 60_000
+INITIAL_WINDOW = 16
+
+
+class StoreWindow:
+    """The window for one kind of access. Timers and reminders have no ticket, and bypass it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._reserved: OrderedDict[Ticket, int] = OrderedDict()
+        self._in_flight: OrderedDict[Ticket, None] = OrderedDict()
+        self._completed, self._busy_ms = 1.0, LATENCY_MS / INITIAL_WINDOW
+        self._lone: Ticket | None = None
+        self._lone_latency_ms = 0
+        self._began_ms = self._gap_ms = 0
+        self._ended_ms = self._flooded_ms = -math.inf
+
+    def has_room(self, ticket: Ticket, now_ms: int) -> bool:
+        """Return whether the call's turn may begin."""
+        if not self._in_flight and not self._reserved:
+            return True
+        target_ms = self._compute_target_ms(ticket.timeout_ms)
+        expired_ms = now_ms - max(RESERVATION_MS, target_ms * (1 - (now_ms - self._flooded_ms) / RECOVERY_MS))
+        while self._reserved and next(iter(self._reserved.values())) <= expired_ms:
+            self._reserved.popitem(last=False)
+        taken = len(self._in_flight) + len(self._reserved)
+        return (taken + 0.5) * self._busy_ms <= self._completed * target_ms or self.needs_probe(ticket, now_ms)
+
+    def needs_probe(self, ticket: Ticket, now_ms: int) -> bool:
+        """Return whether the accesses in flight are so old that they may all be waiting for locked rows."""
+        # At a fixed interval, a store that is merely distant would never be left with a lone access.
+        due_ms = self._began_ms + self._gap_ms + self._compute_target_ms(ticket.timeout_ms)
+        return bool(self._in_flight) and not self._reserved and now_ms > due_ms
+
+    def reserve(self, ticket: Ticket, now_ms: int) -> None:
+        """Reserve a place for a turn that begins."""
+        self._reserved[ticket] = now_ms
+
+    def release(self, ticket: Ticket) -> None:
+        """Drop the turn's reservation, if it has one."""
+        self._reserved.pop(ticket, None)
+
+    async def measure(self, ticket: Ticket, access: Awaitable[Result]) -> Result:
+        """Await an access, which is in flight meanwhile."""
+        began_ms, is_answered = self._clock.now_ms(), True
+        self._begin_access(ticket, began_ms)
+        try:
+            return await access
+        except asyncio.CancelledError:
+            is_answered = False
+            raise
+        finally:
+            self._end_access(ticket, began_ms, is_answered)
+
+    def _begin_access(self, ticket: Ticket, now_ms: int) -> None:
+        self._gap_ms, self._began_ms = now_ms - self._began_ms, now_ms
+        if not self._in_flight:
+            self._lone, self._gap_ms = ticket, 0
+        elif len(self._in_flight) == 1 and self._gap_ms < RESERVATION_MS:  # they may share a batch, and its latency
+            self._lone = None
+        self._reserved.pop(ticket, None)
+        self._in_flight[ticket] = None
+        # Old measurements fade here. At the end, a batch's duration would fade before its accesses were counted.
+        if self._busy_ms > (kept_ms := self._compute_target_ms()):
+            self._completed, self._busy_ms = self._completed * kept_ms / self._busy_ms, kept_ms
+
+    def _end_access(self, ticket: Ticket, began_ms: int, is_answered: bool) -> None:
+        now_ms = self._clock.now_ms()
+        self._completed += is_answered
+        self._busy_ms += now_ms - max(began_ms, self._ended_ms)
+        self._ended_ms, latency_ms = now_ms, now_ms - began_ms
+        if is_answered and ticket in self._in_flight:
+            while self._in_flight.popitem(last=False)[0] is not ticket:
+                pass
+            if ticket is self._lone or latency_ms < self._lone_latency_ms:
+                self._lone_latency_ms = latency_ms
+            if latency_ms > 2 * self._compute_target_ms(ticket.timeout_ms):
+                self._flooded_ms = now_ms
+        self._in_flight.pop(ticket, None)
+
+    def _compute_target_ms(self, timeout_ms: float = math.inf) -> float:
+        # A call that starts at the last moment still has twice the target left.
+        return max(min(LATENCY_MS, (1 - WAIT_SHARE) * timeout_ms / 2), 2 * self._lone_latency_ms, 1)
