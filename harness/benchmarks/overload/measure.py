@@ -138,7 +138,9 @@ async def measure(
         light = [client.actor(Worker, f"light-{number}", timeout_ms=workload.timeout_ms).light for number in range(50)]
         for factor in factors:
             report(f"{workload.bottleneck}: {factor:g} x {capacity:.0f} calls/s for {seconds:g} s ...")
-            trial = Trial(capacity, Phase(factor * capacity, seconds), Phase(capacity / 2, 1), Phase(LIGHT_RATE, seconds))
+            trial = Trial(
+                capacity, Phase(factor * capacity, seconds), Phase(capacity / 2, 1), Phase(LIGHT_RATE, seconds)
+            )
             recovery = (Phase(capacity / 2, RECOVERY_S), trial.after) if factor > 1 else ()
             load = asyncio.ensure_future(offer_load(calls, trial.load, *recovery))
             await asyncio.gather(load, offer_load(light, trial.light), _probe(metrics, trial, load))

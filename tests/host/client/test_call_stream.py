@@ -46,11 +46,7 @@ class Caller:
         """One message with calls."""
         requests = [
             InvokeRequest(
-                actor_type="A",
-                method=method,
-                number=number,
-                timeout_ms=600_000,
-                results_wait_ms=results_wait_ms,
+                actor_type="A", method=method, number=number, timeout_ms=600_000, results_wait_ms=results_wait_ms
             )
             for number, method in enumerate(methods, first)
         ]

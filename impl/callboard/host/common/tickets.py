@@ -36,8 +36,6 @@ class Ticket:
     result_bytes: int = 0
     resumed_cpu_ms: int = 0
     """How long the turn has computed since it first suspended."""
-    is_paced: bool = False
-    """Whether the call has caused its pause. It passes the fair queue twice if it has to load its actor's state."""
     waiter: asyncio.Future[bool] | None = None
     """Set once the call has had to wait in the fair queue. The result says whether it is the first of its slice."""
 

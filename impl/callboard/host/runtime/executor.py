@@ -290,6 +290,8 @@ class TurnExecutor:
             )  # the event loop or `on_activate` took too long since the turn was admitted
         if not self._admission.passes_lease_check(activation, began_ms):
             raise self._make_moved_error(turn)
+        if ticket is not None:
+            self._shedder.queue.record_start(ticket.flow, began_ms)
         turn.began = True
         failed = None
         try:

@@ -17,7 +17,6 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Iterator
-from operator import itemgetter
 
 from attrs import Factory, define
 
@@ -67,7 +66,8 @@ class FairQueue:
         """Admit the turn if it need not wait."""
         if self.lanes or not self._has_cpu(now_ms) or not _has_room(ticket, store, ticket.unread_bytes, now_ms):
             return False
-        self._take(ticket, store, now_ms)
+        if store is not None:
+            store.reserve(ticket, now_ms)
         return True
 
     async def acquire(self, ticket: Ticket, store: StoreWindow | None, unread: Permits | None = None) -> bool:
@@ -97,8 +97,14 @@ class FairQueue:
         self._started += 1
         self._virtual_ms = max(self._virtual_ms, self._served_ms[flow])  # a flow cannot save up its share
         self._served_ms[flow] = self._virtual_ms + 1  # turns that are too short to measure count too
-        self._take(ticket, store, now_ms)
+        if store is not None:
+            store.reserve(ticket, now_ms)
         return True
+
+    def record_start(self, flow: Flow, now_ms: int) -> None:
+        """Record that a method is about to run."""
+        if now_ms < flow.paced_until_ms:
+            self._paused_until_ms = max(self._paused_until_ms, now_ms - SLICE_MS) + flow.resumed_cpu_ms
 
     def record_step(self, ticket: Ticket | None, cpu_ms: int, resumed: bool) -> None:
         """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
@@ -129,13 +135,6 @@ class FairQueue:
     def _has_cpu(self, now_ms: int) -> bool:
         return self._slice_ms < SLICE_MS and self._paused_until_ms <= now_ms
 
-    def _take(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> None:
-        if store is not None:
-            store.reserve(ticket, now_ms)
-        if now_ms < ticket.flow.paced_until_ms and not ticket.is_paced:
-            ticket.is_paced = True
-            self._paused_until_ms = max(self._paused_until_ms, now_ms - SLICE_MS) + ticket.flow.resumed_cpu_ms
-
     def _wake_soon(self) -> None:
         if not self._is_due:
             self.close()
@@ -151,7 +150,9 @@ class FairQueue:
         if not self.lanes:
             self._served_ms.clear()
         elif self._has_cpu(now_ms) and (ready := list(self._iter_ready(now_ms))):
-            for place, (_, ticket) in enumerate(itertools.islice(heapq.merge(*ready, key=itemgetter(0)), count)):
+            # The lanes of one flow have the same virtual time. Age decides, or one of them would always lose.
+            in_order = heapq.merge(*ready, key=lambda each: (each[0], each[1].issued_ms))
+            for place, (_, ticket) in enumerate(itertools.islice(in_order, count)):
                 _wake_turn(ticket, place == 0)
             self._wake_soon()
         else:

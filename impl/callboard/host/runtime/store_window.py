@@ -25,6 +25,7 @@ LATENCY_MS = 500
 RESERVATION_MS = 5
 RECOVERY_MS = 60_000
 INITIAL_WINDOW = 16
+JITTER_MAX = 4
 
 
 class StoreWindow:
@@ -94,11 +95,14 @@ class StoreWindow:
         self._completed += is_answered
         self._busy_ms += now_ms - max(began_ms, self._ended_ms)
         self._ended_ms, latency_ms = now_ms, now_ms - began_ms
+        if is_answered:
+            # Only a much faster access lowers the estimate: it shows that the lone one met a lock. Following every
+            # faster one would take the best case of a slow store for its usual latency, and close the window.
+            slowest_ms = max(self._lone_latency_ms, latency_ms) if ticket is self._lone else self._lone_latency_ms
+            self._lone_latency_ms = min(slowest_ms, JITTER_MAX * latency_ms)
         if is_answered and ticket in self._in_flight:
             while self._in_flight.popitem(last=False)[0] is not ticket:
                 pass
-            if ticket is self._lone or latency_ms < self._lone_latency_ms:
-                self._lone_latency_ms = latency_ms
             if latency_ms > 2 * self._compute_target_ms(ticket.timeout_ms):
                 self._flooded_ms = now_ms
         self._in_flight.pop(ticket, None)
