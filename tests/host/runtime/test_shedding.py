@@ -316,7 +316,7 @@ async def test_a_flooded_store_is_not_flooded_again() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("factor", "seconds"), [(2, 20), (5, 70)])
+@pytest.mark.parametrize(("factor", "seconds"), [(2, 20), (5, 40)])
 async def test_overload_by_late_writers(factor: int, seconds: int) -> None:
     capacity = 20
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=1000 // capacity)) as cluster:
@@ -340,7 +340,7 @@ async def test_no_flow_starves(backlog: str, timeout_ms: int) -> None:
         await cluster.advance(2_000)
         await offer_load([actor(f"light{n}", timeout_ms=timeout_ms).write for n in range(20)], light := Phase(2, 2))
         assert light.rejected + light.unknown == 0
-        assert max(light.latencies_s) < 1.5
+        assert max(light.latencies_s) < 2  # the backlog lasts for another 4 s
         await work
 
 

@@ -11,6 +11,8 @@ from callboard.util.permits import Permits
 
 WAIT_SHARE = 0.75
 """A call may wait for this share of its timeout. The rest is for its turn."""
+SLICE_MS = 5
+"""How long turns may compute in one iteration of the event loop before no further one begins."""
 
 
 @define(eq=False)

@@ -20,13 +20,12 @@ from collections.abc import Iterator
 
 from attrs import Factory, define
 
-from callboard.host.common.tickets import Flow, Ticket
+from callboard.host.common.tickets import SLICE_MS, Flow, Ticket
 from callboard.host.runtime.store_window import StoreWindow
 from callboard.system import Clock
 from callboard.util.futures import resolve
 from callboard.util.permits import Permits
 
-SLICE_MS = 5
 REST_SHARE = 1 / 32
 """A reply or a lease renewal needs several iterations, and would be late if each ran a long turn."""
 PAUSE_MS_MAX = 100
@@ -161,12 +160,16 @@ class FairQueue:
 
     def _iter_ready(self, now_ms: int) -> Iterator[Iterator[tuple[int, Ticket]]]:
         """Yield the calls of each lane that has room, with their virtual start times."""
-        for (flow, store, unread), lane in self.lanes.items():
+        full: set[StoreWindow] = set()
+        for (flow, store, unread), lane in sorted(self.lanes.items(), key=lambda each: self._served_ms[each[0][0]]):
+            if unread is not None and unread.overdrawn:
+                continue
             # A probe is the newest call: the oldest arrived with those that are stuck, and may be stuck as well.
-            order = reversed if store and store.needs_probe(next(reversed(lane.tickets)), now_ms) else iter
-            if _has_room(next(order(lane.tickets)), store, unread, now_ms):
-                yield enumerate(order(lane.tickets), self._served_ms[flow])
+            is_probe = store is not None and store.needs_probe(next(reversed(lane.tickets)), now_ms)
+            if store is None or is_probe or (store not in full and store.has_room(next(iter(lane.tickets)), now_ms)):
+                yield enumerate(reversed(lane.tickets) if is_probe else lane.tickets, self._served_ms[flow])
             else:
+                full.add(store)  # flows with longer timeouts have larger windows, and would take every free place
                 lane.bottleneck = "store"
 
 

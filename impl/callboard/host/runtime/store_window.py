@@ -1,11 +1,11 @@
 """Limits the loads or commits in flight, so that excess calls wait where they can still be rejected.
 
 The window is what the store completes in the target latency, at its measured throughput (Little's law, as in TCP BBR).
-The target is `LATENCY_MS` or an eighth of the call's timeout, whichever is less, but at least twice the latency of a
-lone access. An access that a later one has overtaken waits for its row, not for the store, and leaves the window. To
-find such accesses, a window that stays full admits single probes, at growing intervals. A turn reserves a place when it
-begins, but only for `RESERVATION_MS`, since its method may wait indefinitely. If the store is flooded nevertheless (an
-access takes twice the target), reservations last for the whole target, and shrink back over `RECOVERY_MS`.
+The target is the lesser of `LATENCY_MS` and an eighth of the call's timeout. For a distant store, it is the latency of
+a lone access, doubled up to `LATENCY_MS_MAX`. An access that a later one has overtaken waits for its row, not for the
+store, and leaves the window. To find such accesses, a window that stays full admits single probes at growing intervals.
+A turn reserves a place when it begins, but only for `SLICE_MS`, since its method may wait indefinitely. If an access
+takes twice the target, the store is flooded: reservations then last for the target, and shrink over `RECOVERY_MS`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from collections import OrderedDict
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from callboard.host.common.tickets import WAIT_SHARE, Ticket
+from callboard.host.common.tickets import SLICE_MS, WAIT_SHARE, Ticket
 from callboard.system import Clock
 
 Result = TypeVar("Result")
 
 LATENCY_MS = 500
-RESERVATION_MS = 5
+LATENCY_MS_MAX = 2_000
 RECOVERY_MS = 60_000
 INITIAL_WINDOW = 16
 JITTER_MAX = 4
@@ -46,7 +46,7 @@ class StoreWindow:
         if not self._in_flight and not self._reserved:
             return True
         target_ms = self._compute_target_ms(ticket.timeout_ms)
-        expired_ms = now_ms - max(RESERVATION_MS, target_ms * (1 - (now_ms - self._flooded_ms) / RECOVERY_MS))
+        expired_ms = now_ms - max(SLICE_MS, target_ms * (1 - (now_ms - self._flooded_ms) / RECOVERY_MS))
         while self._reserved and next(iter(self._reserved.values())) <= expired_ms:
             self._reserved.popitem(last=False)
         taken = len(self._in_flight) + len(self._reserved)
@@ -82,7 +82,7 @@ class StoreWindow:
         self._gap_ms, self._began_ms = now_ms - self._began_ms, now_ms
         if not self._in_flight:
             self._lone, self._gap_ms = ticket, 0
-        elif len(self._in_flight) == 1 and self._gap_ms < RESERVATION_MS:  # they may share a batch, and its latency
+        elif len(self._in_flight) == 1 and self._gap_ms < SLICE_MS:  # they may share a batch, and its latency
             self._lone = None
         self._reserved.pop(ticket, None)
         self._in_flight[ticket] = None
@@ -108,5 +108,7 @@ class StoreWindow:
         self._in_flight.pop(ticket, None)
 
     def _compute_target_ms(self, timeout_ms: float = math.inf) -> float:
+        # A lone access may have queued behind other hosts. If each kept doubling that latency, they would escalate.
+        least_ms = max(self._lone_latency_ms, min(2 * self._lone_latency_ms, LATENCY_MS_MAX), 1)
         # A call that starts at the last moment still has twice the target left.
-        return max(min(LATENCY_MS, (1 - WAIT_SHARE) * timeout_ms / 2), 2 * self._lone_latency_ms, 1)
+        return max(min(LATENCY_MS, (1 - WAIT_SHARE) * timeout_ms / 2), least_ms)
