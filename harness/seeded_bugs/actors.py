@@ -56,8 +56,8 @@ def mailbox_is_a_stack(patched: pytest.MonkeyPatch) -> None:
     """Queued calls run in LIFO order."""
     original = Activation.queue
 
-    def queue(self: Activation, turn: Turn, body: Any, timeout_s: float | None) -> None:
-        original(self, turn, body, timeout_s)
+    def queue(self: Activation, turn: Turn, body: Any) -> None:
+        original(self, turn, body)
         self.waiting = {turn: self.waiting.pop(turn), **self.waiting}
 
     patched.setattr(Activation, "queue", queue)
