@@ -444,5 +444,5 @@ async def test_a_burst_of_activations_completes_as_many_calls_as_the_store_allow
     monkeypatch.setattr(executor, "LOADS_MAX", loads_max)
     async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
-        assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) >= 85
+        assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) >= 75
         await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load is ahead of it

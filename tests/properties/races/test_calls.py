@@ -311,6 +311,18 @@ async def test_call_abandoned_before_start() -> None:
 
 
 @pytest.mark.virtual_time
+async def test_stream_aborted_before_start() -> None:
+    machine = OneStream()
+    await machine.begin()
+    machine.gate.free()
+    machine.call()
+    while not machine.client.pool._open:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    next(iter(machine.client.pool._open)).abort()
+    await machine.end()
+
+
+@pytest.mark.virtual_time
 async def test_redirect_needs_no_pause() -> None:
     machine = Redirections()
     await machine.begin()

@@ -11,11 +11,12 @@ from typing import Any, ClassVar, cast
 import msgspec
 import pytest
 
-from callboard.host import Actor, ActorKey, CallError, DeactivationReason, StateStore, method, persistent
+from callboard.host import Actor, ActorKey, BusyError, CallError, DeactivationReason, StateStore, method, persistent
 from callboard.host.actor.state import MARK
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
-from callboard.host.common.limits import REPLY_MS, SHED_REASONS, RuntimeLimits
+from callboard.host.common.limits import REPLY_MS, RuntimeLimits
+from callboard.host.common.tickets import WAIT_SHARE
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing.virtual_time import advance, run, settle
@@ -44,6 +45,8 @@ class OneHost(Machine):
         """The turn of each call whose method has started."""
         self.not_run: set[int] = set()
         """Calls whose errors say that their methods did not run."""
+        self.overloaded: set[tuple[str, int]] = set()
+        """The methods and timeouts of calls that have waited too long. Only such calls may be shed."""
 
     def _check_access(self, name: str, arguments: dict[str, Any]) -> None:
         """Require a valid lease and grant whenever a fenced access begins, however long it waited for its turn."""
@@ -74,7 +77,9 @@ class OneHost(Machine):
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            was_shed = str(error) == SHED_REASONS["deadline"]
+            if self.loop.now_ms() + 1 >= deadline_ms - (1 - WAIT_SHARE) * timeout_ms:
+                self.overloaded.add((name, timeout_ms))
+            was_shed = isinstance(error, BusyError) and (name, timeout_ms) in self.overloaded
             if self.loop.now_ms() < deadline_ms - REPLY_MS and not was_shed and not self.has_cause(number, error):
                 raise AssertionError(f"{name} {number} failed without a fault") from error
 

@@ -113,6 +113,7 @@ class CallStream:
         self._clock_offset_s = 0.0
         self._wakeup = asyncio.Event()
         self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._has_started = False
         self._task = asyncio.ensure_future(self._run())
 
     # -- calls -------------------------------------------------------------------------------------------
@@ -209,7 +210,10 @@ class CallStream:
     def abort(self) -> None:
         """Close immediately, failing calls in flight with an unknown outcome. Idempotent."""
         self.over = True
-        self._task.cancel()
+        if self._has_started:
+            self._task.cancel()
+        else:  # a task that is cancelled before its first step skips its `finally`, and would leave the calls waiting
+            self._task.get_loop().call_soon(self._task.cancel)
 
     async def close(self, grace_ms: int = 0) -> None:
         """Stop accepting calls, wait up to `grace_ms` for those in flight, and abort the rest."""
@@ -220,6 +224,7 @@ class CallStream:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
+        self._has_started = True
         end = StatusError(Code.CANCELLED, "the call was abandoned in flight")
         try:
             await self._open_and_read()
