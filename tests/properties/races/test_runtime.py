@@ -11,7 +11,7 @@ from typing import Any, ClassVar, cast
 import msgspec
 import pytest
 
-from callboard.host import Actor, ActorKey, BusyError, CallError, DeactivationReason, StateStore, method, persistent
+from callboard.host import Actor, ActorKey, CallError, DeactivationReason, StateStore, method, persistent
 from callboard.host.actor.state import MARK
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
@@ -45,8 +45,8 @@ class OneHost(Machine):
         """The turn of each call whose method has started."""
         self.not_run: set[int] = set()
         """Calls whose errors say that their methods did not run."""
-        self.overloaded: set[tuple[str, int]] = set()
-        """The methods and timeouts of calls that have waited too long. Only such calls may be shed."""
+        self.expires_ms: dict[tuple[str, int], float] = {}
+        """When the first call with each method and timeout can have waited too long. None may be shed before."""
 
     def _check_access(self, name: str, arguments: dict[str, Any]) -> None:
         """Require a valid lease and grant whenever a fenced access begins, however long it waited for its turn."""
@@ -72,14 +72,13 @@ class OneHost(Machine):
 
     async def _call(self, name: str, number: int, timeout_ms: int, actor_id: str) -> None:
         deadline_ms = self.loop.now_ms() + timeout_ms
+        self.expires_ms.setdefault((name, timeout_ms), self.loop.now_ms() + WAIT_SHARE * timeout_ms)
         try:
             await self.make(getattr(self.host.actor(self.actor, actor_id, timeout_ms=timeout_ms), name), number)
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            if self.loop.now_ms() + 1 >= deadline_ms - (1 - WAIT_SHARE) * timeout_ms:
-                self.overloaded.add((name, timeout_ms))
-            was_shed = isinstance(error, BusyError) and (name, timeout_ms) in self.overloaded
+            was_shed = isinstance(error, BusyError) and self.loop.now_ms() + 1 >= self.expires_ms[name, timeout_ms]
             if self.loop.now_ms() < deadline_ms - REPLY_MS and not was_shed and not self.has_cause(number, error):
                 raise AssertionError(f"{name} {number} failed without a fault") from error
 
