@@ -49,6 +49,7 @@ class Cluster:
             Whether the host may join.
         """
         if self.eventual and store.unfenced:
+            self.may_take = False
             return True
         if store.owner not in {None, self} and not self.may_take:
             return False

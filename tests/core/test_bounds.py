@@ -359,3 +359,11 @@ def test_spans_with_unknown_targets(monkeypatch: pytest.MonkeyPatch) -> None:
     assert log.add(ConfirmClear("shop", (span,) * 2)).succeeded
     log.add(CreateHostNamespace("soft", Policy.EVENTUAL, 4))
     log.rejected(ConfirmClear("soft", (span,)), ResultCode.INVALID, "a namespace of policy eventual has no handoff")
+
+
+def test_total_slots_are_limited() -> None:
+    log = Log(CreateHostNamespace("shop", Policy.EXCLUSIVE, 16))
+    host = python_host(actor_types=tuple(f"T{number:02}" for number in range(33)))
+    assert (
+        "more than 32 actor types of 65536 slots" in log.add(CommitHostBatch(log.state.epoch, "shop", (host,))).detail
+    )

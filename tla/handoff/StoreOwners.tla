@@ -110,7 +110,8 @@ Join(m) ==
             /\ taken[c] # NoOwnership
             /\ found.owner \in {taken[c].owner, former[c]}
             /\ Welcomes(m, taken[c], found.owner)
-        /\ UNCHANGED <<generation, taken, former, takings, allowed, policy, fence, tokenless, ownership>>
+        /\ allowed' = [allowed EXCEPT ![c] = FALSE]  \* a permission lasts only until the next host joins
+        /\ UNCHANGED <<generation, taken, former, takings, policy, fence, tokenless, ownership>>
 
 \* Compare-and-set the record. If it ends up different, the host must reread it and does not serve.
 \* @actor: host m

@@ -29,6 +29,19 @@ class Cart(Actor):
         self.items.append("tea")
         await asyncio.sleep(after_s)
 
+    @method(interleave=True)
+    async def check_out(self) -> None:
+        self.items.append("receipt")
+        await self.context.delete()
+
+    @method
+    async def remind(self) -> None:
+        await asyncio.sleep(0.3)
+        await self.context.set_reminder("later", due_ms=1000)
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.items.append(name)
+
     @method
     async def get(self, before_s: float = 0) -> list[str]:
         await asyncio.sleep(before_s)
@@ -65,4 +78,13 @@ async def test_acknowledged_change_survives_an_overlapping_deletion() -> None:
 async def test_overlapping_read_succeeds() -> None:
     async with ActorTestCluster([Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
-        await asyncio.gather(cart.get(1), cart.delete_if_empty(0.2, 0))
+        await asyncio.gather(cart.get(1), cart.check_out())
+
+
+async def test_acknowledged_reminder_survives_an_overlapping_deletion() -> None:
+    async with ActorTestCluster([Cart]) as cluster:
+        cart = cluster.client.actor(Cart, "a")
+        failed, error = await asyncio.gather(cart.remind(), cart.delete_if_empty(0.2, 0.2), return_exceptions=True)
+        await cluster.advance(5000)
+        assert (failed, await cart.get()) == (None, ["later"])
+        assert "was not deleted" in str(error)

@@ -198,7 +198,7 @@ def test_retained_objects_are_released_and_bounded(
     assert "more than 2 objects" in caplog.text
     first = weakref.ref(people[0][0])
     del people, found
-    retained.release("turn", None)
+    retained.release("turn", None, is_last=True)
     assert first() is None
 
 
@@ -231,7 +231,20 @@ class SavingDesk(Desk):
         self.people = People([*found, person])
 
 
-@pytest.mark.parametrize("actor", [Desk, BatchedDesk, OverlappingDesk, SavingDesk])
+class MovingDesk(Desk):
+    """Other turns commit and end while one holds a person that it took out of the state."""
+
+    type_name = "Desk"
+
+    @method(interleave=True)
+    async def add(self, person: Person) -> None:
+        await asyncio.sleep(len(person.name))
+        taken, self.people.found = self.people.found, [person]
+        await asyncio.sleep(1.5)
+        self.people.found += taken
+
+
+@pytest.mark.parametrize("actor", [Desk, BatchedDesk, MovingDesk, OverlappingDesk, SavingDesk])
 async def test_stored_arguments_keep_unknown_fields(actor: type[Desk], caplog: pytest.LogCaptureFixture) -> None:
     people = [NewerPerson(name, f"{name}@example.com") for name in ("A", "Bo", "Cyd")]
     async with ActorTestCluster([actor]) as cluster:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from attrs import evolve
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from callboard.core.state.commands import CreateHostNamespace, DeleteNamespace, RemoveTombstones, TakeStore
@@ -71,6 +71,7 @@ async def test_the_bug_tokenless_writes_always_pass_is_caught() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans(), st.booleans()), min_size=4))
+@example([(0, True, False), (0, False, True), (1, False, True), (0, False, False)])  # take-store was not needed
 def test_claims_of_two_clusters_match_the_model(steps: list[tuple[int, bool, bool]]) -> None:
     record, store = StoreOwnership(), model.Store()
     clusters = [(LogDriver(), model.Cluster()) for _ in range(2)]

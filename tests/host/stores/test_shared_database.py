@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,6 +17,7 @@ from attrs import asdict
 
 from callboard.host import ActorKey, Commit, PostgresStore, Reminder, StaleFenceError, Stored, StoreUnavailableError
 from callboard.host.stores import postgres_schema
+from callboard.host.stores.postgres_pool import PostgresPool
 from harness.cluster.postgres import PgBouncer, PostgresServer
 
 KEYS = [ActorKey("shop", "Cart", str(number)) for number in range(40)]
@@ -196,3 +197,25 @@ async def test_changed_functions_reach_existing_databases(dsn: str, admin: Any) 
 def test_revision_follows_the_functions() -> None:
     digest = hashlib.sha256(postgres_schema.FUNCTIONS.encode()).hexdigest()[:12]
     assert (postgres_schema.REVISION, digest) == (1, "2ff0cc4a6c7e"), "raise REVISION, and update both values here"
+
+
+@pytest.mark.slow
+async def test_empty_pool_waits_for_its_first_connection(dsn: str, admin: Any) -> None:
+    limited, refused = await create_role(admin, dsn, 1), asyncio.Event()
+    first = [await asyncpg.connect(limited)]
+
+    async def connect() -> Any:
+        if first:
+            connection = first.pop()
+            await refused.wait()
+            return connection
+        try:
+            return await asyncpg.connect(limited)
+        finally:
+            refused.set()
+
+    async def borrow() -> None:
+        pool.release(await pool.acquire())
+
+    with closing(PostgresPool("test", connect, 2)) as pool:
+        await asyncio.gather(borrow(), borrow())

@@ -398,7 +398,9 @@ class PysyncobjEngine:
         """Return why a replica without peers rejects changes. It keeps running: its memory is the only copy left."""
         if self._options.peers or self._stalled_since_s is not None or not (loss := self._find_lost_file()):
             return ""
-        return f"{loss}, so changes cannot be saved: run `callboard backup` before any restart"
+        return (
+            f"{loss}, so changes cannot be saved and leases are not renewed: run `callboard backup` before any restart"
+        )
 
     def _find_lost_file(self) -> str:
         """Describe a file that a restart would miss, if any. Writes to a deleted file succeed, but are lost."""

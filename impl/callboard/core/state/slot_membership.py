@@ -60,6 +60,8 @@ _Span = TypeVar("_Span", SlotSpan, FenceSpan)
 HOST_MEMBERS_MAX = 5_000
 TOMBSTONES_MAX = 5_000
 ACTOR_TYPES_PER_NAMESPACE_MAX = 1_000
+SLOTS_PER_NAMESPACE_MAX = 1 << 21
+"""The slots of all actor types together. The leader's time and memory for a host's report grow with them."""
 MARKS_MAX = 5_000
 SPANS_MAX = 20_000
 """Maximum number of spans in one command."""
@@ -189,7 +191,7 @@ def _prune_unused_types(before: HostNamespace, after: HostNamespace) -> HostName
     A type is unused if no member hosts it before or after the batch, and none of its slots is pending. If the type
     returns, its slots get higher fencing tokens than before, as with any change of owner.
     """
-    if len(_list_hosted_types(after) | after.tables.keys()) <= ACTOR_TYPES_PER_NAMESPACE_MAX:
+    if len(_list_hosted_types(after) | after.tables.keys()) <= _compute_types_max(after):
         return after
     used = (
         _list_hosted_types(before)
@@ -198,6 +200,10 @@ def _prune_unused_types(before: HostNamespace, after: HostNamespace) -> HostName
     )
     # `_update_tables` drops the grants of types that have no table.
     return evolve(after, tables={kind: table for kind, table in after.tables.items() if kind in used})
+
+
+def _compute_types_max(namespace: HostNamespace) -> int:
+    return min(ACTOR_TYPES_PER_NAMESPACE_MAX, SLOTS_PER_NAMESPACE_MAX // namespace.slots)
 
 
 def _list_hosted_types(namespace: HostNamespace) -> set[str]:
@@ -464,7 +470,11 @@ def _check_limits(namespace: HostNamespace) -> str | None:
         ("members", len(namespace.members), HOST_MEMBERS_MAX),
         ("tombstones", len(namespace.tombstones), TOMBSTONES_MAX),
         ("marks", len(namespace.marks), MARKS_MAX),
-        ("actor types", len(_list_hosted_types(namespace) | namespace.tables.keys()), ACTOR_TYPES_PER_NAMESPACE_MAX),
+        (
+            f"actor types of {namespace.slots} slots",
+            len(_list_hosted_types(namespace) | namespace.tables.keys()),
+            _compute_types_max(namespace),
+        ),
     ):
         if count > limit:
             return f"more than {limit} {what}"

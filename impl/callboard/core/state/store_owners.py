@@ -180,7 +180,11 @@ def claim_stores(
     """
     namespace = state.host_namespaces[command.namespace]
     for host in command.upserts:
-        if host.store_floor is None or not host.store_id or is_shared(namespace.policy, host.store_floor):
+        if host.store_floor is None or not host.store_id:
+            continue
+        if is_shared(namespace.policy, host.store_floor):
+            # An unused permission would let a leftover host take the store from its next owner, at any later time.
+            namespace = evolve(namespace, may_take_store=False)
             continue
         problem = find_store_problem(namespace.policy, members, host)
         problem = problem or find_store_owner_problem(command.namespace, namespace, host)

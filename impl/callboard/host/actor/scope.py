@@ -30,6 +30,8 @@ class Scope:
     """The actor is deleted when this scope commits."""
     state_at_delete: bytes = b""
     """The encoded persistent attribute when the deletion was requested."""
+    writes_at_delete: int = 0
+    """How many reminders and raw states the activation had written by then."""
     undo: dict[object, Callable[[], None]] = field(factory=dict)
     """Reverts the timer changes and task starts since the last commit, by timer name or task."""
 

@@ -90,6 +90,8 @@ class ActivationTransaction(Transaction):
         """The running methods and hooks that do not interleave, each with an event if a task waits for its end."""
         self._staged: list[Scope] | None = None
         """While the methods of a batch run, the scopes of those that have succeeded."""
+        self._writes = 0
+        """How often a reminder was set or raw state was saved."""
         self.rollbacks = 0
 
     @property
@@ -141,7 +143,8 @@ class ActivationTransaction(Transaction):
             if not self._running:
                 self._running.clear()  # an emptied dict keeps its memory otherwise
             if self._retained:
-                self._retained.release(scope, None if attribute is None else attribute.unknown)
+                state = None if attribute is None else attribute.unknown
+                self._retained.release(scope, state, is_last=not activation.has_other_turns())
         set_field_sources(None)
         enter_scope(None)
 
@@ -257,6 +260,7 @@ class ActivationTransaction(Transaction):
     async def change_reminder(self, change: ReminderChange) -> None:
         await self._leave_batch()
         scope, delivery = self._check_writable(), self._activation.delivery
+        self._writes += change.reminder is not None
         if delivery is not None and delivery.reminder.name == change.name and delivery.scope is scope:
             delivery.change = change
             return
@@ -278,14 +282,16 @@ class ActivationTransaction(Transaction):
         if (scope := check_scope(key)) is None:  # the decision to delete could ignore a running turn's changes
             raise RuntimeError(f"{key} can be deleted only in a turn: use a timer, or call one of its methods")
         scope.state_at_delete = b"" if attribute is None else attribute.encode()
-        scope.deletes = True
+        scope.deletes, scope.writes_at_delete = True, self._writes
 
     def _check_unchanged_since_delete(self, scope: Scope | None) -> None:
         """Fail a deletion that would discard a later change, whether this turn or an overlapping one made it."""
         attribute = self._activation.attribute
-        if attribute is None or scope is None or not scope.deletes:
+        if scope is None or not scope.deletes:
             return
-        if attribute.encode() != scope.state_at_delete and not _is_default(attribute):
+        if self._writes != scope.writes_at_delete and not self._activation.deleted:
+            raise StateError(f"{self._activation.key} was not deleted: another turn or task wrote to it after `delete`")
+        if attribute is not None and attribute.encode() != scope.state_at_delete and not _is_default(attribute):
             raise StateError(
                 f"{attribute.declared.name} of {attribute.key} changed after `delete`, and the change would be lost: "
                 "to start over, assign a new value instead of deleting"
@@ -341,6 +347,7 @@ class ActivationTransaction(Transaction):
             raise StoreError(
                 f"{key}: the last access to its state failed: on_deactivate must not replace what is stored"
             )
+        self._writes += 1
         await self._commit(scope, value=value, only=() if scope is None else None)
 
     @override
@@ -400,6 +407,8 @@ class ActivationTransaction(Transaction):
             try:
                 await self._write(self._build_commit(delete=True))
                 activation.deleted = True
+                if attribute is not None:  # overlapping turns have nothing to save unless they change it further
+                    attribute.mark_saved(attribute.saved, scope.state_at_delete)
             finally:
                 self._executor.begin_closing(activation, DeactivationReason.REQUESTED)
             return
@@ -496,6 +505,7 @@ class ActivationTransaction(Transaction):
     def begin_finish(self, delivery: Delivery) -> Finish:
         """Return what `finish` must write. The application may commit it at any time until `resolve_finish`."""
         self._get_store()
+        self._check_unchanged_since_delete(delivery.scope)
         attribute = self._activation.attribute
         value, encoded = (None, b"") if attribute is None else attribute.prepare()
         changes = self.get_reminder_changes(delivery.scope)

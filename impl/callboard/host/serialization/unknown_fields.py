@@ -10,8 +10,8 @@ An unknown field is dropped if a validator would overwrite a known field with it
 from __future__ import annotations
 
 import inspect
-from collections import defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, MutableSequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import cache, lru_cache
@@ -131,40 +131,52 @@ class RetainedFields(UnknownFields):
     """The unknown fields of objects outside an actor's state, which last until their turn ends.
 
     An activation has one instance for all its turns, because a turn also commits what overlapping turns have changed.
+    Such a turn may hold any object that was in the state, so leftovers last until the last of them ends.
     """
 
     def __init__(self) -> None:
         self._top, self.nodes = [], {}
         self._addresses: dict[Hashable, list[int]] = {}
-        """The keys of `nodes` by the turn that received the objects, or by None if they have left the state."""
+        """The keys of `nodes` by the turn that received the objects."""
+        self._leftovers: deque[int] = deque()
+        """The other keys of `nodes`, oldest first."""
 
     def __bool__(self) -> bool:
-        return bool(self.nodes)
+        return bool(self.nodes or self._addresses)
 
     def add_received(self, found: UnknownFields, turn: Hashable) -> None:
         """Track the objects of an argument or result until `release(turn)`."""
-        self._add(found.nodes.values(), turn)
+        self._add(found.nodes.values(), self._addresses.setdefault(turn, []))
 
     def add_removed(self, before: UnknownFields, after: UnknownFields | None) -> None:
-        """Track the objects that a save removed from the state until the next `release`: the turn may put them back."""
-        self._add((node for node in before.nodes.values() if not (after and after.continues(node))), None)
+        """Track the objects that a save removed from the state, because a turn may put them back."""
+        self._add((node for node in before.nodes.values() if not (after and after.continues(node))), self._leftovers)
 
-    def _add(self, nodes: Iterable[_Node], turn: Hashable) -> None:
+    def _add(self, nodes: Iterable[_Node], addresses: MutableSequence[int]) -> None:
         for node in nodes:
             if id(node.value) in self.nodes or not (node.unknown or node.children):
                 continue
-            if len(self.nodes) < RETAINED_MAX:  # a streaming turn may never end
+            if len(self.nodes) >= RETAINED_MAX and self._leftovers:  # a streaming turn may never end
+                _warn_of_drop(self.nodes.pop(self._leftovers.popleft()), _TURN_ENDED)
+            if len(self.nodes) < RETAINED_MAX:
                 self.nodes[id(node.value)] = node
-                self._addresses.setdefault(turn, []).append(id(node.value))
+                addresses.append(id(node.value))
             else:
                 _warn_of_drop(node, f"more than {RETAINED_MAX} objects are outside the state")
 
-    def release(self, turn: Hashable, state: UnknownFields | None) -> None:
+    def release(self, turn: Hashable, state: UnknownFields | None, *, is_last: bool) -> None:
         """Forget the objects of a turn that has ended, and warn about those that are not in `state`."""
-        for address in chain(self._addresses.pop(turn, ()), self._addresses.pop(None, ())):
-            node = self.nodes.pop(address)
-            if not (state and address in state.nodes):
-                _warn_of_drop(node, _TURN_ENDED)
+        addresses = self._addresses.pop(turn, [])
+        if is_last:
+            addresses += self._leftovers
+            self._leftovers.clear()
+        for address in addresses:
+            if state and address in state.nodes:
+                del self.nodes[address]
+            elif is_last:
+                _warn_of_drop(self.nodes.pop(address), _TURN_ENDED)
+            else:
+                self._leftovers.append(address)
 
 
 def find_unknown_fields(value: Any, payload: bytes, codec: Codec) -> UnknownFields | None:

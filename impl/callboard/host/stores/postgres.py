@@ -646,6 +646,8 @@ class PostgresStore(StateStore):
 
     @asynccontextmanager
     async def _borrow_connection(self) -> AsyncIterator[_Session]:
+        import asyncpg
+
         if self._waiting.exhausted:
             raise StoreUnavailableError(f"store {self.name}: {self._waiting.held} operations are already queued")
         with self._waiting.hold(), self._translate_errors():
@@ -663,6 +665,9 @@ class PostgresStore(StateStore):
                 self._responded_s = loop.time()
             except RolledBackError:
                 self._responded_s = loop.time()
+                raise
+            except (ConnectionError, asyncpg.ConnectionDoesNotExistError):
+                pool.expire()  # after a network outage, each idle connection would fail one more operation
                 raise
             finally:
                 # After a switchover the former primary may keep running. Only new connections find the writable server.

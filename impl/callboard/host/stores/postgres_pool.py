@@ -38,6 +38,7 @@ class PostgresPool:
         """The connections that may be reused, whether idle or borrowed."""
         self._idle: deque[tuple[Any, float]] = deque()
         """Connections with their release times, oldest first."""
+        self._opening = 0
         self._full_until_s = 0.0
         self._refusals = LogThrottle(after_s=0)
         self._closed = False
@@ -104,16 +105,20 @@ class PostgresPool:
         """Return a new connection, or None if the server refuses it and the existing ones have to do."""
         import asyncpg
 
+        self._opening += 1
         try:
             connection = await self._connect()
         except asyncpg.PostgresError as error:  # poolers do not use PostgreSQL's code for "too many connections"
-            if not self._open:
+            size = len(self._open) + self._opening - 1  # a concurrent attempt may have taken the last place
+            if not size:
                 raise
-            self.permits.limit, self._full_until_s = len(self._open), _now_s() + GROW_AGAIN_S
-            if self._refusals.record_failure(_now_s()):
+            self.permits.limit, self._full_until_s = size, _now_s() + GROW_AGAIN_S
+            if self._open and self._refusals.record_failure(_now_s()):
                 text = "the database refused another connection; sharing the open ones"
                 log.warning(text, store=self._name, connections=len(self._open), reason=str(error))
             return None
+        finally:
+            self._opening -= 1
         self._open.add(connection)
         self.permits.limit = self._size_max
         return connection

@@ -26,20 +26,22 @@ WINDOW_S = 0.1
 """The shortest time in which `WINDOW_MESSAGES` are read. With default timeouts, a host needs twenty times as long."""
 
 
-def parse_host_message(payload: bytes) -> host_pb2.HostMessage:
+def parse_host_message(payload: bytes, *, is_first: bool = False) -> host_pb2.HostMessage:
     """Parse a host's message and check its limits, which costs far less than converting it.
 
     Returns:
         The message.
 
     Raises:
-        ValueError: The message is malformed or exceeds a limit.
+        ValueError: The message is malformed, exceeds a limit, or is the first of its stream and not a hello.
     """
     _check("the message", len(payload), "bytes", MESSAGE_BYTES_MAX)
     try:
         message = host_pb2.HostMessage.FromString(payload)
     except DecodeError:
         raise ValueError(f"malformed message: {len(payload)} bytes are not a valid HostMessage") from None
+    if is_first and not message.HasField("hello"):
+        raise ValueError(f"the first message must be a hello, not {message.WhichOneof('message') or 'unknown'}")
     if len(payload) > ITEMS_MAX:  # each item takes at least a byte
         _check("the message", _count_items(message, ""), "items", TOTAL_ITEMS_MAX)
         _check("hello", message.hello.ByteSize(), "bytes", RECORD_BYTES_MAX)
@@ -54,11 +56,12 @@ def _count_items(message: Any, path: str) -> int:
     for field, value in message.ListFields():
         if field.is_repeated:
             total += len(value)
-            _check(path + field.name, len(value), "items", TOTAL_ITEMS_MAX if field.name == "actor_ids" else ITEMS_MAX)
-        if field.message_type is not None and not field.message_type.GetOptions().map_entry:
-            total += sum(
-                _count_items(each, f"{path}{field.name}.") for each in (value if field.is_repeated else [value])
-            )
+            _check(path + field.name, len(value), "items", ITEMS_MAX)
+            # The only list item that has lists. Visiting the fields of every item would cost as much as converting it.
+            if field.message_type is host_pb2.SlotActors.DESCRIPTOR:
+                total += sum(len(each.actor_ids) + len(each.incarnations) for each in value)
+        elif field.message_type is not None:
+            total += _count_items(value, f"{path}{field.name}.")
     return total
 
 

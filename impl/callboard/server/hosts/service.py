@@ -211,13 +211,9 @@ class HostService:
         if payload is None:
             raise StatusError(Code.INVALID_ARGUMENT, "the stream ended before a hello")
         try:
-            message = parse_host_message(payload)
+            return parse_host_message(payload, is_first=True).hello
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
-        if not message.HasField("hello"):
-            kind = message.WhichOneof("message") or "unknown"
-            raise StatusError(Code.INVALID_ARGUMENT, f"the first message must be a hello, not {kind}")
-        return message.hello
 
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
         """Return an error status if the hello is malformed or does not match the caller's certificate."""
