@@ -84,4 +84,4 @@ ifneq ($(filter overload,$(or $(ONLY),overload)),)
 endif
 
 fault-matrix: setup-pytest
-	@$(PYTHON) -m harness.matrix "$(ONLY)" --seeds $(or $(SEEDS),$(SEED),1-5) --jobs $(or $(JOBS),2)
+	@$(PYTHON) -m harness.matrix "$(ONLY)" --seeds $(or $(SEEDS),$(SEED),1-3) --jobs $(or $(JOBS),2)

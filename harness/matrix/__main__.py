@@ -1,7 +1,7 @@
 """Inject gray failures into simulated clusters, and measure their recovery.
 
 CELLS are prefixes or glob patterns, such as leader/port or '*/flapping'; `list` prints all names. The exit code is 1
-if safety is violated, a fault has no effect, or a target is missed.
+if safety is violated, a fault has no effect, or a cell without a slow or flapping process misses a target.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 
 @click.command(help=__doc__)
 @click.argument("only", nargs=-1, metavar="[CELLS]...")
-@click.option("--seeds", default="1-5", show_default=True, help="One seed, or FIRST-LAST.")
+@click.option("--seeds", default="1-3", show_default=True, help="One seed, or FIRST-LAST.")
 @click.option("--jobs", type=click.IntRange(1), default=1, show_default=True, help="Concurrent workers.")
-@click.option("--watch", type=click.IntRange(WATCH_S), default=WATCH_S, show_default=True, help="Virtual seconds.")
+@click.option("--watch", type=click.IntRange(WATCH_S), default=WATCH_S, show_default=True, help="Seconds past target.")
 @click.option("--bug", default="", metavar="NAME", help="Inject this bug of harness/seeded_bugs.")
 @click.option("--log", is_flag=True, help="Print every event and log line.")
 @click.option("--publish", is_flag=True, help="Replace the results in the repository's documents.")

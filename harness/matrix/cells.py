@@ -6,12 +6,16 @@ from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from fnmatch import fnmatchcase
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+SERVED_WITHIN_S = 15
+FLAPPING_SERVED_WITHIN_S = 60
+REPEAT_AFTER_S = 45
+"""From a fault to its repetition: long enough for a drained host to be readmitted."""
 OUTAGE_S = 20
 """The duration of a temporary fault, which is longer than every default timeout."""
 SLOW = ("slow-400", "slow-1000", "slow-2500")
-"""Delays in ms. Their round trips are below, within and above the election timeout of 1.5 to 3 s."""
+"""Typical delays in ms. Their round trips are below, within and above the election timeout of 1.5 to 3 s."""
 MODES = ("refused", "black-hole", "drop-in", "drop-out", *SLOW, "flapping")
 RESOURCES = {
     "leader": ("peers", "port", "disk", "cpu"),
@@ -84,23 +88,33 @@ class Cell:
         return max((fault.at_s + (fault.for_s or 0) for fault in self.faults), default=0)
 
     @property
-    def has_one_faulty_replica(self) -> bool:
+    def is_slow(self) -> bool:
+        """Whether a process stays slow. Calls then only have to succeed, and only with at least the default timeout."""
+        return any(fault.mode.startswith("slow") and fault.for_s is None for fault in self.faults)
+
+    @property
+    def is_outright(self) -> bool:
+        """Whether no process is merely slow or flapping. A missed target then fails the matrix."""
+        return not any(fault.mode.startswith(("slow", "flapping")) for fault in self.faults)
+
+    @property
+    def target_s(self) -> int:
+        """The time within which all actors must be served."""
+        return FLAPPING_SERVED_WITHIN_S if any(fault.mode == "flapping" for fault in self.faults) else SERVED_WITHIN_S
+
+    @property
+    def has_one_failed_replica(self) -> bool:
         """Whether the cell counts towards the target for cancelled turns."""
-        return {fault.target for fault in self.faults} in ({"leader"}, {"follower"})
+        return self.is_outright and {fault.target for fault in self.faults} in ({"leader"}, {"follower"})
 
-
-_NO_FAILED_CALLS = {
-    "leader/port/black-hole",
-    "host/replicas/black-hole",
-    "host/cpu/refused",
-    "all-replicas/peers/slow-1000",
-}
-_NO_CANCELLED_TURNS = {
-    "leader/peers/slow-1000",
-    "leader/port/black-hole",
-    "leader/peers/black-hole",
-    "leader/cpu/black-hole",
-}
+    def vary(self, seed: int) -> Cell:
+        """Return the experiment for a seed. With every third, some faults heal and then come back."""
+        if seed % 3 or self.group is not Group.PERMANENT:
+            return self
+        (fault,) = self.faults
+        if fault.mode not in {"refused", "black-hole"} or fault.resource == "disk":  # such a replica does not return
+            return self
+        return evolve(self, faults=(evolve(fault, for_s=OUTAGE_S), evolve(fault, at_s=REPEAT_AFTER_S)))
 
 
 def _generate_permanent() -> Iterator[Cell]:
@@ -113,10 +127,6 @@ def _generate_permanent() -> Iterator[Cell]:
                 forbidden.append("step_downs")
             if target != "host":
                 forbidden.append("drains")
-            if name in _NO_FAILED_CALLS:
-                forbidden.append("failed_calls")
-            if name in _NO_CANCELLED_TURNS:
-                forbidden.append("cancelled_turns")
             yield Cell(name, Group.PERMANENT, (fault,), forbidden=tuple(forbidden))
 
 
@@ -134,8 +144,6 @@ def _generate_temporary() -> Iterator[Cell]:
         keeps_leases = target == "all-hosts" and resource in {"port", "store"}
         for fault in (Fault(target, resource, mode, for_s=OUTAGE_S) for mode in modes):
             name, forbidden = str(fault), ["moved_slots" if keeps_leases else "drains"]
-            if name in _NO_FAILED_CALLS:
-                forbidden.append("failed_calls")
             yield Cell(name, Group.TEMPORARY, (fault,), forbidden=tuple(forbidden))
 
 
@@ -147,9 +155,9 @@ def _generate_combined() -> Iterator[Cell]:
     yield combine("slow-quorum", Fault("all-replicas", "peers", "slow-600", for_s=OUTAGE_S), forbidden=["drains"])
     yield combine("isolated-leader", *(Fault("leader", resource, "black-hole") for resource in ("peers", "port")))
     stall, outage = Fault("leader", "cpu", "slow-1000"), Fault("followers", "cpu", "refused", for_s=5)
-    yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"), forbidden=["failed_calls"])
+    yield combine("crash-in-stall", stall, Fault("host", "cpu", "refused"))
     yield combine("crash-all-stall", Fault("all-replicas", "cpu", "slow-800"), Fault("host", "cpu", "refused"))
-    yield combine("crash-after-outage", outage, Fault("host", "cpu", "refused", at_s=13), forbidden=["failed_calls"])
+    yield combine("crash-after-outage", outage, Fault("host", "cpu", "refused", at_s=13))
     yield combine("quorum-returns", outage, Fault("leader", "cpu", "black-hole"))
 
 

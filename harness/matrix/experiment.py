@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import nullcontext
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
@@ -14,16 +14,27 @@ from harness.matrix.cells import Cell, Fault, Group
 from harness.matrix.nemesis import Nemesis, resolve_target
 from harness.matrix.network import PortNetwork
 from harness.matrix.results import HOSTS, Measurement
-from harness.matrix.workload import PROMPT_S, Worker, Workload, find_recovery
+from harness.matrix.workload import (
+    DEFAULT_TIMEOUT_MS,
+    PROMPT_S,
+    Application,
+    Call,
+    Worker,
+    Workload,
+    find_recovery,
+    find_worst_class,
+    keep_busy,
+)
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation import plan
 from harness.simulation.actors import Ledger
+from harness.simulation.hosts import HostProcess
 from harness.simulation.run import Printer, Run
 from harness.simulation.store import StoreFaults
 from harness.simulation.world import World
 
-WATCH_S = 45
-"""How long a run lasts from its first fault."""
+WATCH_S = 25
+"""How long a run continues after the time by which all actors must be served."""
 STABLE_S = 10
 """Service must last this long to count as a recovery: at least one period of a flapping fault."""
 SAMPLE_S = 0.1
@@ -40,7 +51,7 @@ def run_cell(
         cell: The experiment.
         seed: Determines the whole run.
         bug: The name of a seeded bug to inject.
-        watch_s: Virtual seconds from the first fault to the last call.
+        watch_s: See `WATCH_S`.
         say: Receives every event as a line of text.
     """
     run = _CellRun(cell, seed, watch_s, say)
@@ -56,9 +67,15 @@ def run_cell(
 
 class _DefaultWorld(World):
     network_type = PortNetwork
-    actor_types = (Ledger, Worker)
+    actor_types = (Application, Ledger, Worker)
     owned_functions = ()
     host_settings = HostSettings()
+
+    async def _run_host(self, process: HostProcess) -> None:
+        work = keep_busy(process, self.random(f"work of {process.name}"))
+        await super()._run_host(process)
+        work.cancel()
+        await asyncio.wait([work])
 
 
 class _CellRun(Run):
@@ -66,9 +83,10 @@ class _CellRun(Run):
 
     def __init__(self, cell: Cell, seed: int, watch_s: int, say: Printer | None) -> None:
         changes = [plan.Fault(5000 * at, kind, seed, other, 2000) for at, (kind, other) in enumerate(cell.changes)]
-        super().__init__(plan.Plan(seed, changes, 1000 * watch_s, hosts=HOSTS, embedded=CoreSettings()), say)
+        self._cell = cell.vary(seed)
+        duration_ms = round(1000 * (self._cell.origin_s + cell.target_s + watch_s))
+        super().__init__(plan.Plan(seed, changes, duration_ms, hosts=HOSTS, embedded=CoreSettings()), say)
         self.measurement = Measurement(cell, seed)
-        self._cell, self._watch_s = cell, watch_s
         self._faulty: set[str] = set()
         self._retained_s = 0.0
         """When a faulty host last kept a busy actor from the new owner of its slot."""
@@ -77,26 +95,37 @@ class _CellRun(Run):
         world, cell, measurement = self.world, self._cell, self.measurement
         await self._start_cluster()
         workload, start_s = Workload(world), world.now_s() + world.random("phase").uniform(2, 3)
-        end_s = start_s + self._watch_s
+        end_s = start_s + self.plan.duration_ms / 1000
         if not cell.changes:  # a host that leaves waits for its turns
             workload.start_long_turns()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(workload.probe(end_s))
+            tasks.create_task(workload.run(end_s))
             await asyncio.sleep(start_s - world.now_s())
             self.faults.schedule()
             for fault in cell.faults:  # the fault outlasts the last probe, so that healing cannot pass for recovery
-                tasks.create_task(self._inject(fault, resolve_target(world, fault.target), end_s + PROMPT_S))
+                tasks.create_task(self._inject(fault, end_s + PROMPT_S))
             await self._observe(end_s)
         await asyncio.sleep(SAMPLE_S)  # lets restarted processes initialize
-        recovered_s = max(find_recovery(workload.probes), self._retained_s)
-        if recovered_s <= end_s - STABLE_S:
-            measurement.served_s = max(0, recovered_s - start_s - cell.origin_s)
-        measurement.calls = len(workload.probes)
-        measurement.failed_calls = sum(math.isinf(probe.succeeded_s) for probe in workload.probes)
+        self._judge(workload.calls, start_s + cell.origin_s, end_s)
         cancelled = world.recorder.history().iter_notes("cancelled")
         measurement.cancelled_turns = sum(note.fields["host"] not in self._faulty for note in cancelled)
         for change in self.faults.begun:
             self._record_effects(change.fault.kind, change.effects)
+
+    def _judge(self, calls: list[Call], origin_s: float, end_s: float) -> None:
+        measurement = self.measurement
+        measurement.calls, measurement.worst_class = len(calls), find_worst_class(calls)
+        measurement.failed_calls = sum(not call.is_served(math.inf) for call in calls)
+        if self._cell.is_slow:
+            calls = [call for call in calls if call.caller.timeout_ms >= DEFAULT_TIMEOUT_MS]
+        recovered_s = max(find_recovery(calls, math.inf if self._cell.is_slow else PROMPT_S), self._retained_s)
+        if recovered_s <= end_s - STABLE_S:
+            measurement.served_s = max(0, recovered_s - origin_s)
+            delays_s = defaultdict[str, list[float]](list)
+            for call in calls:
+                if call.started_s > max(recovered_s, origin_s):
+                    delays_s[call.caller.name].append(call.delay_s)
+            measurement.latency_s = max(sorted(each)[len(each) * 99 // 100] for each in delays_s.values())
 
     async def _start_cluster(self) -> None:
         world, random = self.world, self.world.random("start")
@@ -115,9 +144,11 @@ class _CellRun(Run):
         while not all(host.may_serve() for host in world.lives):
             await advance(1000 * SAMPLE_S)
 
-    async def _inject(self, fault: Fault, names: list[str], end_s: float) -> None:
+    async def _inject(self, fault: Fault, end_s: float) -> None:
         world = self.world
         await asyncio.sleep(fault.at_s)
+        names = resolve_target(world, fault.target)
+        await asyncio.sleep(0)  # simultaneous faults all choose their targets first
         world.recorder.note("fault", what=str(fault), processes=names)
         world.excused.update(names)
         self._faulty.update(names)

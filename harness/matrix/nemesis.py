@@ -16,6 +16,8 @@ from harness.simulation.world import World
 FLAP_DOWN_S, FLAP_UP_S = (3.0, 6.0), (2.0, 4.0)
 """A flapping resource is down for longer than the election timeout, but shorter than the failure timeout."""
 BETWEEN_STALLS_S = (0.1, 0.4)
+DELAY_FACTORS = (0.6, 1.5)
+"""A run multiplies its cell's delay by a factor from this range, so that the cells leave no gaps between them."""
 JITTER = 0.1
 
 
@@ -41,7 +43,8 @@ class Nemesis:
         self._world, self._fault, self._name = world, fault, name
         self._network = cast("PortNetwork", world.network)
         self._random = world.random(f"{fault} at {name}")
-        self._delay_ms = int(fault.mode.removeprefix("slow-")) if fault.mode.startswith("slow-") else 0
+        typical_ms = int(fault.mode.removeprefix("slow-")) if fault.mode.startswith("slow-") else 0
+        self._delay_ms = round(typical_ms * world.random(str(fault)).uniform(*DELAY_FACTORS))
 
     async def run(self, until_s: float) -> int:
         """Keep the fault active until this time of the world, then heal it.

@@ -7,27 +7,28 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from itertools import groupby
 
-from harness.matrix.cells import MODES, Group
-from harness.matrix.results import SERVED_WITHIN_S, UNDISTURBED_PERCENT, Measurement, count_undisturbed, format_seconds
+from harness.matrix.cells import FLAPPING_SERVED_WITHIN_S, MODES, SERVED_WITHIN_S, Group
+from harness.matrix.results import UNDISTURBED_PERCENT, Measurement, count_undisturbed, format_seconds
 from harness.tools.documents import format_markdown_table
 
 Runs = Sequence[Measurement]
 """Ordered by cell."""
-COUNTS = {
-    "failed": "failed_calls",
-    "cancel": "cancelled_turns",
-    "elect": "step_downs",
-    "drain": "drains",
-    "evict": "evictions",
-}
-HEADINGS = ("cell", "served", *COUNTS, "")
+HEADINGS = ("cell", "served", "p99", "worst class", "elect", "drain", "")
 LEGEND = (
-    "Worst run of each cell. served: time until all actors stay served; failed: calls; cancel: turns on healthy hosts; "
-    "elect: running leaders replaced; drain: hosts drained automatically; evict: healthy hosts removed."
+    "Worst run of each cell. served: time until all actors stay served; p99: latency from then on, without the "
+    "method's own duration; worst class: the callers with the lowest share of successful calls; "
+    "elect: running leaders replaced; drain: hosts drained automatically."
 )
+COUNTS = {"failed": "failed_calls", "cancel": "cancelled_turns", "evict": "evictions"}
 WIDTH, LEFT, ROW = 960, 160, 24
 INK, MISSED = "#17202a", "#f0a35e"
-SHADES = ((1, "#f1f6fb"), (5, "#d3e4f3"), (10, "#a6cbe6"), (SERVED_WITHIN_S, "#6baed6"))
+SHADES = (
+    (1, "#f1f6fb"),
+    (5, "#d3e4f3"),
+    (10, "#a6cbe6"),
+    (SERVED_WITHIN_S, "#6baed6"),
+    (FLAPPING_SERVED_WITHIN_S, "#9e9ac8"),
+)
 
 
 def _split_cells(runs: Runs) -> list[Runs]:
@@ -41,13 +42,21 @@ def _has_miss(runs: Runs) -> bool:
 def make_row(runs: Runs) -> list[str]:
     """Return the values under `HEADINGS` for the runs of one cell."""
     verdict = "ERROR" if any(run.errors for run in runs) else "MISS" if _has_miss(runs) else ""
-    counts = (str(max(getattr(run, name) for run in runs)) for name in COUNTS.values())
-    return [runs[0].cell.name, format_seconds(max(run.served_s for run in runs)), *counts, verdict]
+    latency_s, (share, name) = max(run.latency_s for run in runs), min(run.worst_class for run in runs)
+    return [
+        runs[0].cell.name,
+        format_seconds(max(run.served_s for run in runs)),
+        "-" if math.isinf(latency_s) else format_seconds(latency_s),
+        "100%" if share == 1 else f"{name} {math.floor(100 * share)}%",
+        str(max(run.step_downs for run in runs)),
+        str(max(run.drains for run in runs)),
+        verdict,
+    ]
 
 
 def format_line(row: Sequence[str]) -> str:
     """Format a row for a terminal of 80 columns."""
-    return "{:30}{:>7}{:>7}{:>7}{:>6}{:>6}{:>6} {:5}".format(*row)
+    return "{:30}{:>7}{:>7}{:>13}{:>6}{:>6} {:5}".format(*row)
 
 
 def describe_misses(runs: Runs) -> Iterator[str]:
@@ -62,19 +71,25 @@ def describe_misses(runs: Runs) -> Iterator[str]:
 def summarize(runs: Runs) -> str:
     """Return the totals as a paragraph."""
     cells, (undisturbed, total) = _split_cells(runs), count_undisturbed(runs)
+    outright = [each for each in cells if each[0].cell.is_outright]
     text = (
-        f"{sum(not _has_miss(each) for each in cells)} of {len(cells)} cells meet their targets in every run. "
+        f"{sum(not _has_miss(each) for each in cells)} of {len(cells)} cells meet their targets in every run, "
+        f"including {sum(not _has_miss(each) for each in outright)} of the {len(outright)} without a slow or "
+        "flapping process. "
         f"{sum(bool(run.errors) for run in runs)} of {len(runs)} runs have a safety violation or another error."
     )
     if total:
-        text += f" With one faulty replica, {undisturbed} of {total} runs cancel no turn"
+        text += f" With one failed replica, {undisturbed} of {total} runs cancel no turn"
         text += f" ({undisturbed / total:.1%}; the target is {UNDISTURBED_PERCENT}%)."
     return text
 
 
 def format_markdown(runs: Runs) -> str:
     """Return the complete report."""
-    legend = f"{LEGEND} share: most slots on one host; effects: fewest operations that the fault affected."
+    legend = (
+        f"{LEGEND} failed: calls; cancel: turns on healthy hosts; evict: healthy hosts removed; "
+        "share: most slots on one host; effects: fewest operations that the fault affected."
+    )
     parts = [
         "# Fault matrix results",
         summarize(runs),
@@ -86,8 +101,12 @@ def format_markdown(runs: Runs) -> str:
         for each in cells:
             *row, verdict = make_row(each)
             share, effects = max(run.largest_share for run in each), min(run.effects for run in each)
-            rows.append([*row, f"{share:.0%}", str(effects), verdict])
-        parts += [f"## {group}", format_markdown_table((*HEADINGS[:-1], "share", "effects", ""), rows, words=1)]
+            counts = (str(max(getattr(run, name) for run in each)) for name in COUNTS.values())
+            rows.append([*row, *counts, f"{share:.0%}", str(effects), verdict])
+        parts += [
+            f"## {group}",
+            format_markdown_table((*HEADINGS[:-1], *COUNTS, "share", "effects", ""), rows, words=1),
+        ]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 

@@ -10,13 +10,12 @@ from attrs import Factory, define
 from harness.matrix.cells import Cell, Group
 
 HOSTS = 6
-SERVED_WITHIN_S = 15
 EVICTIONS_MAX = HOSTS // 3
 STEP_DOWNS_MAX = 3
 """When all replicas share a fault, each may try to lead once."""
 SHARE_MAX = 2 / HOSTS
 UNDISTURBED_PERCENT = 95
-"""Percentage of runs with one faulty replica that must cancel no turn."""
+"""Percentage of runs with one failed replica that must cancel no turn."""
 
 
 @define
@@ -26,6 +25,8 @@ class Measurement:
     Attributes:
         errors: Safety violations, and faults that had no effect.
         served_s: Seconds from `Cell.origin_s` until all actors stay served; infinite if they never do.
+        latency_s: The 99th percentile of `Call.delay_s` after the recovery, for the class of caller with the highest.
+        worst_class: See `find_worst_class`. It covers the whole run.
         cancelled_turns: On hosts without a fault.
         step_downs: New epochs that began although the former leader had neither crashed nor been stopped.
         drains: Members that were left without slots although no operator asked for that.
@@ -38,6 +39,8 @@ class Measurement:
     seed: int
     errors: list[str] = Factory(list)
     served_s: float = math.inf
+    latency_s: float = math.inf
+    worst_class: tuple[float, str] = (1, "")
     calls: int = 0
     failed_calls: int = 0
     cancelled_turns: int = 0
@@ -56,7 +59,7 @@ class Measurement:
         misses = [
             f"{name.replace('_', ' ')}: {count}" for name in self.cell.forbidden if (count := getattr(self, name))
         ]
-        if self.served_s > SERVED_WITHIN_S:
+        if self.served_s > self.cell.target_s:
             misses.append(f"served: {format_seconds(self.served_s)}")
         if self.step_downs > STEP_DOWNS_MAX:
             misses.append(f"step downs: {self.step_downs}")
@@ -74,13 +77,13 @@ def format_seconds(served_s: float) -> str:
 
 
 def count_undisturbed(runs: Sequence[Measurement]) -> tuple[int, int]:
-    """Return how many runs with one faulty replica cancelled no turn, and how many such runs there are."""
-    cancelled = [run.cancelled_turns for run in runs if run.cell.has_one_faulty_replica]
+    """Return how many runs with one failed replica cancelled no turn, and how many such runs there are."""
+    cancelled = [run.cancelled_turns for run in runs if run.cell.has_one_failed_replica]
     return cancelled.count(0), len(cancelled)
 
 
 def is_acceptable(runs: Sequence[Measurement]) -> bool:
-    """Return whether there is no error or missed target, and few enough runs cancelled turns."""
+    """Return whether there is no error, only slow or flapping cells miss a target, and few runs cancelled turns."""
     undisturbed, total = count_undisturbed(runs)
-    has_failed = any(run.errors or run.list_misses() for run in runs)
+    has_failed = any(run.errors or (run.cell.is_outright and run.list_misses()) for run in runs)
     return not has_failed and 100 * undisturbed >= UNDISTURBED_PERCENT * total

@@ -11,7 +11,7 @@ from harness.matrix import report
 from harness.matrix.cells import CAUGHT_BY, CELLS, Cell, Fault, Group, select_cells
 from harness.matrix.experiment import run_cell
 from harness.matrix.results import Measurement, is_acceptable
-from harness.matrix.workload import Probe, find_recovery
+from harness.matrix.workload import MIX, WRITE, Call, find_recovery, find_worst_class
 from harness.seeded_bugs import BUGS
 from tests.seeded_bugs.detectors import Limits, matrix
 
@@ -20,7 +20,7 @@ from tests.seeded_bugs.detectors import Limits, matrix
 @pytest.mark.simulated
 @pytest.mark.parametrize("name", ["leader/port/black-hole", "host/store/refused", "control/restart-replicas"])
 def test_cell_meets_its_targets(name: str) -> None:
-    assert run_cell(CELLS[name], seed=1, watch_s=25).list_misses() == []
+    assert run_cell(CELLS[name], seed=1, watch_s=10).list_misses() == []
 
 
 @pytest.mark.slow
@@ -64,8 +64,13 @@ def test_fault_without_effect_is_an_error() -> None:
     ],
 )
 def test_recovery_is_the_end_of_the_last_interruption(latencies_s: list[float], recovered_s: float) -> None:
-    probes = [Probe("a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
-    assert find_recovery([*probes, Probe("healthy", 9, 9)]) == recovered_s
+    probes = [Call(WRITE, "a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
+    assert find_recovery([*probes, Call(WRITE, "healthy", 9, 9)], 1) == recovered_s
+
+
+def test_one_starved_class_is_not_averaged_away() -> None:
+    calls = [*(Call(WRITE, "a", at_s, at_s) for at_s in range(100)), Call(MIX[0], "b", 1, 1), Call(MIX[0], "b", 70)]
+    assert (find_worst_class(calls), find_recovery(calls, 1)) == ((0.5, "short"), 70)
 
 
 def test_a_miss_or_a_violation_fails_the_matrix() -> None:

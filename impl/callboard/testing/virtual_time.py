@@ -101,9 +101,15 @@ async def step(most_ms: float) -> None:
 
 
 def compute(duration_ms: float) -> None:
-    """Simulate CPU work that blocks the loop for `duration_ms`. Due timers fire afterwards."""
-    loop = get_virtual_loop("compute")
-    loop._now_s += duration_ms / 1000
+    """Simulate CPU work that blocks the loop for `duration_ms`. Due timers fire afterwards.
+
+    In a process that has a `Processor`, only the processes on that processor are blocked.
+    """
+    loop, process = get_virtual_loop("compute"), _current.get()
+    if process is not None and process.processor is not None:
+        process.processor._compute(duration_ms)
+    else:
+        loop._now_s += duration_ms / 1000
     loop.computed_s += duration_ms / 1000
 
 
@@ -324,6 +330,14 @@ class Processor:
         self._used_ms = 0.0
         self._waiting: deque[_Handle] | None = None
         """Callbacks that became ready while it was busy; None while it is free."""
+        self._computed_until_s = 0.0
+        """When the last `compute` ends. The rest of its callback already reads that time from the clock."""
+
+    def _compute(self, duration_ms: float) -> None:
+        self._computed_until_s = max(self._computed_until_s, self._loop._now_s) + duration_ms / 1000
+        if self._waiting is None:
+            self._waiting = deque()
+            self._resume()
 
     def _try_run(self, handle: _Handle) -> bool:
         """Charge for a callback and return True, or queue it and return False if the CPU is busy."""
@@ -339,6 +353,9 @@ class Processor:
 
     def _resume(self) -> None:
         assert self._waiting is not None
+        if self._loop._now_s < self._computed_until_s:
+            call_outside(self._loop.call_at, self._computed_until_s, self._resume)
+            return
         self._loop._soon.extendleft(reversed(self._waiting))
         self._waiting = None
 
@@ -442,7 +459,11 @@ class VirtualTime(asyncio.BaseEventLoop):
     def time(self) -> float:
         """Return seconds on the calling process's clock, or on the loop's clock outside any process."""
         process = _current.get()
-        return self._now_s if process is None else process._time_at(self._now_s)
+        if process is None:
+            return self._now_s
+        if process.processor is None:
+            return process._time_at(self._now_s)
+        return process._time_at(max(self._now_s, process.processor._computed_until_s))
 
     def now_ms(self) -> int:
         """Return `time` in whole milliseconds, compensating for rounding so that timers never appear early."""
