@@ -37,7 +37,7 @@ class Cart(Actor):
     @method
     async def remind(self) -> None:
         await asyncio.sleep(0.3)
-        await self.context.set_reminder("later", due_ms=1000)
+        await self.context.remind("later", due_ms=1000)
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
         self.items.append(name)

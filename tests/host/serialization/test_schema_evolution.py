@@ -238,10 +238,11 @@ class MovingDesk(Desk):
 
     @method(interleave=True)
     async def add(self, person: Person) -> None:
-        await asyncio.sleep(len(person.name))
-        taken, self.people.found = self.people.found, [person]
-        await asyncio.sleep(1.5)
-        self.people.found += taken
+        await asyncio.sleep({"A": 0, "Bo": 2, "Cyd": 2.5}[person.name])
+        taken, self.people.found = self.people.found, []
+        await self.context.save_state()
+        await asyncio.sleep(len(taken))
+        self.people.found += [*taken, person]
 
 
 @pytest.mark.parametrize("actor", [Desk, BatchedDesk, MovingDesk, OverlappingDesk, SavingDesk])
