@@ -18,8 +18,8 @@ bug = Registrar(BUGS)
 def _ignore_faults(patched: pytest.MonkeyPatch, *ignored: HostFault) -> None:
     find_faults = DrainPolicy._find_faults
 
-    def find_others(self: DrainPolicy, name: str, *, is_late: bool) -> tuple[HostFault, ...]:
-        return tuple(each for each in find_faults(self, name, is_late=is_late) if each not in ignored)
+    def find_others(self: DrainPolicy, name: str) -> tuple[HostFault, ...]:
+        return tuple(each for each in find_faults(self, name) if each not in ignored)
 
     patched.setattr(DrainPolicy, "_find_faults", find_others)
 
@@ -40,12 +40,6 @@ def hosts_without_store_keep_slots(patched: pytest.MonkeyPatch) -> None:
 def hosts_without_lease_keep_slots(patched: pytest.MonkeyPatch) -> None:
     """The leader ignores that a host's lease keeps lapsing."""
     _ignore_faults(patched, HostFault.LEASE)
-
-
-@bug("EventuallyServed", needs=Scope.CLUSTER)
-def starved_hosts_keep_slots(patched: pytest.MonkeyPatch) -> None:
-    """The leader ignores a starved event loop, and the late pings that it causes."""
-    _ignore_faults(patched, HostFault.CPU, HostFault.STORE, HostFault.PORT)
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)

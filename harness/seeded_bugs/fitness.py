@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
+from callboard.core.fitness import CommitTimer
 from callboard.server.leader import fitness
-from callboard.server.leader.commit_timer import CommitTimer
 from callboard.server.leader.port_probes import PortProber
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
@@ -29,12 +29,6 @@ def slow_leader_stays(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)
-def stalling_leader_stays(patched: pytest.MonkeyPatch) -> None:
-    """A leader ignores its own stalls."""
-    patched.setattr(fitness.FitnessMonitor, "_check_stalls", lambda _self: {})
-
-
-@bug("EventuallyServed", needs=Scope.CLUSTER)
 def one_follower_deposes_the_leader(patched: pytest.MonkeyPatch) -> None:
     """A port counts as unreachable as soon as one peer cannot reach it."""
     original = PortProber.advance
@@ -49,7 +43,7 @@ def one_follower_deposes_the_leader(patched: pytest.MonkeyPatch) -> None:
 @bug("EventuallyServed", needs=Scope.CLUSTER)
 def step_downs_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
     """A slow leader is eligible again right after it has stepped down."""
-    patched.setattr(fitness, "RETRY_S", 0)
+    patched.setattr("callboard.core.fitness.RETRY_S", 0)
 
 
 @bug("EventuallyServed", needs=Scope.CLUSTER)

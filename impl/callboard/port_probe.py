@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from attrs import frozen
 
 from callboard.protos.generated.actors_pb2 import PingRequest
-from callboard.transport import Channel, StatusError, Transport
+from callboard.transport import Channel, ConnectFailure, StatusError, Transport
 from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import CertificateReloader
 
@@ -31,8 +33,15 @@ class PortProbe:
     async def ping(self, channel: Channel, cluster_id: str, name: str, timeout_ms: int) -> bool:
         """Return whether the named host, rather than another process at its address, responds in time."""
         request = PingRequest(cluster_id=cluster_id, namespace=self.namespace, host=name)
-        try:
-            await channel.unary(PING, request.SerializeToString(), timeout_ms=timeout_ms)
-        except StatusError:
-            return False
-        return True
+        clock = asyncio.get_running_loop().time
+        deadline_s = clock() + timeout_ms / 1000
+        while (left_ms := int(1000 * (deadline_s - clock()))) > 0:
+            try:
+                await channel.unary(PING, request.SerializeToString(), timeout_ms=left_ms)
+            except StatusError as error:
+                # Connecting has a shorter timeout, which a TLS handshake with a busy host can exceed.
+                if error.failure is not ConnectFailure.TIMEOUT:
+                    break
+            else:
+                return True
+        return False

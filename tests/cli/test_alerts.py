@@ -181,7 +181,7 @@ async def test_unhealthy_host_alerts() -> None:
                     )
                 # `compute` blocks the whole simulation, so the replicas stall too.
                 found.append({name: it for name, it in metrics(cluster).items() if "replica_unfit" not in name})
-        await cluster.until(lambda: not any(each.fitness.problems for each in cluster.replicas.values()))
+        await cluster.until(lambda: not any(each.fitness.state.problems for each in cluster.replicas.values()))
         for name in cluster.hosts:
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True))
         cordoned = metrics(cluster)

@@ -93,19 +93,6 @@ def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls
     assert policy.decide(10_000) == ([] if leader_stalls else [AutoDrain("a", HostFault.LEASE)])
 
 
-@pytest.mark.parametrize("others", [(), (HostFault.LEASE,)])
-def test_a_starved_host_is_drained_only_if_the_others_renew_on_time(others: tuple[HostFault, ...]) -> None:
-    state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
-    state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, "h:1", ("A",), n) for n in "abc")))
-    policy = DrainPolicy(state.host_namespaces["n"], is_enabled=True)
-    policy.follow(policy.namespace, 0)
-    for now_ms in range(0, 10_000, 1000):
-        policy.observe("a", HealthReport(faults=(HostFault.CPU,)), now_ms)
-        for name in "bc":
-            policy.observe(name, HealthReport(faults=others if now_ms >= 8_000 else ()), now_ms)
-    assert policy.decide(10_000) == ([] if others else [AutoDrain("a", HostFault.CPU)])
-
-
 @pytest.mark.parametrize(("late_for_s", "check_ms", "drained"), [(5, 10, []), (8, 10, ["a"]), (8, 900, [])])
 def test_no_host_is_blamed_for_a_new_or_slow_leader(late_for_s: int, check_ms: int, drained: list[str]) -> None:
     driver = LeaderDriver(limits=LeaderLimits(auto_drain=True))

@@ -417,13 +417,3 @@ def test_under_eventual_renewals_are_heartbeats() -> None:
     driver.join(2, record("b"))
     assert not driver.proposals
     assert driver.protocol.views.list_handoffs(driver.now_ms) == []
-
-
-def test_one_quorum_check_covers_all_renewals_that_queued_during_a_stall() -> None:
-    driver, first, second = two_hosts()
-    driver.now_ms += 800
-    driver.protocol.on_stall(driver.now_ms)
-    driver.renew(1, first, 10)
-    driver.renew(2, second, 10)
-    driver.check_quorum()
-    assert {(each.incarnation, each.number) for each in driver.replies()} == {(first, 10), (second, 10)}

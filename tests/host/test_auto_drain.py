@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 from attrs import evolve
@@ -21,9 +22,10 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.metrics import HostNamespaceCollector
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
-from callboard.testing.virtual_time import compute, current_process
+from callboard.testing.virtual_time import Processor, current_process
 from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
+from harness.matrix.workload import Application, keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.cli.test_alerts import lasting, metrics
 from tests.server.support import group, host_of, until
@@ -219,23 +221,29 @@ async def test_a_single_pause_drains_nobody(pause_ms: int) -> None:
         assert not get_namespace(cluster).drains
 
 
-async def test_a_loop_that_lags_because_it_computes_is_not_faulty() -> None:
-    async with ActorTestCluster([Worker]) as cluster:
+@pytest.mark.parametrize("pause_s", [0.01, 1, 4])
+async def test_blocking_calls_drain_nobody(pause_s: float, caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster([Application], hosts=3) as cluster:
+        random = Random(1)
+        for name in cluster.hosts:
+            cluster.processes[name].processor = Processor(0)
         for _ in range(30):
-            compute(700)
-            await asyncio.sleep(0)
-            assert not cluster.hosts["host-1"].runner.protocol.health.faults
-        assert cluster.hosts["host-1"].runner.protocol.health.is_overloaded
+            await cluster.client.actor(Application, "mailer").compute(700)
+            await asyncio.sleep(random.uniform(0, pause_s))
+        assert not get_namespace(cluster).drains
+    assert "a turn held the event loop" in caplog.text
 
 
-async def test_a_lagging_host_is_not_a_witness() -> None:
-    """With TLS, its own lag would make every new connection time out."""
-    async with ActorTestCluster([Worker], hosts=2) as cluster:
-        await close_port(cluster, "host-2")
-        for _ in range(100):
-            compute(80)
-            await asyncio.sleep(0)
-        assert not cluster.hosts["host-1"].runner.protocol.health.unreached
+@pytest.mark.parametrize("hosts", [2, 3])
+async def test_busy_host_cannot_hide_a_blocked_port(hosts: int) -> None:
+    async with ActorTestCluster([Worker], hosts=hosts) as cluster:
+        work = [keep_busy(cluster.processes[name], Random(name)) for name in cluster.hosts]
+        await cluster.advance(10_000)
+        await close_port(cluster, "host-1")
+        await cluster.advance(12_000)
+        assert list_drained(cluster) == {"host-1": "port"}
+        for each in work:
+            each.cancel()
 
 
 async def test_a_new_host_does_not_make_a_shared_fault_look_local(without_store: set[str]) -> None:

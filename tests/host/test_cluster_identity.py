@@ -192,7 +192,7 @@ async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None
         stranger = await center.start_cluster("s")
         leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
         await center.start_host("h1", "p2", MemoryStore())
-        assert leader.fitness.step_downs == 1, "the host joins only under a leader that followers reach"
+        assert leader.fitness.state.step_downs == 1, "the host joins only under a leader that followers reach"
         assert not stranger.state.host_namespaces
         channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
         for method, request in (

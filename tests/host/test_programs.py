@@ -163,7 +163,7 @@ except RuntimeError as error:
     ),
 }
 """Programs, and all that each one prints, with its exit status."""
-STALL = re.compile(r"the event loop stalled|a turn held the event loop")
+STALL = re.compile(r"the event loop stalled|held the event loop")
 """What hosts log on a busy machine."""
 
 

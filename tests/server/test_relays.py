@@ -58,7 +58,7 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
             runner = replica.epochs.leader_runners().get("carts")
             return 0 if runner is None else runner.stream_count()
 
-        relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20), lambda: False)
+        relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
         used: set[int] = set()
         for _ in range(2):  # the second time in a new call
             links = [Heard() for _ in range(count)]
@@ -149,27 +149,6 @@ async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatc
         members = leader.state.host_namespaces["test"].members
         await cluster.advance(120_000)
         assert (len(members), leader.state.host_namespaces["test"].members) == (7, members)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("stalls_s", [[0.6] * 8, [1] * 3, [2.5]])
-async def test_a_stalling_follower_redirects_its_hosts(stalls_s: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
-    # The hosts never leave on their own, as happens when each reply arrives just before the timeout.
-    monkeypatch.setattr("callboard.core.hosts.connection.reply_timeout_ms", lambda *_: 60_000)
-    async with ActorTestCluster(actors=[Cart], hosts=9, replicas=3) as cluster:
-        follower = next(name for name in cluster.replicas if name != cluster.log.leader)
-        service = cluster.replicas[follower]._host_service
-        assert service is not None
-        assert service._host_streams
-        for stall_s in stalls_s:
-            cluster.processes[follower].freeze()
-            await asyncio.sleep(stall_s)
-            cluster.processes[follower].thaw()
-            await asyncio.sleep(0.2)
-        assert not service._host_streams
-        assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
-        await asyncio.sleep(10)
-        assert not service._redirected, "the next series of stalls redirects the same hosts again"
 
 
 async def test_a_relay_redials_a_silent_leader() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import datetime as dt
 from contextlib import AsyncExitStack, nullcontext
 from pathlib import Path
+from random import Random
 from unittest.mock import AsyncMock
 
 import pytest
@@ -15,16 +16,16 @@ from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
 from callboard.consensus.etcd_engine.election import Election
 from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.consensus.interface import NotApplied
+from callboard.core.fitness import Condition
 from callboard.core.state.commands import CreateNamespace
 from callboard.protos.generated import admin_pb2
-from callboard.server.leader.fitness import Condition
 from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
-from callboard.testing.virtual_time import compute
 from callboard.transport.identity import read_certificate
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
+from harness.matrix.workload import keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.cli.rewording import diagnose
 from tests.cli.test_alerts import lasting, metrics
@@ -40,7 +41,7 @@ def make_cluster() -> ActorTestCluster:
 
 
 def count_step_downs(cluster: ActorTestCluster) -> int:
-    return sum(each.fitness.step_downs for each in cluster.replicas.values())
+    return sum(each.fitness.state.step_downs for each in cluster.replicas.values())
 
 
 def list_unready(cluster: ActorTestCluster) -> list[str]:
@@ -69,7 +70,7 @@ async def test_an_unfit_replica_does_not_lead_and_every_report_reports_why(name:
         replica = cluster.replicas[name]
         assert cluster.log.leader not in {name, None}
         assert (count_step_downs(cluster), list_unready(cluster)) == (int(name == FIRST), [name])
-        text = replica.fitness.problems[condition]
+        text = replica.fitness.state.problems[condition]
         assert text in str(replica.explain_not_ready())
         assert lasting(metrics(cluster), minutes=2) == {"CallboardReplicaUnfit"}
         reply = await replica.admin.status(admin_pb2.StatusRequest(health=True))
@@ -103,35 +104,6 @@ async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off(bug: str) -
         assert await cluster.client.actor(Cart, "a").add() == 1
 
 
-@pytest.mark.parametrize(("stalls", "successor"), [(1, "replica-2"), (2, "replica-3")])
-async def test_a_follower_that_has_begun_to_stall_is_no_successor(stalls: int, successor: str) -> None:
-    async with make_cluster() as cluster:
-        await cluster.advance(3000)
-        for _ in range(stalls):
-            cluster.processes["replica-2"].freeze()
-            await cluster.advance(1000)
-            cluster.processes["replica-2"].thaw()
-            await cluster.advance(100)
-        cluster.log.slow_down(FIRST, 1200)
-        await cluster.advance(4000)
-        assert cluster.log.leader == successor
-
-
-async def test_a_leader_replaced_during_a_stall_sends_its_hosts_to_other_replicas() -> None:
-    async with make_cluster() as cluster:
-        connection = cluster.hosts["host-1"].runner.connection
-        address = connection.address
-        leader = address.partition(":")[0]
-        cluster.log.elect(leader)
-        await cluster.advance(3000)
-        cluster.processes[leader].freeze()
-        await cluster.advance(1000)
-        cluster.log.elect(next(name for name in cluster.replicas if name != leader))
-        cluster.processes[leader].thaw()
-        await cluster.advance(500)
-        assert connection.address != address
-
-
 async def test_quorum_checks_do_not_wait_for_a_slow_leaders_retests() -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         await cluster.stop("host-1")
@@ -155,41 +127,16 @@ async def test_elections_stop_when_all_ports_are_unreachable() -> None:
         assert any(each.leads() for each in cluster.replicas.values())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("cpu_percent", "busy_s", "idle_s", "step_downs"),
-    [
-        pytest.param(50, 20, 0, 0, id="burst"),
-        pytest.param(10, 3, 0, 1, id="light-load"),
-        pytest.param(50, 2, 3, 1, id="fault-outlasts-burst"),
-        pytest.param(50, 34, 0, 1, id="constant-load"),
-    ],
-)
-async def test_load_excuses_late_probes_for_a_limited_time(
-    cpu_percent: int, busy_s: int, idle_s: int, step_downs: int
-) -> None:
+@pytest.mark.parametrize("is_blocked", [False, True])
+async def test_load_neither_causes_nor_hides_a_port_fault(is_blocked: bool) -> None:
     async with make_cluster() as cluster:
-
-        async def work(seconds: int) -> None:
-            for _ in range(20 * seconds):
-                compute(cpu_percent / 2)
-                await asyncio.sleep((100 - cpu_percent) / 2000)
-
-        def delay_probes(delay_ms: int) -> None:
-            """The simulated network has no accept queue, so latency stands in for it."""
-            for follower in ("replica-2", "replica-3"):
-                cluster.network.set_latency(follower, FIRST, (delay_ms, delay_ms))
-
-        await cluster.stop("host-1")
-        await work(20)  # does not count toward the limit, because probes arrive
-        delay_probes(1000)
-        await work(busy_s)
-        await cluster.advance(1000 * idle_s)
-        assert count_step_downs(cluster) == step_downs
-        delay_probes(1)
-        await work(3)
-        await cluster.advance(15_000)
-        assert (count_step_downs(cluster), list_unready(cluster)) == (step_downs, [])
+        work = keep_busy(cluster.processes[FIRST], Random(1))
+        await cluster.advance(5000)
+        if is_blocked:
+            await close_port(cluster, FIRST)
+        await cluster.advance(4000)
+        assert count_step_downs(cluster) == is_blocked
+        work.cancel()
 
 
 async def test_one_pause_or_one_bad_follower_deposes_nobody() -> None:
@@ -255,8 +202,8 @@ async def test_ports_are_probed_under_tls(tmp_path: Path, shared_name: str) -> N
         assert leader._server is not None
         await leader._server.stop(0)
         await until(lambda: any(each.leads() for each in followers), "another replica leads")
-        assert Condition.PORT_UNREACHABLE in leader.fitness.problems
-        assert not any(Condition.PORT_UNREACHABLE in each.fitness.problems for each in followers)
+        assert Condition.PORT_UNREACHABLE in leader.fitness.state.problems
+        assert not any(Condition.PORT_UNREACHABLE in each.fitness.state.problems for each in followers)
 
 
 @pytest.mark.slow
@@ -276,7 +223,7 @@ async def test_a_leader_on_etcd_tells_crashed_followers_from_a_blocked_port(
                 assert leader._server is not None
                 await leader._server.stop(0)
                 await until(lambda: any(each.leads() for each in followers), "another replica leads")
-            assert leader.fitness.step_downs == (0 if followers_crash else 1)
+            assert leader.fitness.state.step_downs == (0 if followers_crash else 1)
 
 
 @pytest.mark.slow
@@ -289,7 +236,7 @@ async def test_a_leader_steps_down_before_its_certificate_expires(tmp_path: Path
         await until(lambda: any(each.leads() for each in replicas if each is not leader), "another replica leads")
         await until(lambda: "has expired" in str(leader.explain_not_ready()), "/readyz names the certificate")
         ca.write(tmp_path / name, replica_identity(name), "127.0.0.1")
-        await until(lambda: not leader.fitness.problems, "the renewed certificate is in use")
+        await until(lambda: not leader.fitness.state.problems, "the renewed certificate is in use")
 
 
 @pytest.mark.slow
@@ -309,6 +256,6 @@ async def test_a_leader_that_may_only_read_etcd_steps_down(tmp_path: Path) -> No
             epoch = await replicas[0].wait_for_leader_epoch()
         etcd.make_read_only(prefix="/callboard/", root_password="secret")
         epoch.quorum_checks.request(lambda _confirmed: None)
-        await until(lambda: Condition.WRITES_FAILING in replicas[0].fitness.problems, "the leader notices")
+        await until(lambda: Condition.WRITES_FAILING in replicas[0].fitness.state.problems, "the leader notices")
         await until(replicas[1].leads, "the other replica leads")
         assert "permission denied" in str(replicas[0].explain_not_ready())

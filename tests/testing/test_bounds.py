@@ -314,13 +314,13 @@ async def test_redirects_pause_while_followers_are_saturated(monkeypatch: pytest
         assert service is not None
         await cluster.advance(4000)
         assert cluster.replicas[leader].fitness.prober.has_fit_peer()
-        monkeypatch.setattr("callboard.server.leader.fitness.FitnessMonitor._is_saturated", lambda _: True)
+        monkeypatch.setattr("callboard.core.fitness.Fitness._is_saturated", lambda _: True)
         await cluster.advance(2000)
         assert len(service._host_streams) > 1
         monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
         cluster.processes[leader].call(service._shed_hosts)
         assert not service._redirected
-        monkeypatch.setattr("callboard.server.leader.fitness.FitnessMonitor._is_saturated", lambda _: False)
+        monkeypatch.setattr("callboard.core.fitness.Fitness._is_saturated", lambda _: False)
         await cluster.advance(4000)
         assert service._redirected
 

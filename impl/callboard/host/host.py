@@ -32,6 +32,7 @@ from callboard.host.router import TableWatch
 from callboard.host.runtime.activation import describe_turns
 from callboard.host.runtime.driver import HostRefusedError, HostRunner
 from callboard.host.runtime.runtime import Runtime
+from callboard.host.runtime.watchdog import unwatch_loop, watch_loop
 from callboard.host.service import ActorService
 from callboard.host.settings import Endpoint, HostSettings, HostTls, check_namespace, parse_cluster, read_workload
 from callboard.host.stores.base import StateStore, check_store
@@ -40,7 +41,7 @@ from callboard.host.sync import HostInThread, SyncRouter
 from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
-from callboard.system import System
+from callboard.system import System, SystemClock
 from callboard.transport.identity import HostIdentity
 from callboard.transport.listener import AddressError
 from callboard.transport.tls import CertificateReloader, TlsFileError, log_problems
@@ -299,6 +300,8 @@ class Host:
             )
             await self.membership.start(convert.build_host_record(self.name, description, process="-"))
             self._prober.start()
+            if isinstance(self._system.clock, SystemClock):  # real work takes no virtual time
+                watch_loop(self)
         except BaseException:
             await self.kill()
             raise
@@ -370,6 +373,7 @@ class Host:
         notebooks.unregister_host(self)
         await self.membership.stop()
         await self._prober.stop()
+        unwatch_loop(self)
         if self._watching_certificate is not None:
             self._watching_certificate.cancel()
         await self.runtime.close()

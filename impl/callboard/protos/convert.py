@@ -361,7 +361,7 @@ def _decode_health(message: host_pb2.HealthReport) -> HealthReport:
         raise ValueError(f"health names {peers} peers; the limit is {WITNESSES}")
     check_names(message)
     faults = tuple(each for each in HostFault if each in message.faults)
-    return HealthReport(faults, tuple(message.reached), tuple(message.unreached), message.is_overloaded)
+    return HealthReport(faults, tuple(message.reached), tuple(message.unreached))
 
 
 def encode_reply(reply: RenewalReply) -> host_pb2.RenewalReply:

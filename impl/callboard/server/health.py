@@ -12,13 +12,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from callboard.consensus.interface import Engine, EngineStatus, LinkFailure
+from callboard.core.fitness import Condition
 from callboard.core.state.commands import ConfirmEpoch, StartEpoch
 from callboard.protos.generated import admin_pb2
 from callboard.server.degradation import Degradation, DegradationMonitor
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.stream import LeaderContact
-from callboard.server.leader.fitness import Condition, FitnessMonitor
+from callboard.server.leader.fitness import FitnessMonitor
 from callboard.server.leader.upgrade import Upgrade
 from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.settings import ServerSettings
@@ -131,7 +132,7 @@ class HealthReporter:
             never_met=status.never_met,
             failing_work=[*self._failing.list_persistent(), *self._contact.list_persistent()],
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
-            unfit={condition.value: text for condition, text in self.fitness.problems.items()},
+            unfit={condition.value: text for condition, text in self.fitness.state.problems.items()},
             degraded={condition.value: text for condition, text in self._degradation.describe().items()},
             sync_ms=int(1000 * status.last_syncs_s),
             disk_stalled_ms=int(1000 * status.disk_stalled_s),
@@ -188,7 +189,7 @@ class HealthCollector(Collector):
         degraded = {each.value: int(each.value in now.degraded) for each in Degradation}
         yield _make_gauge("replica_degraded", "1 while this condition delays or stops hosts", degraded, "condition")
         what = "Times this replica stopped leading while it was unfit"
-        yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.step_downs)
+        yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.state.step_downs)
         what, made_s = "Time of the last backup, or 0 if none", self._group.state.last_backup_ms / 1000
         yield GaugeMetricFamily("callboard_last_backup_timestamp_seconds", what, made_s)
         expiry = {each.use: each.not_after_s for each in now.certificates}

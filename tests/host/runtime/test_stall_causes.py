@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import time
 
@@ -9,6 +10,7 @@ import pytest
 
 from callboard.host import ActorKey
 from callboard.host.actor.turn import Turn
+from callboard.host.runtime import watchdog
 from callboard.host.runtime.stalls import StallDetector, get_loop_stalls, monitor_stalls
 from callboard.system import System
 
@@ -30,6 +32,7 @@ async def test_a_stall_is_recorded_once_with_its_cause(
         gc.collect(1)
 
     monkeypatch.setattr("callboard.host.runtime.stalls.BLOCKED_MS", 100)
+    monkeypatch.setattr("callboard.host.runtime.stalls.BLOCKING_MS", 100)
     system, turn = System(), Turn(ActorKey("test", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
@@ -39,3 +42,22 @@ async def test_a_stall_is_recorded_once_with_its_cause(
         await work()
     detector.record_tick(now_ms, "host")
     assert [each.cause for each in get_loop_stalls().newest] == [cause]
+
+
+async def test_blocking_web_handler_is_named(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def send_mail() -> None:
+        while not watchdog._watchdogs[asyncio.get_running_loop()]._code:
+            time.sleep(0.01)
+
+    async def handle_signup() -> None:
+        send_mail()
+
+    monkeypatch.setattr(watchdog, "BLOCKING_MS", 100)
+    for holder in "ab":
+        watchdog.watch_loop(holder)
+    watchdog.unwatch_loop("a")
+    await handle_signup()
+    await asyncio.sleep(0)
+    watchdog.unwatch_loop("b")
+    assert f"handle_signup ({__file__}:" in caplog.text
+    assert asyncio.get_running_loop() not in watchdog._watchdogs

@@ -19,7 +19,7 @@ from tests.support.machines import assert_finds
 
 WITNESSES, SUSPECTS = "abcd", "xy"
 """Six hosts, so the limits allow both suspects to be drained. tests/core/test_auto_drain.py covers the limits."""
-FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.CPU, HostFault.LEASE])
+FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE])
 
 
 class DrainMachine(RuleBasedStateMachine):

@@ -46,8 +46,7 @@ FAILURES = {
 }
 """Explanation and remedy for each call failure reason."""
 FAULT_REMEDIES: dict[str, str] = {
-    HostFault.CPU: "Check its CPU limit, swapping, and blocking calls in its event loop.",
-    HostFault.LEASE: "Check its links to the replicas, and whether its process pauses.",
+    HostFault.LEASE: "Check its links to the replicas, its CPU limit, and its log for blocking calls.",
     HostFault.STORE: "Check its link to the database.",
     HostFault.PORT: "Check that other hosts can reach the address that it advertises.",
 }

@@ -26,13 +26,13 @@ from callboard.cli.doctor.reports import (
     format_remove_command,
 )
 from callboard.cli.printing import format_age, format_duration, format_names, format_times, format_timestamp
+from callboard.core.fitness import Condition
 from callboard.core.state.slot_records import EARLIER_HOSTS
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.degradation import Degradation
 from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
-from callboard.server.leader.fitness import Condition
 
 SERVES = "The cluster is serving:"
 SLOW_SYNC_MS = 100
@@ -49,7 +49,6 @@ STALE_BACKUP_MS = 26 * 3_600_000
 UNFIT_REMEDIES = {
     Condition.PORT_UNREACHABLE: "Check its --advertise-address, and the firewall and latency in front of its --port.",
     Condition.SLOW_QUORUM: "Check its disk, its CPU, and its latency to the other replicas or to etcd.",
-    Condition.STALLING: "Check its CPU limit, swapping and its disk.",
     Condition.WRITES_FAILING: "Check its log. With etcd, check the permissions of its --etcd-user.",
 }
 

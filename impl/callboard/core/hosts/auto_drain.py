@@ -1,9 +1,12 @@
 """Decides which hosts the leader drains and readmits (tla/handoff/AutoDrain.tla).
 
-Each renewal or hello is one observation of its host. It shows a fault if the host reports one, if the renewal is
-late, or if two witnesses cannot reach its port. The time since the previous observation counts as faulty or as
-healthy. Faulty time adds up across short recoveries, so a flapping host is drained too. A silent host is not observed:
-the failure timeout removes it.
+Each renewal or hello is one observation of its host. It shows a fault if the host has stopped admitting calls for lack
+of a lease, if it cannot reach its store, or if two witnesses cannot reach its port. The time since the previous
+observation counts as faulty or as healthy. A host is drained once its faulty time adds up to `CONFIRM_PERIODS`,
+provided that half the members are known to be free of that fault, and that `select_drainable` allows it. Lapsed leases
+drain nobody while the leader itself is new or slow. `RECOVERY_PERIODS` of health clear the evidence and readmit the
+host; each drain doubles that wait, unless the limits keep a faulty host in service. A silent host is not observed: the
+failure timeout removes it.
 
 Times are in probe periods (`probe_period_ms`, one second by default). The evidence belongs to one leader; only the
 decisions are replicated.
@@ -16,7 +19,7 @@ from collections.abc import Mapping
 
 from attrs import define, evolve, field
 
-from callboard.core.hosts.leases import NEVER_MS, compute_deadlines, probe_period_ms, renew_every_ms
+from callboard.core.hosts.leases import NEVER_MS, probe_period_ms, renew_every_ms
 from callboard.core.hosts.messages import WITNESSES, HealthReport
 from callboard.core.state.drains import select_drainable
 from callboard.core.state.slot_records import AutoDrain, Cause, HostFault, HostNamespace
@@ -136,12 +139,11 @@ class DrainPolicy:
     def observe(self, name: str, report: HealthReport | None, now_ms: int) -> None:
         """Record a member's renewal with its `report`, or a hello (None)."""
         evidence = self._evidence[name]
-        is_late = self._is_late(evidence, now_ms)
         elapsed_ms, evidence.observed_ms = now_ms - evidence.observed_ms, now_ms
         if report is not None:
             evidence.renewed_ms = now_ms
             self._replace_report(name, report)
-        evidence.faults = self._find_faults(name, is_late=is_late)
+        evidence.faults = self._find_faults(name)
         if evidence.faults:
             self._suspects.add(name)
             if not evidence.recent:
@@ -156,23 +158,10 @@ class DrainPolicy:
         if evidence.healthy_ms >= RECOVERY_PERIODS * self.period_ms:
             evidence.recent.clear()
 
-    def _is_late(self, evidence: Evidence, now_ms: int) -> bool:
-        """Return whether the host's renewal is so late that its lease is about to lapse."""
-        policy, settings = self.namespace.policy, self.namespace.settings
-        gap_ms = now_ms - max(evidence.renewed_ms, self._resumed_ms)
-        if gap_ms < 2 * self.period_ms:
-            return False
-        return gap_ms + renew_every_ms(policy, settings) >= compute_deadlines(policy, settings, 0).admit_until_ms
-
-    def _find_faults(self, name: str, *, is_late: bool) -> tuple[HostFault, ...]:
-        report = self._evidence[name].report
-        found = set(report.faults)
-        if is_late:
-            found.add(HostFault.LEASE)
+    def _find_faults(self, name: str) -> tuple[HostFault, ...]:
+        found = set(self._evidence[name].report.faults)
         if len(self._list_accusers(name)) >= WITNESSES:
             found.add(HostFault.PORT)
-        if report.is_overloaded:  # load explains the delays, and a drain would only move it elsewhere
-            found &= {HostFault.STORE}
         return tuple(each for each in HostFault if each in found) if found else ()
 
     # ---- witnesses
@@ -274,6 +263,6 @@ class DrainPolicy:
         if fault is HostFault.LEASE and now_ms < self._resumed_ms + SETTLE_PERIODS * self.period_ms:
             return False  # the leader's stall delayed every lease, but only some hosts have reported that yet
         evidence = self._evidence[name]
-        if fault is HostFault.CPU and HostFault.LEASE in evidence.recent:
-            return False  # a starved host renews late before it manages to report the cause
-        return now_ms >= evidence.settled_ms and fault not in evidence.recent and not self._is_late(evidence, now_ms)
+        # A host that has fallen silent may have the fault too.
+        is_current = now_ms - evidence.renewed_ms < 2 * renew_every_ms(self.namespace.policy, self.namespace.settings)
+        return is_current and now_ms >= evidence.settled_ms and fault not in evidence.recent

@@ -56,14 +56,7 @@ from callboard.core.hosts.host_events import (
     TurnsLeft,
     WelcomeReceived,
 )
-from callboard.core.hosts.leases import (
-    NEVER_MS,
-    NO_LEASE,
-    Deadlines,
-    compute_deadlines,
-    probe_period_ms,
-    renew_every_ms,
-)
+from callboard.core.hosts.leases import NEVER_MS, NO_LEASE, Deadlines, compute_deadlines, renew_every_ms
 from callboard.core.hosts.messages import (
     NO_INCARNATION,
     Deregistration,
@@ -180,7 +173,7 @@ class HostProtocol:
     """When a drained host cancels its retained turns or, if `_grace_cancelled`, revokes their grants."""
     _grace_cancelled: bool = field(init=False, default=False)
     _was_late: bool = field(init=False, default=False)
-    """Whether the lease has been at risk since the last renewal."""
+    """Whether the host has stopped admitting calls since the last renewal."""
     _connection: int = field(init=False, default=0)
     _last_connection: int = field(init=False, default=0)
     _welcomed: bool = field(init=False, default=False)
@@ -619,7 +612,7 @@ class HostProtocol:
             self._ask_for_table(now_ms)
 
     def _expire(self, now_ms: int) -> None:
-        self._was_late |= self._is_lease_at_risk(now_ms)
+        self._was_late |= self._base_ms is not None and now_ms >= self._deadlines.admit_until_ms
         if now_ms >= self._hello_due_ms:
             self._send_hello(now_ms)
         if now_ms >= self._deadlines.serve_until_ms:
@@ -632,15 +625,6 @@ class HostProtocol:
         if now_ms >= self._grace_ends_ms:
             self._end_grace(now_ms)
         self._finish()
-
-    def _is_lease_at_risk(self, now_ms: int) -> bool:
-        """Return whether the lease has lapsed, or a reply is so late that any further delay would let it lapse."""
-        admit_until_ms, sent_ms = self._deadlines.admit_until_ms, self.oldest_unanswered_ms
-        if self._base_ms is not None and now_ms >= admit_until_ms:
-            return True
-        if sent_ms is None or admit_until_ms == NEVER_MS:
-            return False
-        return now_ms - sent_ms >= 2 * max(probe_period_ms(self.settings), self.settings.tick_ms)
 
     def _is_drained_but_busy(self) -> bool:
         held = self._held_grants

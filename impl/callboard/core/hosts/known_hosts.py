@@ -263,12 +263,6 @@ class Liveness:
         silent = list(takewhile(lambda each: self._heard[each] <= limit_ms, self._heard))
         return silent if len(silent) <= max(1, len(self._heard) // 3) else []
 
-    def is_failover_imminent(self, now_ms: int) -> bool:
-        """Return whether a disconnected host is well into its failure timeout, or was only just due for removal."""
-        timeout_ms = self.namespace.settings.failure_timeout_ms
-        silences_ms = (now_ms - known.heard_ms for known in self.hosts.values() if known.stream_id is None)
-        return any(timeout_ms // 3 <= each < 3 * timeout_ms // 2 for each in silences_ms)
-
     def list_removals(self, now_ms: int, items_max: int) -> dict[int, tuple[Cause, str]]:
         """Return up to `items_max` members to remove, silent ones first, each with a cause and a description."""
         timeout_s = self.namespace.settings.failure_timeout_ms / 1000

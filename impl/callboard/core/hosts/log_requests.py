@@ -6,11 +6,6 @@ from collections.abc import Iterator
 
 from attrs import define, field
 
-BACKLOG_MS = 25
-"""How long a leader that may have just resumed reads queued renewals before it starts a check."""
-STALL_MEMORY_MS = 30_000
-"""For how long after a stall the leader expects more. It notices only those that delay one of its timers."""
-
 
 @define(eq=False)
 class RenewalChecks:
@@ -30,20 +25,6 @@ class RenewalChecks:
     running: bool = field(init=False, default=False)
     _collected: dict[int, int] = field(init=False, factory=dict)
     _in_check: dict[int, int] = field(init=False, factory=dict)
-    _stalling_until_ms: int | None = field(init=False, default=None)
-    _is_reading_backlog: bool = field(init=False, default=False)
-
-    def note_stall(self, now_ms: int) -> None:
-        """Delay each check by `BACKLOG_MS` for a while.
-
-        Otherwise the first event after a stall starts a check, and the renewals queued behind that event wait for the
-        next one, which is one or two stalls later.
-        """
-        self._stalling_until_ms = now_ms + STALL_MEMORY_MS
-
-    def is_stalling(self, now_ms: int) -> bool:
-        """Return whether the leader stalled within the last `STALL_MEMORY_MS`."""
-        return self._stalling_until_ms is not None and now_ms < self._stalling_until_ms
 
     def collect(self, incarnation: int, number: int) -> None:
         """Queue a renewal for the next check, replacing any earlier one from the same incarnation."""
@@ -62,10 +43,7 @@ class RenewalChecks:
         at_ms = self.begin_at_ms(asked=asked)
         if at_ms is None or now_ms < at_ms:
             return None
-        if self.is_stalling(now_ms) and not self._is_reading_backlog:
-            self.due_ms, self._is_reading_backlog = now_ms + BACKLOG_MS, True
-            return None
-        self.running, self._is_reading_backlog = True, False
+        self.running = True
         self.check_id += 1
         self.began_ms, self.due_ms = now_ms, now_ms + tick_ms
         self._in_check, self._collected = self._collected, {}

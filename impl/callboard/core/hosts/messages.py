@@ -114,13 +114,11 @@ class HealthReport:
         faults: The faults that the host detected in itself.
         reached: The peers whose ports responded, by name.
         unreached: The peers whose ports did not.
-        is_overloaded: The application's own work delays the event loop.
     """
 
     faults: tuple[HostFault, ...] = ()
     reached: tuple[str, ...] = ()
     unreached: tuple[str, ...] = ()
-    is_overloaded: bool = False
 
 
 @frozen

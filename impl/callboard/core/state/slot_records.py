@@ -161,16 +161,18 @@ class HostMark:
 class HostFault(StrEnum):
     """Why a running host cannot serve. A fault may cause those listed after it."""
 
-    CPU = "cpu"
     LEASE = "lease"
     STORE = "store"
     PORT = "port"
+
+    @classmethod
+    def _missing_(cls, value: object) -> HostFault | None:
+        return cls.LEASE if value == "cpu" else None  # in backups of 1.0.0rc1
 
 
 def describe_fault(fault: str) -> str:
     """Describe a `HostFault` in a clause, tolerating unknown values from newer releases."""
     descriptions: dict[str, str] = {
-        HostFault.CPU: "its event loop is starved of CPU",
         HostFault.LEASE: "it cannot renew its lease in time",
         HostFault.STORE: "its link to the state store is down or slow",
         HostFault.PORT: "its port is unreachable or slow",

@@ -35,8 +35,10 @@ from callboard.util.permits import Permits
 log = get_logger(__name__)
 
 EXCHANGE = "/callboard.actors.v1.Actors/Exchange"
-OPEN_MS = 1_000
-"""Timeout for the host's first response on a stream."""
+OPEN_MS = 5_000
+"""Timeout for the host's first response on a stream. Any host that passes its peers' probes must be able to meet it."""
+SILENCE_MS = 1_000
+"""How long a call waits for the stream to open before it is routed again."""
 CALLS_MAX = 20_000
 """The limit on concurrent calls per stream."""
 BATCH_BYTES = 64 * 1024
@@ -140,7 +142,7 @@ class CallStream:
         """
         ends = asyncio.get_running_loop().time() + timeout_ms / 1000
         if not self._opened.done():
-            await asyncio.wait((self._opened,), timeout=timeout_ms / 1000)
+            await asyncio.wait((self._opened,), timeout=min(timeout_ms, SILENCE_MS) / 1000)
             if not self._opened.done():
                 raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server", sent=False)
         self._opened.result()
@@ -182,7 +184,7 @@ class CallStream:
         if number <= self._written:
             self._given_up.append(number)
             self._wakeup.set()
-        if asyncio.get_running_loop().time() - self._asked_s >= OPEN_MS / 1000:
+        if asyncio.get_running_loop().time() - self._asked_s >= SILENCE_MS / 1000:
             self.retire()  # the connection may be dead: see whether the host accepts another stream
 
     def _expire(self, number: int) -> None:

@@ -1,4 +1,7 @@
-"""Detects, logs and records event loop stalls, during which the host cannot serve calls or renew its lease."""
+"""Detects, logs and records event loop stalls, during which the host cannot serve calls or renew its lease.
+
+This is for operators. No drain or rejection depends on a stall or its cause.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,13 @@ from callboard.host.common.logs import get_logger
 from callboard.system import Clock, System, SystemClock
 from callboard.util.forks import end_forked
 from callboard.util.gc_pauses import measure_gc_ms, track_gc_pauses
+from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
 _ENDED = object()
+BLOCKING_MS = BLOCKED_MS // 2
+"""Code that holds the event loop for this long is named in a warning, well before it can endanger the lease."""
 STALLS_KEPT = 100
 STALLS_KEPT_MS = 600_000
 COMPUTING_SHARE = 0.1
@@ -56,6 +62,13 @@ class Stalls:
 
     newest: deque[Stall] = field(factory=lambda: deque(maxlen=STALLS_KEPT))
     total_ms: dict[str, int] = field(factory=lambda: dict.fromkeys(CAUSES, 0))
+    _warnings: RejectionThrottle = field(factory=RejectionThrottle)
+
+    def warn_of_blocking(self, what: str, name: str, **details: object) -> None:
+        """Log that code has blocked the event loop, at most once a minute for each `name`."""
+        if self._warnings.is_due(name, "", asyncio.get_running_loop().time()):
+            text = f"{what} held the event loop and blocked its host; move blocking work to asyncio.to_thread"
+            log.warning(text, **details)
 
     def add(self, stall: Stall) -> None:
         """Record a stall."""
@@ -82,13 +95,14 @@ def _is_gc_pause(clock: Clock, stall_ms: int) -> bool:
 
 
 def _record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
-    if _is_gc_pause(clock, stall_ms):
-        get_loop_stalls().add(Stall(turn.stepped_ms, stall_ms, "gc"))
+    stalls, method = get_loop_stalls(), f"{turn.key.actor_type}.{turn.method}"
+    if not _is_gc_pause(clock, stall_ms):
+        stalls.warn_of_blocking("a turn", method, turn=turn.name, ms=stall_ms)
+        if stall_ms >= BLOCKED_MS:
+            stalls.add(Stall(turn.stepped_ms, stall_ms, "turn", method))
+    elif stall_ms >= BLOCKED_MS:
+        stalls.add(Stall(turn.stepped_ms, stall_ms, "gc"))
         log.warning("the event loop stalled", during=turn.name, ms=stall_ms, cause=CAUSES["gc"])
-    else:
-        get_loop_stalls().add(Stall(turn.stepped_ms, stall_ms, "turn", f"{turn.key.actor_type}.{turn.method}"))
-        text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
-        log.warning(text, turn=turn.name, ms=stall_ms)
 
 
 class StallDetector:
@@ -141,7 +155,7 @@ def monitor_stalls(
     waits: Callable[[Turn], None],
     ran: Callable[[Turn, int, bool], None],
 ) -> Generator[Any, Any, None]:
-    """Await a turn's work, and log any step that holds the event loop for BLOCKED_MS or longer.
+    """Await a turn's work, and log any step that holds the event loop for BLOCKING_MS or longer.
 
     Args:
         work: The awaitable to drive.
@@ -167,7 +181,7 @@ def monitor_stalls(
             turn.stepped_ms = clock.now_ms()
             if turn.stepped_ms > now_ms:
                 ran(turn, turn.stepped_ms - now_ms, resumed)
-            if turn.stepped_ms - now_ms >= BLOCKED_MS:
+            if turn.stepped_ms - now_ms >= BLOCKING_MS:
                 _record_turn_stall(turn, clock, turn.stepped_ms - now_ms)
         if waits_for is _ENDED:
             return

@@ -743,7 +743,7 @@ class Member(_message.Message):
     """time until removal if it stays silent; leader only"""
     joined_ago_s: _builtins.int
     drained_for: _builtins.str
-    """the fault for which it is drained automatically: cpu, lease, store or port"""
+    """the fault for which it is drained automatically: lease, store or port"""
     fault: _builtins.str
     """current persistent fault, whether or not drained; leader only"""
     @_builtins.property

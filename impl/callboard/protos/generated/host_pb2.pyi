@@ -545,12 +545,9 @@ class HealthReport(_message.Message):
     FAULTS_FIELD_NUMBER: _builtins.int
     REACHED_FIELD_NUMBER: _builtins.int
     UNREACHED_FIELD_NUMBER: _builtins.int
-    IS_OVERLOADED_FIELD_NUMBER: _builtins.int
-    is_overloaded: _builtins.bool
-    """the application's own work delays its event loop"""
     @_builtins.property
     def faults(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """cpu, lease or store; unknown values are ignored"""
+        """lease or store; unknown values are ignored"""
 
     @_builtins.property
     def reached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -564,11 +561,10 @@ class HealthReport(_message.Message):
         faults: _abc.Iterable[_builtins.str] | None = ...,
         reached: _abc.Iterable[_builtins.str] | None = ...,
         unreached: _abc.Iterable[_builtins.str] | None = ...,
-        is_overloaded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["faults", b"faults", "is_overloaded", b"is_overloaded", "reached", b"reached", "unreached", b"unreached"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["faults", b"faults", "reached", b"reached", "unreached", b"unreached"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

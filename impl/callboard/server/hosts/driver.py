@@ -31,7 +31,6 @@ from callboard.core.hosts.leader_events import (
     RequestQuorumCheck,
     SendReply,
     SendTable,
-    SendWelcome,
     StateChanged,
     StreamEnded,
 )
@@ -148,8 +147,6 @@ class LeaderRunner:
         """The latest load that each member reported, by incarnation."""
         self._cancelled: dict[int, set[tuple[str, str]]] = {}
         """Operator-cancelled turns by host incarnation, kept until the host stops reporting them."""
-        self._replies: dict[int, RenewalReply] = {}
-        """The latest reply to each member, by incarnation."""
         self._stream_ids = itertools.count(1)
         self._tables: OrderedDict[tuple[int, int], bytes] = OrderedDict()
         self._timer = TickTimer(lambda: self._dispatch(Tick()))
@@ -242,7 +239,6 @@ class LeaderRunner:
             self._members = namespace.members
             self._loads = _retain_loads(self._members, self._loads)
             self._cancelled = {each: actors for each, actors in self._cancelled.items() if each in self._loads}
-            self._replies = {each: reply for each, reply in self._replies.items() if each in self._loads}
         self._dispatch(StateChanged(namespace, epoch))
 
     def close(self, code: str, text: str) -> None:
@@ -266,10 +262,6 @@ class LeaderRunner:
     def without_fence(self) -> list[PendingHandoff]:
         """Return the slots whose owners are waiting for new fencing tokens."""
         return self._protocol.views.list_awaiting_fence(now_ms())
-
-    def is_failover_imminent(self) -> bool:
-        """See `LeaderProtocol`."""
-        return self._protocol.is_failover_imminent(now_ms())
 
     def leases(self) -> list[LeaseState]:
         """Return each member's lease state."""
@@ -333,13 +325,8 @@ class LeaderRunner:
             self._protocol.on_stall(now)
         if isinstance(event, (QuorumConfirmed, QuorumCheckFailed)):
             self._check_late_ms = NEVER_MS
-        effects = self._protocol.handle(event, now)
-        for effect in effects:
+        for effect in self._protocol.handle(event, now):
             self._execute(effect)
-        if self._protocol.is_stalling(now):
-            for effect in effects:
-                if isinstance(effect, SendWelcome):
-                    self._resend_reply(effect.stream_id, effect.welcome.incarnation)
         self._due_ms = self._protocol.next_deadline_ms()
         self._timer.set(self._due_ms, now)
 
@@ -364,7 +351,6 @@ class LeaderRunner:
                 if suspect.name not in self._probes and len(self._probes) < PROBES_MAX:
                     self._probes[suspect.name] = asyncio.ensure_future(self._probe_port(effect))
             case SendReply(stream_id, reply):
-                self._replies[reply.incarnation] = reply
                 self._send_reply(stream_id, reply)
             case message:
                 epoch = self._epoch
@@ -372,16 +358,6 @@ class LeaderRunner:
                     message, epoch.engine.replica_id, for_development=epoch.for_development
                 )
                 self._send(message.stream_id, sent.SerializeToString())
-
-    def _resend_reply(self, stream_id: int, incarnation: int) -> None:
-        """Repeat a member's latest reply on its new stream, because a stalling leader's next one may come too late.
-
-        The original may be stuck in the replica that the host has left. The copy is as safe as a delayed original: a
-        lease counts from when its renewal was sent.
-        """
-        stream, reply = self._streams.get(stream_id), self._replies.get(incarnation)
-        if stream is not None and stream.reply is None and reply is not None:
-            self._send_reply(stream_id, evolve(reply, grants=()))
 
     def _send_reply(self, stream_id: int, reply: RenewalReply) -> None:
         stream = self._streams.get(stream_id)

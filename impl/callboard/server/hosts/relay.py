@@ -126,9 +126,8 @@ class Relay:
     Each stream has a number, assigned by `open`, and a `Link` that receives the leader's messages.
     """
 
-    def __init__(self, channel: Channel, has_stalled: Callable[[], bool]) -> None:
+    def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._has_stalled = has_stalled
         self._links: dict[int, Link] = {}
         self._newest = 0
         """Never reset: a cancelled call can still deliver parts, which must not reach the streams of the next call."""
@@ -162,8 +161,6 @@ class Relay:
     def repeat_renewal(self, number: int, link: Link, renewal: int, load: host_pb2.Load, within_s: float) -> None:
         """Forward a renewal that differs from the previous one only in its number (`renewal`) and load."""
         if self._links.get(number) is link:
-            if self._has_stalled():  # a long batching window would end in the next stall
-                within_s = min(within_s, GATHER_S)
             self._writer.post(relays_pb2.Part(stream=number, repeated=renewal, load=load), within_s=within_s)
 
     def flush(self, number: int, link: Link) -> None:

@@ -41,7 +41,7 @@ SERVICE = "callboard.host.v1.Placement"
 RELAY_SERVICE = "callboard.relays.v1.Relays"
 RETRY_PAUSE_S = 0.05
 CLOSES_PER_SECOND = 10
-"""Rate at which a replica that stalls or has no quorum closes host streams.
+"""Rate at which a replica that has no quorum closes host streams.
 
 The limit prevents a reconnect storm when no replica has a quorum. If one does, the remaining hosts find it by probing.
 """
@@ -58,9 +58,7 @@ GATHERED_PART_OF_TICK = 0.4
 """Fraction of a tick for which a relay batches unchanged renewals. The leader replies only once per tick."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
-STALLING = Status(Code.UNAVAILABLE, "this replica has stalled: connect to another one")
 TOO_MANY_HOSTS = Status(Code.UNAVAILABLE, "the leader has too many direct hosts: connect to a follower")
-STEPPED_DOWN = Status(Code.UNAVAILABLE, "this replica is unfit to lead and has stepped down")
 
 
 class HostService:
@@ -78,8 +76,6 @@ class HostService:
         admissions: AdmissionQueue,
         probes: QuorumProbes,
         has_fit_peer: Callable[[], bool],
-        has_stalled: Callable[[], bool],
-        is_unfit_to_relay: Callable[[], bool],
         tls: CertificateReloader | None,
     ) -> None:
         self._group = group
@@ -96,8 +92,6 @@ class HostService:
         self._admissions = admissions
         self._probes = probes
         self._has_fit_peer = has_fit_peer
-        self._has_stalled = has_stalled
-        self._is_unfit_to_relay = is_unfit_to_relay
         self._redirect_rate = REDIRECTS_PER_SECOND
         self._no_route = ""
         """Why a stream last found no route to the leader."""
@@ -123,11 +117,6 @@ class HostService:
             Service(RELAY_SERVICE, streams={"Relay": self.relay}, callers=(ReplicaIdentity,)),
         )
 
-    def on_step_down(self) -> None:
-        """Send hosts to other replicas: whatever made this one a bad leader probably makes it a bad relay."""
-        for host_stream in self._host_streams:
-            host_stream.end(STEPPED_DOWN)
-
     def end_streams(self) -> None:
         """Close all host streams and watches on shutdown, so that their clients switch replicas."""
         for host_stream in self._host_streams:
@@ -136,19 +125,12 @@ class HostService:
         self._probes.close()
 
     def check_streams(self) -> None:
-        """Report streams that wait for a leader, and close some that are served badly. Call this once a second."""
+        """Report streams that wait for a leader, and close some if there is no quorum. Call this once a second."""
         if self._unrouted:
             self._contact.record_failure(self._no_route)
         if self._host_streams and not self._group.reaches_quorum():
             for host_stream in islice(self._host_streams, CLOSES_PER_SECOND):
                 host_stream.end(NO_QUORUM)
-        elif self._is_unfit_to_relay():
-            # Replies can be late enough to get a host drained, yet never so late that it looks for another replica.
-            remaining = (each for each in self._host_streams if each.host not in self._redirected)
-            for host_stream in islice(remaining, CLOSES_PER_SECOND):
-                self._redirect(host_stream, STALLING)
-        elif self._epochs.current is None and not self._has_stalled():
-            self._redirected.clear()
 
     def leader_changed(self, leader: str) -> None:
         """Reroute the streams that were relayed to a previous leader."""
@@ -325,7 +307,7 @@ class HostService:
             channel = self._transport.dial(
                 address, message_bytes=message_bytes, certificates=self._tls, expects=expects
             )
-            self._leaders[leader, address] = Relay(channel, self._has_stalled)
+            self._leaders[leader, address] = Relay(channel)
         elif self._leaders[leader, address].is_silent():
             await self._leaders.pop((leader, address)).close()
             self._contact.record_failure(f"the leader {leader} is not responding at {address}")

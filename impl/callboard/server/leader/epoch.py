@@ -13,6 +13,7 @@ from typing import TypeVar
 from attrs import define, field
 
 from callboard.consensus.interface import Engine, NotApplied, ProposalError
+from callboard.core.fitness import CommitTimer
 from callboard.core.hosts.leader_events import LeaderLimits
 from callboard.core.state.commands import (
     AnnounceService,
@@ -32,7 +33,6 @@ from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import log_and_count
-from callboard.server.leader.commit_timer import CommitTimer
 from callboard.server.leader.proposer import Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.logs import get_logger

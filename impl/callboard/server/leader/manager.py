@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 
 from callboard.consensus.interface import Engine, Leadership, ProposalError
+from callboard.core.fitness import CommitTimer
 from callboard.server.dapr.runner import SidecarRunner
 from callboard.server.failing_work import FailingWork
 from callboard.server.group import GroupView
 from callboard.server.hosts.driver import LeaderRunner
-from callboard.server.leader.commit_timer import CommitTimer
 from callboard.server.leader.epoch import LeaderEpoch
 from callboard.server.leader_address import resolve_own_address
 from callboard.server.logs import get_logger

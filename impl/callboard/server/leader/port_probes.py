@@ -5,10 +5,7 @@ before it was answered promptly, so lost requests, lost replies and slow links a
 vouches for it. Only peers that the consensus engine reports as connected count, so dead peers are not mistaken for a
 blocked port. etcd reports a dead peer until its lease expires; for that long, a peer counts only if it answers probes.
 
-Probes also time out under high load, for example when many clients connect simultaneously. A step-down would
-disconnect those clients and overload the successor in turn. Probe results therefore do not age while this replica is
-busy, up to a limit.
-
+Probes share one stream, because a new call would wait behind every client that is connecting.
 Followers learn the leader's address from the log, and each other's addresses from the replies to their probes.
 """
 
@@ -16,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from attrs import define
 
@@ -24,12 +21,14 @@ from callboard.consensus.interface import EngineStatus
 from callboard.protos.generated import relays_pb2
 from callboard.server.group import GroupView
 from callboard.server.leader_address import resolve_own_address
-from callboard.server.requests import decode_message, make_unary_handler
+from callboard.server.requests import decode_message
 from callboard.server.settings import ServerSettings
 from callboard.system import System
-from callboard.transport import Channel, Code, ServerCall, Service, StatusError
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, StreamCall
+from callboard.transport.grpc_transport import is_task_cancelled
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
+from callboard.util.futures import TimeLimit
 
 SERVICE = "callboard.relays.v1.Probes"
 LEADER_INTERVAL_MS = 400
@@ -37,13 +36,9 @@ FOLLOWER_INTERVAL_MS = 1600
 TIMEOUT_MS = 900
 GRACE_S = 4.0
 """Time for a peer's first probe to arrive."""
-BUSY_SHARE = 0.25
-"""The share of a core above which the event loop is busy. It is low because gRPC's threads compete for the CPU."""
-BUSY_MAX_S = 30.0
-"""How much busy time a probe result can outlast, so that constant load cannot hide a faulty port."""
 ALIVE_S = 1.0
 """How long a reply counts as proof that a peer is alive. Shorter than the validity of the peer's last probe."""
-FAILURES_BEFORE_REDIAL = 5
+REDIAL_S = 5.0
 """gRPC keeps a silently dropped connection for as long as the kernel does."""
 
 
@@ -55,8 +50,6 @@ class _Peer:
     address: str = ""
     vouches_s: float | None = None
     """How much longer it vouches for this replica's port; None while it may not know the address."""
-    excused_s: float = 0.0
-    """Busy time that was not deducted from `vouches_s` since it last vouched."""
     is_fit: bool = False
     """Whether it answered the last probe and reported no problem."""
     silent_s: float = float("inf")
@@ -66,13 +59,9 @@ class _Peer:
         if self.vouches_s is None:
             self.vouches_s = GRACE_S
 
-    def age(self, elapsed_s: float, *, is_busy: bool) -> None:
+    def age(self, elapsed_s: float) -> None:
         self.silent_s += elapsed_s
-        if self.vouches_s is None:
-            return
-        if is_busy and self.excused_s < BUSY_MAX_S:
-            self.excused_s += elapsed_s
-        else:
+        if self.vouches_s is not None:
             self.vouches_s -= elapsed_s
 
 
@@ -90,7 +79,7 @@ class PortProber:
         self._group = group
         self._settings = settings
         self._system = system
-        self._cpu_s = 0.0
+        self._answering: set[asyncio.Task[Status]] = set()
         self._certificates = certificates
         self._is_fit = is_fit
         self._peers: dict[str, _Peer] = {}
@@ -100,11 +89,12 @@ class PortProber:
 
     def service(self) -> Service:
         """Return the service that peers probe."""
-        return Service(
-            SERVICE,
-            {"Probe": make_unary_handler(relays_pb2.ProbeRequest, self._handle_probe)},
-            callers=(ReplicaIdentity,),
-        )
+        return Service(SERVICE, streams={"Probe": self._serve}, callers=(ReplicaIdentity,))
+
+    def end_streams(self) -> None:
+        """Stop answering, so that a graceful shutdown does not wait for the peers."""
+        for task in self._answering:
+            task.cancel()
 
     def is_leader_fit(self) -> bool:
         """Whether another replica leads and reported no problem in its last reply."""
@@ -120,8 +110,6 @@ class PortProber:
         connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
         for name in [each for each in self._peers if each not in connected]:
             self._peers.pop(name).task.cancel()
-        before_s, self._cpu_s = self._cpu_s, self._system.cpu_s()
-        is_busy = self._cpu_s - before_s > BUSY_SHARE * elapsed_s
         announced = self._group.state.leader_service
         for name in connected:
             if name not in self._peers:
@@ -129,7 +117,7 @@ class PortProber:
             peer = self._peers[name]
             if announced is not None and announced.replica_id == self._group.leader_id() == self._group.replica_id:
                 peer.expect_probes()
-            peer.age(elapsed_s, is_busy=is_busy)
+            peer.age(elapsed_s)
         peers = self._peers.values()
         grace_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
         if all(peer.vouches_s is not None and peer.vouches_s <= -grace_s for peer in peers):
@@ -154,24 +142,27 @@ class PortProber:
                     address, message_bytes=65536, certificates=self._certificates, expects=expects
                 )
                 try:
-                    await self._probe_until_lost(name, address, channel)
+                    with suppress(StatusError, TimeoutError), closing(channel.stream(f"/{SERVICE}/Probe")) as call:
+                        await self._probe_until_lost(name, address, call)  # the target reports any problem
+                    self._peers[name].is_fit = False
                 finally:
                     await channel.close()
-            else:
-                await asyncio.sleep(LEADER_INTERVAL_MS / 1000)
+            await asyncio.sleep(LEADER_INTERVAL_MS / 1000)
 
-    async def _probe_until_lost(self, name: str, address: str, channel: Channel) -> None:
-        clock, failures, answered = asyncio.get_running_loop().time, 0, False
-        while failures < FAILURES_BEFORE_REDIAL and address == self._find_address(name):
+    async def _probe_until_lost(self, name: str, address: str, call: StreamCall) -> None:
+        clock, answered = asyncio.get_running_loop().time, False
+        while address == self._find_address(name):
             sent_s, interval_ms, vouches = clock(), self._get_interval_ms(name), answered
-            # Long enough to survive one lost probe.
-            answered = await self._probe(name, channel, 2 * interval_ms + TIMEOUT_MS if vouches else 0)
-            failures = 0 if answered else failures + 1
-            if vouches or not answered:  # report a recovery without delay
-                await asyncio.sleep(max(0, sent_s + interval_ms / 1000 - clock()))
+            async with TimeLimit(REDIAL_S):  # it vouches for long enough to survive one late probe
+                reply = await self._probe(name, call, 2 * interval_ms + TIMEOUT_MS if vouches else 0)
+            answered = clock() - sent_s <= TIMEOUT_MS / 1000
+            self._peers[name].is_fit = answered and reply.fit
+            if answered:
+                self._record_reply(self._peers[name], reply)
+            if vouches:  # a recovery is reported without delay
+                await asyncio.sleep(sent_s + interval_ms / 1000 - clock())
 
-    async def _probe(self, name: str, channel: Channel, vouch_ms: int) -> bool:
-        peer = self._peers[name]
+    async def _probe(self, name: str, call: StreamCall, vouch_ms: int) -> relays_pb2.ProbeReply:
         request = relays_pb2.ProbeRequest(
             cluster_id=self._group.state.cluster_id,
             sender=self._group.replica_id,
@@ -179,20 +170,36 @@ class PortProber:
             target=name,
             vouch_ms=vouch_ms,
         )
-        with suppress(StatusError):  # the target reports the problem
-            payload = await channel.unary(f"/{SERVICE}/Probe", request.SerializeToString(), timeout_ms=TIMEOUT_MS)
-            reply = decode_message(relays_pb2.ProbeReply, payload)
-            peer.is_fit, peer.silent_s = reply.fit, 0.0
-            for known in reply.peers:
-                if known.replica_id == request.sender:
-                    peer.expect_probes()
-                elif other := self._peers.get(known.replica_id):
-                    other.address = other.address or known.address
-            return True
-        peer.is_fit = False
-        return False
+        await call.write(request.SerializeToString())
+        if (payload := await call.read()) is None:
+            raise StatusError(Code.UNAVAILABLE, f"replica {name} is shutting down")
+        return decode_message(relays_pb2.ProbeReply, payload)
 
-    async def _handle_probe(self, request: relays_pb2.ProbeRequest, _call: ServerCall) -> relays_pb2.ProbeReply:
+    def _record_reply(self, peer: _Peer, reply: relays_pb2.ProbeReply) -> None:
+        peer.silent_s = 0.0
+        for known in reply.peers:
+            if known.replica_id == self._group.replica_id:
+                peer.expect_probes()
+            elif other := self._peers.get(known.replica_id):
+                other.address = other.address or known.address
+
+    async def _serve(self, call: ServerCall) -> Status:
+        self._answering.add(task := asyncio.ensure_future(self._answer(call)))
+        try:
+            return await task
+        except asyncio.CancelledError:
+            if is_task_cancelled():
+                raise
+            return OK
+        finally:
+            self._answering.discard(task)
+
+    async def _answer(self, call: ServerCall) -> Status:
+        while (payload := await call.read()) is not None:
+            await call.write(self._handle_probe(decode_message(relays_pb2.ProbeRequest, payload)).SerializeToString())
+        return OK
+
+    def _handle_probe(self, request: relays_pb2.ProbeRequest) -> relays_pb2.ProbeReply:
         if mismatch := self._group.find_cluster_mismatch(request.cluster_id):
             raise StatusError(Code.UNAVAILABLE, mismatch)
         if request.target != self._group.replica_id:
@@ -200,7 +207,7 @@ class PortProber:
         if sender := self._peers.get(request.sender):
             sender.address = request.sender_address
             if request.vouch_ms:
-                sender.vouches_s, sender.excused_s, self.unreachable = request.vouch_ms / 1000, 0.0, False
+                sender.vouches_s, self.unreachable = request.vouch_ms / 1000, False
         reply = relays_pb2.ProbeReply(fit=self._is_fit())
         for name, peer in self._peers.items():
             if peer.address:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from attrs import frozen
 
 from callboard.consensus.interface import Engine, NotApplied, NotLeader, OutcomeUnknown, ProposalError
+from callboard.core.fitness import CommitTimer
 from callboard.core.state.commands import (
     UNPROTECTED,
     Command,
@@ -20,7 +21,6 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult, ResultCode
 from callboard.core.state.tracing import TraceSink
 from callboard.server.failing_work import FailingWork
-from callboard.server.leader.commit_timer import CommitTimer
 
 
 @frozen
