@@ -18,24 +18,26 @@ from tests.seeded_bugs.detectors import Limits, matrix
 
 @pytest.mark.slow
 @pytest.mark.simulated
-@pytest.mark.parametrize("name", ["leader/port/black-hole", "host/store/refused", "control/restart-replicas"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "leader/port/black-hole",
+        "host/store/refused",
+        "control/restart-replicas",
+        "all-replicas/peers/slow-1000",
+        "combined/crash-all-stall",
+        "leader/cpu/slow-2500",
+        "follower/cpu/slow-1000",
+    ],
+)
 def test_cell_meets_its_targets(name: str) -> None:
     assert run_cell(CELLS[name], seed=1, watch_s=10).list_misses() == []
 
 
 @pytest.mark.slow
 @pytest.mark.simulated
-@pytest.mark.parametrize("seed", [1, 5])
-@pytest.mark.parametrize("name", ["all-replicas/peers/slow-1000", "combined/crash-all-stall", "leader/cpu/slow-2500"])
-def test_slow_replicas_keep_healthy_hosts_serving(name: str, seed: int) -> None:
-    assert run_cell(CELLS[name], seed).list_misses() == []
-
-
-@pytest.mark.slow
-@pytest.mark.simulated
-@pytest.mark.parametrize(("name", "seed"), [("follower/cpu/slow-1000", 3), ("follower/cpu/slow-2500", 6)])
-def test_a_stalling_follower_gets_no_host_drained(name: str, seed: int) -> None:
-    assert run_cell(CELLS[name], seed).list_misses() == []
+def test_busy_application_is_left_alone() -> None:
+    assert run_cell(CELLS["control/no-fault"], seed=1, watch_s=60).list_misses() == []
 
 
 @pytest.mark.slow

@@ -264,5 +264,6 @@ class DrainPolicy:
             return False  # the leader's stall delayed every lease, but only some hosts have reported that yet
         evidence = self._evidence[name]
         # A host that has fallen silent may have the fault too.
-        is_current = now_ms - evidence.renewed_ms < 2 * renew_every_ms(self.namespace.policy, self.namespace.settings)
+        interval_ms = max(self.period_ms, renew_every_ms(self.namespace.policy, self.namespace.settings))
+        is_current = now_ms - evidence.renewed_ms < 2 * interval_ms
         return is_current and now_ms >= evidence.settled_ms and fault not in evidence.recent

@@ -25,7 +25,6 @@ from callboard.server.requests import decode_message
 from callboard.server.settings import ServerSettings
 from callboard.system import System
 from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, StreamCall
-from callboard.transport.grpc_transport import is_task_cancelled
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
@@ -186,12 +185,10 @@ class PortProber:
     async def _serve(self, call: ServerCall) -> Status:
         self._answering.add(task := asyncio.ensure_future(self._answer(call)))
         try:
-            return await task
-        except asyncio.CancelledError:
-            if is_task_cancelled():
-                raise
-            return OK
+            await asyncio.wait((task,))
+            return OK if task.cancelled() else task.result()
         finally:
+            task.cancel()
             self._answering.discard(task)
 
     async def _answer(self, call: ServerCall) -> Status:
