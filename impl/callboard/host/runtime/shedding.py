@@ -1,11 +1,11 @@
 """Admission control: rejects calls with BusyError by measured queue delay, after FQ-CoDel (RFC 8290).
 
-A call waits in its actor's mailbox, and then in the host's `FairQueue`. Its flow is its method and its timeout's power
-of two; a call from a turn on this host joins that turn's flow. A call is rejected once it has waited for `WAIT_SHARE`
-of its timeout, unless it waits alone for a turn. Its flow is then overloaded at that actor, or on the whole host if
-the fair queue held it up for half of its timeout. So is a flow with `QUEUED_MAX` calls and `QUEUED_MS` of delay. New
-calls of an overloaded flow are rejected on arrival while that queue's delay exceeds `TARGET_MS`, which is cheap and
-leaves no backlog. The overload is over after `CALM_MS` without a rejection.
+A call waits in its actor's mailbox, and then in the host's `FairQueue`. Its flow is its method, its timeout's power of
+two, and whether it is nested; a call from a turn on this host joins that turn's flow. A call is rejected once it has
+waited for `WAIT_SHARE` of its timeout, unless it waits alone for a running turn. Its flow is then overloaded at that
+actor, or on the whole host if the flow has stood in the fair queue for half of the timeout. So is a flow with
+`QUEUED_MAX` calls and `QUEUED_MS` of delay. New calls of an overloaded flow are rejected on arrival while that queue's
+delay exceeds `TARGET_MS`, which leaves no backlog. The overload is over after `CALM_MS` without a rejection.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class LoadShedder:
     def __init__(self, clock: Clock, stats: Stats) -> None:
         self._clock = clock
         self._stats = stats
-        self._flows: defaultdict[tuple[str, str, int], Flow] = defaultdict(Flow)
+        self._flows: defaultdict[tuple[str, str, int, bool], Flow] = defaultdict(Flow)
+        """Nested calls are kept apart: their inherited timeouts shrink, and would reach every flow of their method."""
         self._writes: dict[tuple[str, str], bool] = {}
         """Whether a method has ever committed, once one of its turns has committed or ended."""
         self._commits = StoreWindow(clock)
@@ -57,7 +58,7 @@ class LoadShedder:
         if not self.queue.lanes and not (activation and activation.overloaded_until_ms):
             return None
         now_ms, joined = self._clock.now_ms(), _get_current_flow() if path else None
-        flow = joined or self._flows[kind.name, called.name, int(timeout_ms).bit_length()]
+        flow = joined or self._flows[kind.name, called.name, int(timeout_ms).bit_length(), bool(path)]
         # A call that joins a flow was screened with its caller, whose work a rejection would waste.
         reason = None if joined else self._screen_flow(flow, activation, now_ms)
         if activation and activation.waiting and not (called.interleaves or activation.name in path):
@@ -85,8 +86,9 @@ class LoadShedder:
 
     def issue_ticket(self, call: Invocation) -> Ticket:
         """Return the ticket of a call that has passed `screen`."""
-        issued_ms, joined = self._clock.now_ms() - call.transit_ms, _get_current_flow() if call.chain.path else None
-        flow = joined or self._flows[call.actor_type, call.method, int(call.timeout_ms).bit_length()]
+        issued_ms, is_nested = self._clock.now_ms() - call.transit_ms, bool(call.chain.path)
+        joined = _get_current_flow() if is_nested else None
+        flow = joined or self._flows[call.actor_type, call.method, int(call.timeout_ms).bit_length(), is_nested]
         return Ticket(flow, issued_ms, call.deadline_ms - issued_ms, call.unread_bytes)
 
     def limit_mailbox_wait(self, activation: Activation, turn: Turn) -> None:
