@@ -275,6 +275,8 @@ class TurnExecutor:
                 await self._admit_load(activation, ticket, began_ms)
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
+            if ticket and ticket.expires_ms <= began_ms and not self._shedder.queue.lanes:
+                ticket = None  # its own activation made the call late, so even a pause would shed it on an idle host
         store = self._shedder.get_commit_window(activation.kind, turn.method)
         if ticket and not turn.over and not self._shedder.queue.try_acquire(ticket, store, began_ms):
             await self._shedder.wait(ticket, store)

@@ -63,9 +63,7 @@ class FairQueue:
 
     def try_acquire(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> bool:
         """Admit the turn if it need not wait."""
-        # After a slow activation or a breakpoint, a pause would get the call rejected although nothing else waits.
-        has_cpu = self._has_cpu(now_ms) or ticket.expires_ms <= now_ms
-        if self.lanes or not has_cpu or not _has_room(ticket, store, ticket.unread_bytes, now_ms):
+        if self.lanes or not self._has_cpu(now_ms) or not _has_room(ticket, store, ticket.unread_bytes, now_ms):
             return False
         if store is not None:
             store.reserve(ticket, now_ms)
