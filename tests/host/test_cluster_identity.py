@@ -198,10 +198,13 @@ async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None
         for method, request in (
             ("console.v1.Console/Ask", console_pb2.Question(method="state", cluster_id="p")),
             ("relays.v1.Upgrade/Report", relays_pb2.KnownLevel(cluster_id="p")),
-            ("relays.v1.Probes/Probe", relays_pb2.ProbeRequest(cluster_id="p")),
         ):
             with pytest.raises(StatusError, match="this address belongs to cluster"):
                 await channel.unary(f"/callboard.{method}", request.SerializeToString(), timeout_ms=1000)
+        probes = channel.stream("/callboard.relays.v1.Probes/Probe")
+        await probes.write(relays_pb2.ProbeRequest(cluster_id="p").SerializeToString())
+        with pytest.raises(StatusError, match="this address belongs to cluster"):
+            await probes.read()
         await channel.close()
 
 
