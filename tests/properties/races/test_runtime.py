@@ -15,7 +15,8 @@ from callboard.host import Actor, ActorKey, CallError, DeactivationReason, State
 from callboard.host.actor.state import MARK
 from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActivationFailedError, BusyError, OutcomeUnknownError
-from callboard.host.common.limits import REPLY_MS, SHED_REASONS, RuntimeLimits
+from callboard.host.common.limits import REPLY_MS, RuntimeLimits
+from callboard.host.common.tickets import WAIT_SHARE
 from callboard.host.runtime.executor import CLOSE_GRACE_MS
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing.virtual_time import advance, run, settle
@@ -44,6 +45,8 @@ class OneHost(Machine):
         """The turn of each call whose method has started."""
         self.not_run: set[int] = set()
         """Calls whose errors say that their methods did not run."""
+        self.expires_ms: dict[tuple[str, int], float] = {}
+        """When the first call with each method and timeout can have waited too long. None may be shed before."""
 
     def _check_access(self, name: str, arguments: dict[str, Any]) -> None:
         """Require a valid lease and grant whenever a fenced access begins, however long it waited for its turn."""
@@ -69,12 +72,13 @@ class OneHost(Machine):
 
     async def _call(self, name: str, number: int, timeout_ms: int, actor_id: str) -> None:
         deadline_ms = self.loop.now_ms() + timeout_ms
+        self.expires_ms.setdefault((name, timeout_ms), self.loop.now_ms() + WAIT_SHARE * timeout_ms)
         try:
             await self.make(getattr(self.host.actor(self.actor, actor_id, timeout_ms=timeout_ms), name), number)
         except CallError as error:
             if error.definite:
                 self.not_run.add(number)
-            was_shed = str(error) == SHED_REASONS["deadline"]
+            was_shed = isinstance(error, BusyError) and self.loop.now_ms() + 1 >= self.expires_ms[name, timeout_ms]
             if self.loop.now_ms() < deadline_ms - REPLY_MS and not was_shed and not self.has_cause(number, error):
                 raise AssertionError(f"{name} {number} failed without a fault") from error
 
