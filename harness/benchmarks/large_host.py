@@ -112,9 +112,10 @@ async def activate(host: Host, actors: int) -> None:
 async def run_phases(host: Host, other: Process, actors: int) -> Table:
     """Fill the host, let `other` join, and leave. Raises ProcessError if the host loses its lease."""
     rows: list[tuple[str, ...]] = []
+    fence = (await host.store.get_ownership("default")).fence + 1  # the lowest that any grant has
     for number in range(actors):  # beforehand, so that the store's rows do not count as the actors' memory
         await host.store.commit(
-            Commit(ActorKey("default", "Counter", f"counter-{number}"), expected_version=0, fence=0)
+            Commit(ActorKey("default", "Counter", f"counter-{number}"), expected_version=0, fence=fence)
         )
         if number % 1000 == 0:
             await asyncio.sleep(0)

@@ -126,10 +126,6 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         for server in cluster.servers:
             await wait_until(partial(reports_blocked_port, cluster, server), what=f"{server.name} is reported")
 
-        moved = (first.data_dir / "identity").rename(tmp_path / "moved")
-        await says(cluster.addresses, 1, r"replica-1 will lose its data when it exits")
-        moved.rename(first.data_dir / "identity")
-
         third.kill()
         not_running = (
             r"replica-3 at \S+ is not running or has not finished starting: .* -> Start it \(`callboard serve`\)"

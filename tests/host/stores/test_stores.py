@@ -543,7 +543,7 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
         handles.append(store)
         await store.open()
         async with store._open_transaction() as connection:
-            assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
+            assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "5s"
 
 
 @pytest.mark.slow
