@@ -149,6 +149,7 @@ async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
         await cluster.stop(leader)
         await cluster.start(leader)
         leader = await cluster.leader(cluster.others(old))  # which begins to compare at the end of its log
+        await asyncio.sleep(30)  # its connections time out, so that no delayed entries replace the tail
         cluster.links.set_latency(leader, old, (50, 50))
         await cluster.heal()
         await eventually(lambda: old in cluster.engines[leader].status().peers_connected, "they are connected")
