@@ -38,6 +38,8 @@ Check the specification, and the code against it
   make conformance        30 min  validate traces, with and without seeded bugs
 
 Look for bugs
+  make properties          2 min  Hypothesis state machines; TIME=20m searches
+                                  on all cores; BUG=name ONLY=cluster SEED=
   make simulate           75 min  clusters on virtual time: SEEDS=1-1000 JOBS=1
   make fault-matrix       19 min  gray failures on virtual time: SEEDS=1-5
                                   ONLY=leader/port selects; ONLY=list; JOBS=2
@@ -154,6 +156,16 @@ bench-sidecars: setup-pytest
 
 real-sidecars: setup-product
 	@$(PYTHON) -m harness.dapr.daprd
+
+.PHONY: properties
+properties: setup-pytest
+	@$(PYTHON) -m tests.properties $(ONLY) $(addprefix --time ,$(TIME)) $(addprefix --bug ,$(BUG)) \
+	$(addprefix --seed ,$(SEED)) $(addprefix --jobs ,$(JOBS))
+ifeq ($(ONLY)$(BUG),)
+	@echo; echo 'The machines for atomic turns and races:'
+	@$(PYTHON) -m pytest -q -n $(or $(JOBS),auto) -m "hypothesis or not slow" -k "not postgres and not bug" \
+	tests/properties/reference/test_atomic_turns.py tests/properties/races
+endif
 
 simulate: setup-pytest
 	@$(PYTHON) -m harness.simulation --seeds $(or $(SEEDS),$(SEED),1-1000) --jobs $(or $(JOBS),1)

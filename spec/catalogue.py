@@ -29,7 +29,12 @@ ROOT = Path(__file__).resolve().parents[1]
 README = ROOT / "spec" / "README.md"
 PROPERTIES = ROOT / "spec" / "properties.toml"
 BEGIN, END = "<!-- properties: made by python -m spec.catalogue --write -->", "<!-- end of properties -->"
-HYPOTHESIS_PATHS = ("tests/properties/reference/*.py", "tests/core/*.py", "tests/core/dapr/*.py")
+HYPOTHESIS_PATHS = (
+    "tests/properties/cluster/*.py",
+    "tests/properties/reference/*.py",
+    "tests/core/*.py",
+    "tests/core/dapr/*.py",
+)
 CHECKERS = ROOT / "harness" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"
 SHOWN_MAX = 4

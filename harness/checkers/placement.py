@@ -46,31 +46,42 @@ def find_laggards(samples: Mapping[str, list[Note]], newest: Mapping[str, Any]) 
     return [f"{name} {difference}" for name, difference in differences.items() if difference]
 
 
-def check_convergence(history: History) -> CheckResult:
-    """Return whether every live process held the newest table and the leader's owners in time after the heal.
-
-    Each host must also serve exactly the ids that it owns. The checker is exercised only if the table changed after
-    the workload began.
-    """
-    checker, end = "placement_converges", next(history.iter_notes("newest"), None)
-    if end is None:
-        return CheckResult(checker, Verdict.NOT_EXERCISED, ("the run ended before the heal",))
-    newest, samples = end.fields, group_samples(each for each in history.notes if each.at_ns <= end.at_ns)
-    late = f"no convergence within {newest['within_ms'] / 1000:g} s of the heal"
-    if newest["version"] is None:
-        return CheckResult(checker, Verdict.INVALID, (late, "  no leader had a table of exactly the running hosts"))
-    laggards = find_laggards(samples, newest)
-    stats = {"processes": len(newest["processes"]), "behind": len(laggards)}
-    if laggards:
-        return CheckResult(checker, Verdict.INVALID, (late, *(f"  {line}" for line in laggards)), stats)
-    converged_ns = newest["healed_ns"]
+def find_convergence(samples: Mapping[str, list[Note]], newest: Mapping[str, Any]) -> int:
+    """Return since when (ns) all processes have agreed with `newest`. There must be no laggards."""
+    times_ns = []
     for name in newest["processes"]:
         *_, first = takewhile(lambda note: not _describe_difference(note.fields, newest), reversed(samples[name]))
-        converged_ns = max(converged_ns, first.at_ns)
-    stats["changes"] = newest["version"] - newest["initial_version"]
-    stats["took_ms"] = (converged_ns - newest["healed_ns"]) // 1_000_000
-    if stats["took_ms"] > newest["within_ms"]:
-        return CheckResult(checker, Verdict.INVALID, (f"{late}: it took {stats['took_ms'] / 1000:.1f} s",), stats)
+        times_ns.append(first.at_ns)
+    return max(times_ns)
+
+
+def check_convergence(history: History) -> CheckResult:
+    """Return whether every live process held the newest table and the leader's owners in time, at each `newest` note.
+
+    Each host must also serve exactly the ids that it owns. The checker is exercised only if the table changed after
+    the workload began. `took_ms` counts from the heal to the first agreement.
+    """
+    checker, stats = "placement_converges", dict[str, int]()
+    for end in history.iter_notes("newest"):
+        newest, samples = end.fields, group_samples(each for each in history.notes if each.at_ns <= end.at_ns)
+        late = f"no convergence within {newest['within_ms'] / 1000:g} s of {newest['after']}"
+        if newest["version"] is None:
+            return CheckResult(checker, Verdict.INVALID, (late, "  no leader had a table of exactly the running hosts"))
+        laggards = find_laggards(samples, newest)
+        stats |= {"processes": len(newest["processes"]), "behind": len(laggards)}
+        if laggards:
+            return CheckResult(checker, Verdict.INVALID, (late, *(f"  {line}" for line in laggards)), stats)
+        converged_ns = find_convergence(samples, newest)
+        took_ms = max(0, converged_ns - newest["since_ns"]) // 1_000_000
+        stats["changes"] = newest["version"] - newest["initial_version"]
+        stats.setdefault("took_ms", took_ms)
+        if took_ms > newest["within_ms"]:
+            return CheckResult(checker, Verdict.INVALID, (f"{late}: it took {took_ms / 1000:.1f} s",), stats)
+        if end.at_ns - converged_ns < newest["hold_ms"] * 1_000_000:
+            text = f"{late}: no agreement lasted {newest['hold_ms'] / 1000:g} s"
+            return CheckResult(checker, Verdict.INVALID, (text,), stats)
+    if not stats:
+        return CheckResult(checker, Verdict.NOT_EXERCISED, ("the run ended before the heal",))
     return pass_if_exercised(checker, "changes", stats, "the table never changed")
 
 

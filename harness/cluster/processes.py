@@ -27,7 +27,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from callboard.cli.dependent import wrap_command
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
-from callboard.transport import Channel, StatusError
+from callboard.transport import Channel, StatusError, Transport
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.tls import CertificateReloader
 
@@ -320,9 +320,11 @@ def _is_free(port: int) -> bool:
 
 
 @asynccontextmanager
-async def open_channel(address: str, certificates: CertificateReloader | None = None) -> AsyncIterator[Channel]:
-    """Yield a channel to a server, and close it on exit."""
-    channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
+async def open_channel(
+    address: str, certificates: CertificateReloader | None = None, *, transport: Transport | None = None
+) -> AsyncIterator[Channel]:
+    """Yield a channel to a server, and close it on exit. The default transport is gRPC."""
+    channel = (transport or GrpcTransport()).dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
     try:
         yield channel
     finally:

@@ -1,4 +1,4 @@
-"""Runs both faults against one target, with the fault suite's hosts and links and with default timeouts."""
+"""Runs all faults against one target, with the fault suite's hosts and links and with default timeouts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from harness.checkers.placement import PLACEMENT
 from harness.cluster.hosts import HostProcess
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, kill_all
 from harness.compare.results import Result, find_agreement, has_takeover, measure
-from harness.compare.targets import PARTITION, PAUSE, Target
+from harness.compare.targets import CRASH, PARTITION, PAUSE, Target
 from harness.faults.convergence import CONVERGENCE_S, POLL_S
 from harness.faults.links import Link, run_proxies
 from harness.faults.nemesis.network import degrade, filter_responsive, wait_responsive
@@ -66,6 +66,7 @@ class _Experiment:
             return [
                 await self._inject(PARTITION, self._partition_host()),
                 await self._inject(PAUSE, self._pause_leader()),
+                await self._inject(CRASH, self._crash_host()),
             ]
         finally:
             kill_all(self.hosts.values())
@@ -101,6 +102,12 @@ class _Experiment:
         finally:
             leader.resume()
 
+    @asynccontextmanager
+    async def _crash_host(self) -> AsyncIterator[int]:
+        """Kill a host. It stays down, so this must be the last fault."""
+        self.hosts[HOSTS[1]].crash()
+        yield time.monotonic_ns()
+
     def _start_host(self, name: str, replicas: Sequence[ServerProcess]) -> None:
         module, directory = "harness.faults.workload_sidecar", self.cluster.directory
         options = {"cluster": ",".join(self.links[name, each.name].address for each in replicas)}
@@ -112,17 +119,17 @@ class _Experiment:
 
     def _read_samples(self) -> list[Note]:
         for host in self.hosts.values():
-            if not host.alive:
+            if host.wanted and not host.alive:
                 raise ProcessError(f"{host.name} exited\n{host.log_tail()}")
         lines = (line for host in self.hosts.values() for line in host.trace())
         return [Note(PLACEMENT, line["at_ns"], line) for line in lines if line["kind"] == PLACEMENT]
 
     async def _wait_for_agreement(self) -> int | None:
         """Return when a lasting agreement began (ns), or None if none begins within CONVERGENCE_S."""
-        called_ns = time.monotonic_ns()
+        called_ns, running = time.monotonic_ns(), [name for name, host in self.hosts.items() if host.wanted]
         while time.monotonic_ns() - called_ns < (CONVERGENCE_S + STABLE_S) * 1e9:
             await asyncio.sleep(POLL_S)
-            if interval := find_agreement(self._read_samples(), self.hosts):
+            if interval := find_agreement(self._read_samples(), running):
                 since_ns, until_ns = interval
                 if until_ns - max(since_ns, called_ns) >= STABLE_S * 1e9:
                     return since_ns

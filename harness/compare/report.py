@@ -17,7 +17,7 @@ from harness.tools.documents import format_markdown_table, make_terminal_table
 
 HEADINGS = ("Fault", "Target", "Two owners", "Unserved", "Converged")
 SIMULATED = "The sidecars are simulated: they speak Dapr's protocol, but run no actors."
-WIDTH, LEFT, TOP, PANEL, GAP, ROW, PLOT = 880, 92, 66, 366, 36, 74, 48
+WIDTH, LEFT, TOP, PANEL, GAP, ROW, PLOT = 1000, 92, 66, 280, 26, 74, 48
 DUPLICATED, UNSERVED, BAND, INK, SOFT = "#d55e00", "#0072b2", "#eceef1", "#17202a", "#56616c"
 
 
@@ -91,7 +91,7 @@ def draw_chart(results: Sequence[Result]) -> str:
         (INK, 2, "healed and converged"),
     )
     for number, (color, width, text) in enumerate(legend):
-        x = LEFT + number * (PANEL + GAP) / 2
+        x = LEFT + number * (WIDTH - LEFT) / len(legend)
         parts += [_draw_box(x, 10, width, 12, color), _draw_text(x + width + 6, 20, text)]
     parts += [_draw_text(8, TOP + ROW * row + 38, name, bold) for row, name in enumerate(targets)]
     for column, fault in enumerate(FAULTS):

@@ -12,7 +12,7 @@ from callboard.core.state.versions import Policy
 from harness.cluster.processes import Cluster
 from harness.dapr.placement import DaprCluster
 
-PARTITION, PAUSE = FAULTS = ("host partitioned", "leader paused, host joins")
+PARTITION, PAUSE, CRASH = FAULTS = ("host partitioned", "leader paused, host joins", "host crashed")
 
 
 @frozen

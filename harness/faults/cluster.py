@@ -15,7 +15,7 @@ from typing import Self
 
 from attrs import Factory, define, field
 
-from callboard.core.state.slot_records import SLOT_BITS_MIN
+from callboard.core.state.slot_records import SLOT_BITS_MIN, WEIGHT_DEFAULT
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
@@ -26,7 +26,7 @@ from harness.cluster.postgres import PostgresServer, Standby
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ServerProcess, kill_all, wait_until
 from harness.faults.links import STORE, Link, heal, run_proxies
 from harness.faults.postgres_log import install_access_log
-from harness.faults.schedules import SLOT_BITS, Schedule, serve_flags
+from harness.faults.schedules import SHORT_LOG_ENTRIES, SLOT_BITS, Schedule, serve_flags
 from harness.faults.web_servers import WebServer
 from harness.faults.workload_host import NAMESPACE
 
@@ -55,6 +55,10 @@ class FaultCluster:
     postgres: PostgresServer | None = None
     """The current primary."""
     standby: Standby | None = None
+    _newcomer: HostProcess = field(init=False)
+    """The host that `add_host` starts after the faults."""
+    _proxies: dict[tuple[str, str], Link] = Factory(dict)
+    """`links`, and those of the newcomer, which faults leave alone."""
     _etcd: EtcdCluster = field(init=False)
     _cleanup: AsyncExitStack = Factory(AsyncExitStack)
 
@@ -62,11 +66,12 @@ class FaultCluster:
         bug = self.schedule.bug
         launched = ("harness.faults.launcher", *(("--bug", bug) if bug else ()), "--witness", "replica")
         is_launched = bug or any(fault.kind in {"tail_loss", "hung_disk"} for fault in self.schedule.faults)
+        short_log = [f"--raft-snapshot-entries={SHORT_LOG_ENTRIES}"] if self.schedule.has_short_log else []
         self.group = Cluster(
             self.schedule.replicas,
             self.schedule.engine,
             directory=self.directory,
-            flags=serve_flags(self.schedule),
+            flags=(*serve_flags(self.schedule), *short_log),
             environment=WARN,
             program=launched if is_launched else ("callboard.cli.main",),
         )
@@ -115,15 +120,17 @@ class FaultCluster:
                 await install_access_log(self.postgres)
                 if any(fault.kind == "switchover" for fault in self.schedule.faults):
                     self.standby = stack.enter_context(Standby(self.postgres))
-            lease = PortLease(self.schedule.hosts)
+            newcomer = f"h{self.schedule.hosts + 1}"
+            names = [*self.schedule.host_names, newcomer]
+            lease = PortLease(len(names))
             stack.callback(lease.release)
-            addresses = {
-                name: f"{HOST}:{port}" for name, port in zip(self.schedule.host_names, lease.ports, strict=True)
-            }
-            self.links = await stack.enter_async_context(run_proxies(self.directory, self._map_upstreams(addresses)))
+            addresses = {name: f"{HOST}:{port}" for name, port in zip(names, lease.ports, strict=True)}
+            self._proxies = await stack.enter_async_context(run_proxies(self.directory, self._map_upstreams(addresses)))
+            self.links = {ends: link for ends, link in self._proxies.items() if newcomer not in ends}
             for replica in self.replicas.values():
                 replica.command += self._dial_flags(replica)
             self.hosts = {name: self._make_host(name, addresses) for name in addresses}
+            self._newcomer = self.hosts.pop(newcomer)
             await self.group.__aenter__()
             await self._create_namespace(MEMBERS, self.members_policy, SLOT_BITS_MIN)
             if self.schedule.policy is Policy.EVENTUAL:  # under the other policies, the first host creates it
@@ -147,6 +154,17 @@ class FaultCluster:
         return next(
             each.version for each in admin_pb2.StatusReply.FromString(reply).namespaces if each.name == NAMESPACE
         )
+
+    async def reweight_host(self) -> None:
+        """Double the first host's weight, which moves slots without changing the members."""
+        name = min(next(iter(self.hosts.values())).members())
+        request = admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, weight=2 * WEIGHT_DEFAULT)
+        await self._ask_leader("MarkHost", request.SerializeToString())
+
+    def add_host(self) -> None:
+        """Start one more host than the schedule has. Can be called once."""
+        self.hosts[self._newcomer.name] = self._newcomer
+        self._newcomer.start()
 
     async def _ask_leader(self, method: str, request: bytes) -> bytes:
         """Send an idempotent request, again if the leader changes. Raises the StatusError of the last attempt."""
@@ -210,7 +228,7 @@ class FaultCluster:
 
     def dial_address(self, source: str, target: str) -> str:
         """Return the address at which `source` dials `target`."""
-        return self.links[source, target].address
+        return self._proxies[source, target].address
 
     def addresses(self, source: str) -> list[str]:
         """Return the addresses at which `source` dials the replicas."""
@@ -218,7 +236,7 @@ class FaultCluster:
 
     def host_addresses(self, source: str) -> dict[str, str]:
         """Map each host's advertised address to the proxy address that `source` dials."""
-        return {host.address: self.dial_address(source, name) for name, host in self.hosts.items()}
+        return {host.address: self.dial_address(source, host.name) for host in (*self.hosts.values(), self._newcomer)}
 
     def witness_path(self, replica: ServerProcess) -> Path:
         """Return the file that records a replica's synced sizes (see `witness`)."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing
 from random import Random
 from typing import Any
@@ -16,14 +16,15 @@ from typing import Any
 from attrs import Factory, define
 
 from callboard.core.state.slot_records import Cause
+from callboard.core.state.versions import Policy
 from callboard.host.runtime.driver import HOST_STREAM
 from callboard.protos.convert import PROTOCOL_VERSION
 from callboard.protos.generated import admin_pb2, host_pb2
-from callboard.transport import Code, StatusError, StreamCall
-from harness.checkers.history import Outcome
+from callboard.transport import Code, StatusError, StreamCall, Transport
+from harness.checkers.history import Outcome, Recorder
 from harness.checkers.membership import MEMBERS, NOT_SENT
 from harness.cluster.processes import ADMIN, HOST, open_channel
-from harness.faults.callers import Caller, Callers, NotExecutedError, was_not_executed
+from harness.faults.callers import Caller, NotExecutedError, was_not_executed
 from harness.faults.schedules import CALL_TIMEOUT_MS
 
 PAUSE_S = (0.2, 0.7)
@@ -34,36 +35,48 @@ EVICTIONS = frozenset({Cause.SILENT, Cause.OVERDUE})
 
 @define(eq=False)
 class MembershipWorkload:
-    """Runs as tasks of `callers`, and stops with them."""
+    """Records its requests for `check_membership` and `check_minority`, on a real or a simulated network.
 
-    callers: Callers
+    Attributes:
+        addresses: The address of each replica, by name.
+        policy: The policy of the workload's namespace.
+        failure_timeout_ms: The shortest silence after which the leader may evict a member.
+        transport: Replaces gRPC in simulations.
+    """
+
+    recorder: Recorder
     random: Random
+    addresses: Mapping[str, str]
+    policy: Policy
+    failure_timeout_ms: int
+    transport: Transport | None = None
     _names: itertools.count[int] = Factory(lambda: itertools.count(1))
     _joined: dict[str, int] = Factory(dict)
     """Incarnations of the members that are due to leave or be removed."""
     _evicted: set[str] = Factory(set)
 
-    def start(self) -> None:
-        """Start a reader and a writer for each replica, and three more clients for when it is in a minority.
+    async def run(self, is_wanted: Callable[[], bool], is_in_minority: Callable[[str], bool]) -> None:
+        """Run a reader and a writer for each replica, and three more clients while it is in a minority.
 
         The regular clients may be waiting for older requests just when a partitioned leader still believes it leads.
         """
-        for replica in self.callers.cluster.replicas:
-            for send in (self._list, self._change):
-                self.callers.spawn(self._repeat(send, replica, minority_only=False))
-            for send in (self._list, self._join, self._remove):
-                self.callers.spawn(self._repeat(send, replica, minority_only=True))
 
-    async def _repeat(
-        self, send: Callable[[Caller, str], Awaitable[None]], replica: str, *, minority_only: bool
-    ) -> None:
-        caller = Caller(self.callers.recorder)
-        while not self.callers.stopping:
-            if not minority_only or replica in self.callers.cluster.minority:
-                await send(caller, replica)
-            await asyncio.sleep(self.random.uniform(*PAUSE_S))
+        async def repeat(send: Callable[[Caller, str], Awaitable[None]], replica: str, *, always: bool) -> None:
+            caller = Caller(self.recorder)
+            while is_wanted():
+                if always or is_in_minority(replica):
+                    await send(caller, replica)
+                await asyncio.sleep(self.random.uniform(*PAUSE_S))
 
-    async def _change(self, caller: Caller, replica: str) -> None:
+        async with asyncio.TaskGroup() as clients:
+            for replica in self.addresses:
+                for send in (self.read, self.change):
+                    clients.create_task(repeat(send, replica, always=True))
+                for send in (self.read, self._join, self._remove):
+                    clients.create_task(repeat(send, replica, always=False))
+
+    async def change(self, caller: Caller, replica: str) -> None:
+        """Send one join, leave or removal to a replica."""
         # Only the leader accepts removals, so they get a double share.
         choices = [self._join, self._leave, self._remove, self._remove] if self._joined else [self._join]
         await self.random.choice(choices)(caller, replica)
@@ -103,7 +116,8 @@ class MembershipWorkload:
         if outcome is Outcome.FAIL and incarnation and name not in self._evicted:
             self._joined[name] = incarnation
 
-    async def _list(self, caller: Caller, replica: str) -> None:
+    async def read(self, caller: Caller, replica: str) -> None:
+        """List the members at a replica, with a linearizable read."""
         request = admin_pb2.ListMembersRequest(namespace=MEMBERS, linearizable=True)
 
         async def call(_token: str) -> list[str]:
@@ -117,15 +131,14 @@ class MembershipWorkload:
                 if host.name not in self._evicted and host.departures[0].cause in EVICTIONS:
                     self._evicted.add(host.name)
                     self._joined.pop(host.name, None)
-                    timeout_ms = self.callers.cluster.schedule.times.failure_timeout_ms
-                    caller.recorder.note("evicted", name=host.name, timeout_ms=timeout_ms)
+                    caller.recorder.note("evicted", name=host.name, timeout_ms=self.failure_timeout_ms)
             return sorted(member.name for member in reply.members)
 
         await caller.record_operation("list", MEMBERS, None, call, replica)
 
     async def _ask(self, replica: str, method: str, request: Any) -> bytes:
         try:
-            async with open_channel(self.callers.cluster.replicas[replica].address) as channel:
+            async with open_channel(self.addresses[replica], transport=self.transport) as channel:
                 return await channel.unary(ADMIN + method, request.SerializeToString(), timeout_ms=CALL_TIMEOUT_MS)
         except StatusError as error:
             if was_not_executed(error):
@@ -138,16 +151,18 @@ class MembershipWorkload:
         hello = host_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
             namespace=MEMBERS,
-            policy=self.callers.cluster.members_policy,
+            policy=self.policy,
             name=name,
             host=host_pb2.HostDescription(address=f"{HOST}:1", actor_types=["Member"], weight=1),
             process=f"token-{name}",
             incarnation=incarnation,
             connection=2 if incarnation else 1,
         )
-        address = self.callers.cluster.replicas[replica].address
         try:
-            async with open_channel(address) as channel, asyncio.timeout(CALL_TIMEOUT_MS / 1000):
+            async with (
+                open_channel(self.addresses[replica], transport=self.transport) as channel,
+                asyncio.timeout(CALL_TIMEOUT_MS / 1000),
+            ):
                 with closing(channel.stream(HOST_STREAM)) as stream:
                     await stream.write(host_pb2.HostMessage(hello=hello).SerializeToString())
                     yield stream

@@ -19,7 +19,7 @@ from callboard.core.state.versions import Policy
 from callboard.host.router import WATCH
 from callboard.protos.convert import PROTOCOL_VERSION, decode_delta
 from callboard.protos.generated import host_pb2
-from callboard.transport import StatusError
+from callboard.transport import StatusError, Transport
 from harness.checkers.history import Recorder
 from harness.checkers.placement import PLACEMENT
 from harness.checkers.processes import LEAKS
@@ -39,6 +39,7 @@ BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEA
 TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].*\n)*")  # replicas indent all of it
 CONFLICT = re.compile(r"an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
 """How a host logs a turn whose write lost against that of a duplicate activation."""
+SNAPSHOT = re.compile(r"installed the leader's snapshot of entry (\d+)")
 REQUESTED = re.compile(r"an actor raised an exception: .*\nTraceback .*\bRolledBackError: .*")
 
 
@@ -52,7 +53,7 @@ async def observe(cluster: FaultCluster, recorder: Recorder) -> None:
             tasks.create_task(watch_tables(address, name, recorder))
 
 
-async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
+async def watch_tables(address: str, name: str, recorder: Recorder, transport: Transport | None = None) -> None:
     """Apply and record the tables that come from one address. Each connection counts as an incarnation.
 
     After a delta that does not apply, the watch keeps its old table. A router would hide that defect by reconnecting.
@@ -61,7 +62,7 @@ async def watch_tables(address: str, name: str, recorder: Recorder) -> None:
     connection = 0
     while True:
         connection, view = connection + 1, None
-        async with open_channel(address) as channel:
+        async with open_channel(address, transport=transport) as channel:
             with suppress(StatusError), closing(channel.stream(WATCH)) as call:
                 await call.write(request)
                 await call.end_writing()
@@ -122,7 +123,7 @@ def record_exits(cluster: FaultCluster, recorder: Recorder) -> None:
 
 
 def collect(cluster: FaultCluster, recorder: Recorder) -> None:
-    """Add the store's access log, the host traces and logged errors to the history."""
+    """Add the store's access log, the host traces, logged errors and installed snapshots to the history."""
     record_exits(cluster, recorder)
     recorder.note("watched", processes=[process.name for process in cluster.processes() if process.started_ns])
     _collect_store(cluster, recorder)  # first: a rejection in a trace must follow the access that caused it
@@ -133,6 +134,9 @@ def collect(cluster: FaultCluster, recorder: Recorder) -> None:
     for process in (*cluster.replicas.values(), *cluster.hosts.values()):
         for bad in find_bad_lines(process.log_path, cluster.schedule.policy) if process.started_ns else ():
             recorder.note("log", process=process.name, line=bad)
+    for replica in cluster.replicas.values():
+        for index in SNAPSHOT.findall(replica.log_path.read_text(errors="replace")) if replica.started_ns else ():
+            recorder.note("snapshot", replica=replica.name, index=int(index))
 
 
 def _read_accesses(cluster: FaultCluster) -> Sequence[Sequence[Any]]:

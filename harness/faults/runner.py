@@ -34,7 +34,7 @@ from harness.cluster.processes import DEADLINE_S, ProcessError, kill_all
 from harness.cluster.programs import MissingProgramError
 from harness.faults.callers import Callers
 from harness.faults.cluster import FaultCluster
-from harness.faults.convergence import record_convergence, record_wanted_keys
+from harness.faults.convergence import ConvergenceProbe, record_wanted_keys
 from harness.faults.membership import MembershipWorkload
 from harness.faults.nemesis import NEMESES, process
 from harness.faults.nemesis.registry import INJECTORS, NoEffectError
@@ -186,10 +186,12 @@ def list_unexercised(history: History, policy: Policy = Policy.EXCLUSIVE) -> lis
 
 
 def find_gaps(history: History, schedule: Schedule) -> Iterator[str]:
-    """Name the scheduled faults and the last reads that the history lacks. No checker notices their absence."""
+    """Name the scheduled faults, snapshots and last reads that the history lacks. No checker notices their absence."""
     lacking = Counter(each.kind for each in schedule.faults) - Counter(each.kind for each in history.faults)
     if lacking:
         yield f"the history lacks faults of the schedule: {', '.join(sorted(lacking.elements()))}"
+    if schedule.has_short_log and not any(history.iter_notes("snapshot")):
+        yield "no follower installed a snapshot"
     read = {note.fields["key"] for note in history.iter_notes("final")}
     if unread := history.group_by_key(["append"], "list/").keys() - read:
         yield f"the history lacks the last read of {len(unread)} of the lists, first {min(unread)}"
@@ -211,6 +213,7 @@ def compute_stats(history: History) -> dict[str, Any]:
         "stale accesses rejected": sum(not note.fields["accepted"] for note in history.iter_notes("store")),
         "actor moves": count_moves(history),
         "new leader epochs": max(0, len(epochs) - 1),
+        "snapshots installed": sum(1 for _ in history.iter_notes("snapshot")),
         "sampled ids with two owners": duplicated_ids,
         "seconds with two owners": round(duplicated_s, 1),
         "harness stalls": sum(1 for _ in history.iter_notes("stall")),
@@ -328,8 +331,15 @@ class _Run:
         await cluster.wait_members()
         writes_within_ms, failover_ms = self.schedule.replica_failover_ms, self.schedule.host_failover_ms
         await callers.start()
-        MembershipWorkload(callers, random.Random(f"members/{self.schedule.seed}")).start()
-        initial_version = await cluster.read_version()
+        members = MembershipWorkload(
+            self.recorder,
+            random.Random(f"members/{self.schedule.seed}"),
+            {name: replica.address for name, replica in cluster.replicas.items()},
+            cluster.members_policy,
+            self.schedule.times.failure_timeout_ms,
+        )
+        callers.spawn(members.run(lambda: not callers.stopping, lambda replica: replica in cluster.minority))
+        convergence = ConvergenceProbe(cluster, self.recorder, await cluster.read_version())
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
         for group in filter(None, (list(cluster.replicas), list(cluster.etcd))):
             self.recorder.note(
@@ -343,8 +353,8 @@ class _Run:
         self.say("healing")
         await cluster.heal()
         self.recorder.note("whole", writes_within_ms=writes_within_ms)
-        self.say("waiting until placement converges")
-        await record_convergence(cluster, self.recorder, initial_version, world.healed_ns or self.recorder.now_ns())
+        self.say("waiting until placement converges, and again after further changes")
+        await convergence.record_changes(world.healed_ns or self.recorder.now_ns())
         self.say("waiting for the cluster to recover")
         waits_for = "not all replicas were ready"
         try:
@@ -361,6 +371,7 @@ class _Run:
         if self.schedule.policy is Policy.EXCLUSIVE:
             await record_wanted_keys(cluster, self.recorder)
         await self._run_for(Phase.AFTER, QUIET_S, callers)
+        await convergence.record_end()
         self.recorder.note("stopping")
         self.say("running the final reads")
         await callers.stop()

@@ -51,6 +51,7 @@ DEFAULT = Schedule(
     ),
     "Leaders and hosts are frozen, killed and cut off, alone and together",
     require=(*HEADLINE, "failover"),
+    has_short_log=True,
 )
 SCENARIOS = (
     Schedule(
@@ -288,6 +289,7 @@ CONTROLS = (
         "minority_acknowledges_removals", ("minority_unavailable",), 7, on("network", "partition", "leader", 0.5, 6)
     ),
     control("only_the_newest_watch_is_told", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    evolve(control("hosts_miss_slot_moves", ("placement_converges",), 1), finding="a weight change"),
     control("routers_keep_their_first_table", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
     evolve(
         control(

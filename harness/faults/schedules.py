@@ -26,6 +26,7 @@ CALL_TIMEOUT_MS = 4000
 """The timeout of one request to one replica or actor."""
 GRANTED_MS = 3500
 """How long the leader may take to grant a silent host's slots to another host, once they may move."""
+SHORT_LOG_ENTRIES = 50
 SHORT = HandoffSettings(
     lease_ms=2500, drain_ms=500, margin_ms=200, tick_ms=200, rate_error_ppm=10_000, failure_timeout_ms=3000
 )
@@ -88,6 +89,8 @@ class Schedule:
     """A known availability defect. It excuses an invalid `failover` verdict, and nothing else."""
     generated: bool = False
     """Whether a fault may find no target, because another fault has taken it."""
+    has_short_log: bool = False
+    """Whether Raft keeps only `SHORT_LOG_ENTRIES` entries. The run then fails unless a follower installs a snapshot."""
 
     @property
     def host_names(self) -> list[str]:

@@ -42,6 +42,8 @@ def _check_cluster(schedule: Schedule) -> None:
     _check_choice("store", schedule.store, STORES)
     if schedule.engine != "etcd":
         _check_choice("replicas", schedule.replicas, (1, 3, 5))
+    elif schedule.has_short_log:
+        raise ValueError("has_short_log is true, but engine etcd has no Raft log of its own")
     if schedule.web_server:
         _check_choice("web_server", schedule.web_server, SERVERS)
     if schedule.policy is Policy.BARRIER and (schedule.web_server or schedule.store != "sqlite"):

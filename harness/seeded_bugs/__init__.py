@@ -17,6 +17,7 @@
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
+    cluster     membership and convergence bugs that the cluster state machine must find
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
@@ -28,6 +29,7 @@ from harness.seeded_bugs import (
     actors,
     barrier,
     client,
+    cluster,
     connection,
     drains,
     engine,
@@ -65,6 +67,7 @@ PARTS = (
     engine,
     resources,
     local,
+    cluster,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}
 assert len(BUGS) == sum(len(part.BUGS) for part in PARTS), "two bugs have one name"

@@ -184,6 +184,10 @@ class EmbeddedGroup:
         leader = self.leader
         return leader is not None and leader != name and sum(self._tcp.reset(leader, each) for each in self.disks) > 0
 
+    def set_eligible(self, name: str, *, eligible: bool) -> None:
+        """Tell a running replica whether it should lead. An ineligible leader hands over to a follower."""
+        self._world.replicas[name].call(self._engines[name].set_eligible, eligible)
+
     def on_crash(self, name: str) -> None:
         """Handle a replica's exit."""
         self.disks[name].kill()

@@ -85,7 +85,7 @@ def run_plan(plan: Plan, *, say: Printer | None = None) -> Result:
 
 
 @contextmanager
-def _disable_gc() -> Iterator[None]:
+def disable_gc() -> Iterator[None]:
     """Disable automatic garbage collection and exclude existing objects from it.
 
     Otherwise finalizer timing would depend on what the process did before, which would break determinism.
@@ -290,7 +290,7 @@ class Run:
     def execute(self) -> Result:
         """Run the plan in a new event loop."""
         begun_s = time.process_time()
-        with _disable_gc():
+        with disable_gc():
             return evolve(self._execute(), cpu_s=time.process_time() - begun_s)
 
     def _execute(self) -> Result:

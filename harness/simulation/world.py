@@ -114,8 +114,16 @@ class CheckedStateMachine:
         return result
 
     def snapshot(self) -> bytes:
-        """See `StateMachine`."""
-        return self.state_machine.snapshot()
+        """See `StateMachine`. Checks every snapshot, because few are ever restored."""
+        content, restored = self.state_machine.snapshot(), ReplicatedStateMachine()
+        try:
+            restored.restore(content)
+            problem = "" if restored.state == self.state_machine.state else "differs from its state"
+        except ValueError as error:
+            problem = f"cannot be restored: {error}"
+        if problem:
+            self.world.report_violation("ReplicaAgreement", f"a snapshot of {self.process.name} {problem}")
+        return content
 
     def restore(self, snapshot: bytes) -> None:
         """See `StateMachine`."""

@@ -195,6 +195,7 @@ def test_dial_addresses_are_independent_of_identities(started: list[ServerSettin
         (("--initial-cluster=a=::1:5",), "write an IPv6 address in brackets"),
         (("--initial-cluster=a=http://b:5",), "write host:port only, without http://"),
         (("--id=a", "--initial-cluster=a=b:1,c=d:2"), "lists 2 replicas; 1, 3 or 5"),
+        (("--raft-snapshot-entries=1",), "--raft-snapshot-entries is 1, but must be at least 2"),
         (("--raft-dial=x=127.0.0.1:1",), "--raft-dial names x"),
         (("--tls-enabled",), "--tls-enabled needs --tls-ca-file, --tls-cert-file, --tls-key-file"),
         (("--tls-cert-file=c",), "--tls-cert-file has no effect without --tls-enabled"),

@@ -1,6 +1,6 @@
 """Tests the coverage of random protocol walks, and behavior that has no reference model.
 
-Walks for policy `exclusive` are in tests/properties/reference/exclusive_machine.py.
+Walks for policy `exclusive` are in tests/properties/reference/exclusive_walk.py.
 """
 
 from __future__ import annotations

@@ -18,9 +18,14 @@ def held(process: str, at_ms: int, version: int, owners: str = "new", serves: tu
     return note("placement", at_ms, process=process, version=version, owners=owners, serves=serves)
 
 
+def newest(at_ms: int, since_ms: int, **changes: Any) -> Note:
+    table = {"version": 2, "owners": "new", "owned": {"h1": [1]}, "processes": ["h1", "router"], "initial_version": 1}
+    bounds = {"after": "the heal", "since_ns": since_ms * MS, "within_ms": 600, "hold_ms": 0}
+    return note("newest", at_ms, **table | bounds | changes)
+
+
 def healed(*samples: Note, **changes: Any) -> History:
-    newest = {"version": 2, "owners": "new", "owned": {"h1": [1]}, "processes": ["h1", "router"], "initial_version": 1}
-    end = note("newest", 900, healed_ns=100 * MS, within_ms=600, **newest | changes)
+    end = newest(900, 100, **changes)
     return history(
         note("phase", phase="during"), held("h1", 50, 2, serves=(1,)), *samples, end, note("phase", 900, phase="after")
     )
@@ -55,6 +60,21 @@ def test_convergence_lasts_until_the_last_process_agrees(samples: list[Note], to
 )
 def test_divergence_is_found(run: History, complaint: str) -> None:
     result = check_convergence(run)
+    assert result.verdict is Verdict.INVALID
+    assert complaint in " ".join(result.explanation)
+
+
+@pytest.mark.parametrize(
+    ("later", "complaint"),
+    [
+        ([held("router", 1100, 3), newest(1600, 1000, version=3, after="a join")], "of a join   h1 holds version 2"),
+        ([held("router", 1100, 0), newest(1600, 1000)], "router holds version 0"),
+        ([held("router", 1100, 0), held("router", 1500, 2), newest(1600, 1000, hold_ms=200)], "lasted 0.2 s"),
+    ],
+    ids=["missed update", "relapse", "flapping"],
+)
+def test_convergence_must_last(later: list[Note], complaint: str) -> None:
+    result = check_convergence(history(*healed(held("router", 60, 2)).notes, *later))
     assert result.verdict is Verdict.INVALID
     assert complaint in " ".join(result.explanation)
 

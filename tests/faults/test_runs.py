@@ -667,6 +667,7 @@ def test_a_history_without_its_faults_or_last_reads_does_not_count() -> None:
     appended = (operation("append", 0, 5, key="list/k1"),)
     whole = evolve(history(note("final", key="list/k1", value=[]), operations=appended), faults=(PAUSE, PAUSE))
     assert not list(find_gaps(whole, schedule))
+    assert list(find_gaps(whole, evolve(schedule, has_short_log=True))) == ["no follower installed a snapshot"]
     assert list(find_gaps(evolve(whole, faults=(PAUSE,), notes=()), schedule)) == [
         "the history lacks faults of the schedule: pause",
         "the history lacks the last read of 1 of the lists, first list/k1",
@@ -741,11 +742,13 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
 async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
-    collaborators = patch.multiple("harness.faults.runner", MembershipWorkload=Mock(), record_convergence=AsyncMock())
+    collaborators = patch.multiple(
+        "harness.faults.runner", MembershipWorkload=Mock(), ConvergenceProbe=lambda *_: AsyncMock()
+    )
     with (
         collaborators,
         patch.multiple(_Run, _run_for=AsyncMock(), _run_faults=AsyncMock()),
         pytest.raises(UnsettledError),
     ):
-        await _Run(tmp_path, draw(1), recorder, print)._run_phases(cluster, Mock(), AsyncMock())
+        await _Run(tmp_path, draw(1), recorder, print)._run_phases(cluster, Mock(), AsyncMock(spawn=Mock()))
     assert [call.args for call in recorder.note.call_args_list].count(("whole",)) == 2

@@ -10,7 +10,6 @@ import random
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -160,7 +159,8 @@ async def test_a_replica_that_denies_the_namespace_lists_no_members(
     code: Code, result: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(MembershipWorkload, "_ask", AsyncMock(side_effect=StatusError(code, "")))
-    await MembershipWorkload(Mock(), random.Random(1))._list(Caller(recorder := Recorder()), "r1")
+    recorder = Recorder()
+    await MembershipWorkload(recorder, random.Random(1), {}, Policy.EXCLUSIVE, 1000).read(Caller(recorder), "r1")
     assert [each.result for each in recorder.operations] == [result]
 
 
@@ -175,16 +175,14 @@ async def test_a_router_that_drops_its_table_is_detected() -> None:
 
 
 @pytest.mark.parametrize(("damage", "held"), [({}, [1, 3]), ({"from_version": 2}, [1]), ({"digest": b"other"}, [1])])
-async def test_a_watch_holds_only_tables_whose_deltas_apply(
-    damage: dict[str, Any], held: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_watch_holds_only_tables_whose_deltas_apply(damage: dict[str, Any], held: list[int]) -> None:
     first, last = (make_view(version, 8, {}, {}) for version in (1, 3))
     deltas = diff(None, first), evolve(diff(first, last), **damage)
     updates = [host_pb2.WatchUpdate(table=encode_delta(each)).SerializeToString() for each in deltas]
     call = AsyncMock(read=AsyncMock(side_effect=[*updates, EOFError]), close=Mock())
-    monkeypatch.setattr("harness.faults.observers.open_channel", lambda _: nullcontext(Mock(stream=lambda _: call)))
+    transport = Mock(dial=Mock(return_value=AsyncMock(stream=lambda _: call)))
     with pytest.raises(EOFError):
-        await watch_tables("replica", "watch", recorder := Recorder())
+        await watch_tables("replica", "watch", recorder := Recorder(), transport)
     assert [each.fields["version"] for each in recorder.history().iter_notes("placement")] == held
 
 

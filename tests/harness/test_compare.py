@@ -83,5 +83,5 @@ def test_the_readme_shows_the_published_run() -> None:
 @pytest.mark.parametrize("target", list_targets(None), ids=lambda target: target.name)
 async def test_only_exclusive_has_no_duplicates_on_real_replicas(target: Target, tmp_path: Path) -> None:
     results = await run_experiment(target, tmp_path, print)
-    assert [each.problem for each in results] == ["", ""]
+    assert [each.problem for each in results] == ["", "", ""]
     assert any(each.duplicated_ids for each in results) == (target.name != "exclusive")

@@ -1,4 +1,4 @@
-"""Seeded bug detectors: model machines, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
+"""Seeded bug detectors: state machines, walks, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
 
 A detector injects one bug, searches for a failure within a budget, and reports the effort. `make test` shows that the
 same detectors pass without the bug. Machines and TLC must name a property that the bug is registered to violate. In
@@ -14,7 +14,6 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from importlib import import_module
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -34,21 +33,13 @@ from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
 from harness.simulation.run import run_plan
 from tests.consensus.test_engine_faults import CAUGHT_BY, test_a_scenario_catches_its_bug
-from tests.properties.reference.support import NotFoundError, SideBySide, search, steps_of
+from tests.properties.cluster.machine import ClusterMachine
+from tests.properties.reference.machines import find_machine, find_walk, search_walks
+from tests.properties.reference.support import NotFoundError, search, steps_of
+from tests.properties.search import run_batch
 from tests.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
 
 ROOT = Path(__file__).resolve().parents[2]
-MACHINES = {
-    "membership": ("membership_machine", "MembershipMachine"),
-    "slots": ("table_machine", "TableMachine"),
-    "tables": ("table_machine", "TableMachine"),
-    "barrier": ("barrier_machine", "BarrierMachine"),
-    "handoff": ("exclusive_machine", "ExclusiveMachine"),
-    "connection": ("connection_machine", "ConnectionMachine"),
-    "actors": ("actor_machine", "ActorMachine"),
-    "stores": ("store_machine", "StoreMachine"),
-}
-"""Which machine of tests/properties/reference runs which part beside its model."""
 TRACED = {
     "membership": ("Membership",),
     "barrier": ("BarrierDissemination",),
@@ -128,24 +119,10 @@ Detector = Callable[[Bug, Limits], Finding]
 NOT_ITS_BUSINESS = Finding(None)
 
 
-def has_machine(bug: Bug) -> bool:
-    """Return whether a machine of tests/properties/reference looks at what the bug breaks. The other policy has walks
-    only."""
-    return bug.part in MACHINES and bug.policy is Policy.EXCLUSIVE and bug.needs is Scope.PART
-
-
-def machine_of(bug: Bug) -> type[SideBySide]:
-    """Return the machine that looks at the part which has the bug."""
-    module, name = MACHINES[bug.part]
-    machine: type[SideBySide] = getattr(import_module(f"tests.properties.reference.{module}"), name)
-    return machine
-
-
 def machines(bug: Bug, limits: Limits) -> Finding:
     """Hypothesis machines that run code and model side by side."""
-    if not has_machine(bug):
+    if (machine := find_machine(bug)) is None:
         return NOT_ITS_BUSINESS
-    machine = machine_of(bug)
     with inject_bug(bug):
         try:
             steps = steps_of(machine)
@@ -153,6 +130,26 @@ def machines(bug: Bug, limits: Limits) -> Finding:
         except NotFoundError:
             return Finding(False, f"{limits.examples} examples")
     return Finding(True, f"example {effort.examples}", named)
+
+
+def walks(bug: Bug, limits: Limits) -> Finding:
+    """Seeded random walks that run a protocol and its model side by side."""
+    if find_walk(bug) is None:
+        return NOT_ITS_BUSINESS
+    if found := search_walks(bug, range(limits.examples)):
+        return Finding(True, f"seed {found[0]}", found[1])
+    return Finding(False, f"{limits.examples} seeds")
+
+
+def cluster(bug: Bug, limits: Limits) -> Finding:
+    """The Hypothesis machine that drives a whole cluster."""
+    if bug.part != "cluster":
+        return NOT_ITS_BUSINESS
+    with inject_bug(bug):
+        for seed in range(1, limits.seeds + 1):
+            if failure := run_batch(ClusterMachine, seed, lambda _: None).failure:
+                return Finding(True, f"seed {seed}", failure.partition(":")[0])
+    return Finding(False, f"{limits.seeds} seeds")
 
 
 def traces(bug: Bug, limits: Limits) -> Finding:
@@ -260,6 +257,8 @@ def tlc(bug: Bug, _limits: Limits) -> Finding:
 
 DETECTORS: dict[str, Detector] = {
     "machines": machines,
+    "walks": walks,
+    "cluster": cluster,
     "traces": traces,
     "scenarios": scenarios,
     "matrix": matrix,
@@ -270,7 +269,9 @@ DETECTORS: dict[str, Detector] = {
 
 
 REQUIRED_DETECTORS = {
-    "machines": tuple(name for name, bug in BUGS.items() if has_machine(bug)),
+    "machines": tuple(name for name, bug in BUGS.items() if find_machine(bug)),
+    "walks": tuple(name for name, bug in BUGS.items() if find_walk(bug)),
+    "cluster": tuple(name for name, bug in BUGS.items() if bug.part == "cluster"),
     "traces": (
         "grant_ignores_pending",
         "answered_without_a_round",

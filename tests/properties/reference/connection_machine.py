@@ -47,36 +47,36 @@ from tests.properties.reference.support import SideBySide, agree
 REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings()
 HEALED_MS = (reply_timeout_ms(Policy.EXCLUSIVE, TIMES) << TIMEOUT_DOUBLINGS_MAX) + 2 * LONGEST_PAUSE_MS
-"""The longest patience with a replica that was silent, and the pauses before and after."""
+"""The longest reply timeout, plus the backoff before and after it."""
 
 
 class ConnectionMachine(SideBySide):
-    """A replica is `well`, or `frozen`, so that it answers nothing, or `down`, so that nobody can dial it."""
+    """Each replica is `healthy`, `frozen` (it does not respond) or `down` (it refuses connections)."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now_ms = 0
-        self.replicas = dict.fromkeys(REPLICAS, "well")
+        self.replicas = dict.fromkeys(REPLICAS, "healthy")
         self.members: dict[int, str] = {}
         """Token by incarnation."""
         self.joined = 0
         self.deregistrations = set[int]()
         self.dialled: list[tuple[int, str]] = []
-        """When the host dialled a replica, and whether that one was well."""
+        """The time of each dial, and the replica's state at that time."""
         self.stream: Dial | None = None
         self.probe = Probe(0, ())
-        self.heard = False
+        self.leave_confirmed = False
         random = Random(1)
         record = HostRecord("a", "a:1", ("cart",), process="-")
         addresses = ReplicaAddresses(REPLICAS, 0)
         token = lambda: random.randbytes(4).hex()  # noqa: E731
         self.connection = Connection("shop", Policy.EXCLUSIVE, record, addresses, token, random.random)
-        self.tell(Tick())
+        self.dispatch(Tick())
 
     # -- the driver of the protocol
 
-    def tell(self, event: ConnectionEvent) -> None:
-        """Give an event to the host, then all that follows from it."""
+    def dispatch(self, event: ConnectionEvent) -> None:
+        """Handle an event, and all events that result from it."""
         events = [event]
         while events:
             for effect in self.connection.handle(events.pop(0), self.now_ms):
@@ -98,24 +98,24 @@ class ConnectionMachine(SideBySide):
             case EndStream():
                 return self.end_stream()
             case SendHello() | SendRenewal() | SendDeregistration() if self.stream and self.stream.connection:
-                well = self.replicas[self.stream.address] == "well"
-                return list(self.reply(effect)) if well else []
+                healthy = self.replicas[self.stream.address] == "healthy"
+                return list(self.reply(effect)) if healthy else []
             case Left(is_heard):
                 last = [state for _, state in self.dialled[-len(REPLICAS) :]]
                 agree("Convergence", is_heard or last == ["down"] * len(REPLICAS), True)
-                self.heard = is_heard
+                self.leave_confirmed = is_heard
         return []
 
     def answer_probe(self) -> list[ConnectionEvent]:
-        well = [each for each in self.probe.addresses if self.replicas[each] == "well"]
-        return [ReplicaFound(self.probe.connection, each) for each in well]
+        healthy = [each for each in self.probe.addresses if self.replicas[each] == "healthy"]
+        return [ReplicaFound(self.probe.connection, each) for each in healthy]
 
     def end_stream(self) -> list[ConnectionEvent]:
         stream, self.stream = self.stream, None
         return [] if stream is None else [Disconnected(stream.connection, "the stream ended")]
 
     def reply(self, message: SendHello | SendRenewal | SendDeregistration) -> list[MessageFromLeader]:
-        """What a leader does, but for slots."""
+        """Respond like a leader, ignoring slots."""
         connection = message.connection
         match message:
             case SendHello(_, hello):
@@ -140,9 +140,9 @@ class ConnectionMachine(SideBySide):
             )
         ]
 
-    # -- what happens
+    # -- rules
 
-    @rule(which=st.sampled_from(REPLICAS), state=st.sampled_from(("well", "frozen", "down")))
+    @rule(which=st.sampled_from(REPLICAS), state=st.sampled_from(("healthy", "frozen", "down")))
     def replica_changes(self, which: str, state: str) -> None:
         self.replicas[which] = state
         if state == "down" and self.stream is not None and self.stream.address == which:
@@ -151,25 +151,25 @@ class ConnectionMachine(SideBySide):
     @rule()
     def stream_breaks(self) -> None:
         for event in self.end_stream():
-            self.tell(event)
+            self.dispatch(event)
 
     @rule(duration_ms=st.sampled_from((10, 300, 3000, 30_000)))
     def time_passes(self, duration_ms: int) -> None:
         for event in self.answer_probe():
-            self.tell(event)
+            self.dispatch(event)
         until_ms = self.now_ms + duration_ms
         while (due_ms := self.connection.next_deadline_ms()) is not None and due_ms <= until_ms:
             agree("Convergence", due_ms > self.now_ms, True)
             self.now_ms = due_ms
-            self.tell(Tick())
+            self.dispatch(Tick())
         self.now_ms = until_ms
 
     @rule()
     def process_stalls(self) -> None:
-        """Its replica's answers wait meanwhile, so that it has no reason to leave that replica."""
+        """Stall the host. Responses queue up meanwhile, so it must not switch replicas."""
         stream = self.stream if self.members else None  # a removed host learns that now, and joins on another stream
         self.now_ms += 60_000
-        self.tell(Tick())
+        self.dispatch(Tick())
         agree("Convergence", self.stream, stream or self.stream)
 
     @rule()
@@ -178,24 +178,24 @@ class ConnectionMachine(SideBySide):
 
     @rule()
     def replicas_lose_a_deregistration(self) -> None:
-        """The next leader does not know it."""
+        """A new leader does not know earlier deregistrations."""
         self.deregistrations = set()
 
     @rule()
     def application_stops(self) -> None:
-        self.tell(LeaveRequested("stop"))
+        self.dispatch(LeaveRequested("stop"))
 
     def finish(self) -> None:
-        """All replicas are well from now on."""
-        self.replicas = dict.fromkeys(REPLICAS, "well")
+        """Heal all replicas, then check that the host is a member or has left."""
+        self.replicas = dict.fromkeys(REPLICAS, "healthy")
         self.time_passes(HEALED_MS)
         host = self.connection.host
         if self.connection.is_stopping:
             agree("Convergence", self.connection.has_left, True)
-            agree("Convergence", self.heard and host.incarnation in self.members, False)
+            agree("Convergence", self.leave_confirmed and host.incarnation in self.members, False)
         else:
             agree("Convergence", self.members, {host.incarnation: host.record.process})
-        pauses = [later - sooner for (sooner, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
+        pauses = [later - earlier for (earlier, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
         agree("Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, True)
 
 

@@ -52,19 +52,20 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from spec.model.exclusive import FenceMonotonic, Host, Leader, Member, Server, SingleActivation, SlotName
 from tests.core.protocol_network import ProtocolNetwork
 from tests.core.protocol_parts import SLOT_BITS, LeaderEpoch, PlainHost, Process, slots_of
-from tests.properties.reference.support import Disagreement, agree, agree_on_grants, times_of
+from tests.properties.reference.support import agree, agree_on_grants, times_of
 
 
 def each_slot(spans: Iterable[HeldSpan | FenceSpan]) -> list[tuple[SlotName, int, int]]:
-    """(slot, since, fence) of every slot."""
+    """Expand spans into a (slot, since, fence) tuple for each slot."""
     return [(name, span.since, span.fence) for span in spans for name in slots_of(span)]
 
 
-def _about_admission(host: Host, name: SlotName, now: int) -> str:
-    """The property that breaks if a host does otherwise than the model: it begins a turn, or it does not."""
+def _classify_admission(host: Host, name: SlotName, now: int) -> str:
+    """Return the property that a host violates if its admission decision differs from the model's."""
     if host.admits(name, now):
         return "EventuallyServed"
     return "TurnsInsideGrants" if host.grants[name].left_ms is not None else "DrainIsGiven"
@@ -72,26 +73,26 @@ def _about_admission(host: Host, name: SlotName, now: int) -> str:
 
 @define(eq=False)
 class HostShadow:
-    """The model of one incarnation, and what of its surroundings the model leaves out."""
+    """The model of one incarnation, and the context that the model omits."""
 
     host: Host
     connection: int = 0
     cancellable: frozenset[SlotName] = frozenset()
-    """Before the event that is being taken in."""
+    """The slots whose turns could be cancelled before the current event."""
 
 
 @define(eq=False)
 class ShadowedNetwork(ProtocolNetwork):
-    """See the module's description."""
+    """Compares every participant with its model after each event."""
 
     host_class = PlainHost
     server: Server = field(init=False)
     views: dict[int, tuple[frozenset[int], dict[SlotName, tuple[int, int]]]] = field(init=False, factory=dict)
     """By version: members and (owner, since)."""
     states: dict[int, tuple[HostNamespace, Server]] = field(init=False, factory=dict)
-    """By identity of the real namespace: it, and the model at that moment."""
-    said: dict[tuple[int, int], tuple[int, frozenset[SlotName]]] = field(init=False, factory=dict)
-    """What each renewal (incarnation, number) meant, by the host's shadow."""
+    """Each namespace state and the model at that time, by the state's `id`."""
+    reported: dict[tuple[int, int], tuple[int, frozenset[SlotName]]] = field(init=False, factory=dict)
+    """The version and held slots that the model reported in each renewal, by (incarnation, number)."""
     host_shadows: dict[HostProtocol, HostShadow] = field(init=False, factory=dict)
     leader_shadows: dict[LeaderEpoch, Leader] = field(init=False, factory=dict)
     fences: dict[SlotName, int] = field(init=False, factory=dict)
@@ -157,7 +158,7 @@ class ShadowedNetwork(ProtocolNetwork):
             case StateChanged(namespace, epoch) if epoch == leader_epoch.number:
                 shadow.server = self.states[id(namespace)][1]
             case RenewalReceived(_, renewal):
-                version, held = self.said[renewal.incarnation, renewal.number]
+                version, held = self.reported[renewal.incarnation, renewal.number]
                 shadow.record_renewal(renewal.incarnation, renewal.number, version, held)
                 for name, since, fence in each_slot(renewal.requests):
                     shadow.record_request(renewal.incarnation, name, since, fence)
@@ -190,13 +191,13 @@ class ShadowedNetwork(ProtocolNetwork):
                 for span in spans:
                     for name in slots_of(span):
                         if not shadow.may_confirm(name, span.since):
-                            raise Disagreement("SingleActivation", f"L1: {name} is not clear")
+                            raise PropertyViolation("SingleActivation", f"L1: {name} is not clear")
             case RemoveTombstones(_, incarnations):
                 for incarnation in incarnations:
                     if not shadow.may_remove_tombstone(incarnation, now_ms):
                         ends_ms = shadow.wait_ends(incarnation)
                         text = f"L2: the tombstone of {incarnation} goes at {now_ms}, but its wait ends at {ends_ms}"
-                        raise Disagreement("GoneImpliesLeaseExpired", text)
+                        raise PropertyViolation("GoneImpliesLeaseExpired", text)
             case RaiseFences(_, fences):
                 for name, since, fence in each_slot(fences):
                     agree("FenceMonotonic", shadow.may_raise_fence(name, since, fence), True)
@@ -205,12 +206,12 @@ class ShadowedNetwork(ProtocolNetwork):
         for name, since, fence in each_slot(grants):
             if not shadow.may_grant(incarnation, name, since, fence):
                 text = f"L3: {name} is granted to {incarnation}, but it is {shadow.server.slots[name]}"
-                raise Disagreement("SingleActivation", text)
+                raise PropertyViolation("SingleActivation", text)
 
     # -- hosts
 
     def shadow_of(self, process: Process) -> HostShadow:
-        """Of its present incarnation."""
+        """Return the shadow of the process's current incarnation."""
         if process.protocol not in self.host_shadows:
             host = Host(times_of(self.settings), exclusive=self.policy is Policy.EXCLUSIVE)
             self.host_shadows[process.protocol] = HostShadow(host)
@@ -219,13 +220,13 @@ class ShadowedNetwork(ProtocolNetwork):
     def tell_host(self, process: Process, event: HostEvent) -> None:
         shadow, protocol = self.shadow_of(process), process.protocol
         if not (process.stopped or shadow.host.over):
-            self._tell(shadow, event, process)
+            self._update_model(shadow, event, process)
         super().tell_host(process, event)
         if protocol is process.protocol and not process.stopped:
             self._compare_host(process, shadow)
         self._note_fences(shadow.host)
 
-    def _tell(self, shadow: HostShadow, event: HostEvent, process: Process) -> None:
+    def _update_model(self, shadow: HostShadow, event: HostEvent, process: Process) -> None:
         host, now = shadow.host, process.clock.read(self.true_ms)
         shadow.cancellable = frozenset(name for name in host.grants if host.may_cancel(name, now))
         host.clock(now)
@@ -255,31 +256,31 @@ class ShadowedNetwork(ProtocolNetwork):
     def _carry_out_host(self, process: Process, effect: object) -> None:
         shadow = self.shadow_of(process)
         if isinstance(effect, Stopped) and effect.returns:
-            self._installed(process, shadow)
+            self._sync_table(process, shadow)
             agree("Convergence", shadow.host.over, True)
         elif isinstance(effect, SendRenewal):
-            self._installed(process, shadow)
+            self._sync_table(process, shadow)
             number, now = effect.renewal.number, process.clock.read(self.true_ms)
-            self.said[effect.renewal.incarnation, number] = shadow.host.send_renewal(number, now)
+            self.reported[effect.renewal.incarnation, number] = shadow.host.send_renewal(number, now)
         elif isinstance(effect, SendDeregistration):
-            self._installed(process, shadow)
+            self._sync_table(process, shadow)
             agree("GoneImpliesLeaseExpired", shadow.host.over, True)
         elif isinstance(effect, CancelTurns):
             agree("DrainIsGiven", shadow.cancellable.issuperset(slots_of(*effect.spans)), True)
         super()._carry_out_host(process, effect)  # type: ignore[arg-type]
 
-    def _installed(self, process: Process, shadow: HostShadow) -> None:
-        """A host may refuse a table, or install it; then it is the committed one."""
+    def _sync_table(self, process: Process, shadow: HostShadow) -> None:
+        """If the host has installed a new version, give the model the committed table of that version."""
         protocol, now = process.protocol, process.clock.read(self.true_ms)
         view = protocol.view
         if view is not None and view.version != shadow.host.version:
             members, table = self.views[view.version]
             shadow.host.install(view.version, members, table, now)
         elif protocol.phase in {HostPhase.LEAVING, HostPhase.OVER} and not shadow.host.leaving:
-            shadow.host.leave()  # it is not in the table that came
+            shadow.host.leave()  # the new table does not list this host
 
     def _compare_host(self, process: Process, shadow: HostShadow) -> None:
-        self._installed(process, shadow)
+        self._sync_table(process, shadow)
         protocol, host, now = process.protocol, shadow.host, process.clock.read(self.true_ms)
         agree("TableMonotonic", protocol.epoch, host.epoch)
         agree("Convergence", protocol.phase in {HostPhase.LEAVING, HostPhase.OVER}, host.leaving)
@@ -292,11 +293,11 @@ class ShadowedNetwork(ProtocolNetwork):
         for kind, slot in live:
             grant = protocol._held_grants.live[kind][slot]
             admitted = protocol.admit(kind, slot, now)
-            for at_ms in (now, int(host.lease_expiry())):  # the gate is a comparison with the clock, not a timer
-                open_then = host.passes_lease_check((kind, slot), grant.fence, at_ms)
-                agree("SingleActivation", protocol.passes_lease_check(grant, at_ms), open_then)
+            for at_ms in (now, int(host.lease_expiry())):  # the lease check must read the clock, not rely on a timer
+                expected = host.passes_lease_check((kind, slot), grant.fence, at_ms)
+                agree("SingleActivation", protocol.passes_lease_check(grant, at_ms), expected)
             agree(
-                _about_admission(host, (kind, slot), now),
+                _classify_admission(host, (kind, slot), now),
                 isinstance(admitted, HeldGrant),
                 host.admits((kind, slot), now),
             )
@@ -314,10 +315,10 @@ class ShadowedNetwork(ProtocolNetwork):
             agree("FenceMonotonic", FenceMonotonic(self.fences, {**self.fences, **after}), True)
             self.fences.update(after)
 
-    # -- all together
+    # -- the whole cluster
 
     def advance(self, duration_ms: int, *, settle: bool = False) -> None:
-        """See `ProtocolNetwork`. By the models of all hosts too, no two serve one slot."""
+        """See `ProtocolNetwork`. Also checks that no two host models serve the same slot."""
         super().advance(duration_ms, settle=settle)
         alive = [process for process in self.processes if not process.crashed]
         shadows = [(self.shadow_of(process).host, process.clock.read(self.true_ms)) for process in alive]

@@ -61,17 +61,17 @@ hosts = st.builds(
 
 
 def as_host(host: SidecarRecord) -> Host:
-    """A host record as the model knows it."""
+    """Convert a sidecar record to the model's type."""
     return Host(host.name, (host.app_id, host.actor_types, host.port))
 
 
 def members_of(namespace: SidecarNamespace) -> dict[str, tuple[Host, int]]:
-    """Members with their incarnations."""
+    """Return the members and their incarnations."""
     return {name: (as_host(member.host), member.incarnation) for name, member in namespace.members.items()}
 
 
 def members_of_model(namespace: ModelNamespace) -> dict[str, tuple[Host, int]]:
-    """The same, of the model."""
+    """Return the model's members and their incarnations."""
     return {name: (host, namespace.incarnations[name]) for name, host in namespace.hosts.items()}
 
 
@@ -96,7 +96,7 @@ class Replica:
 
 
 class MembershipMachine(SideBySide):
-    """Rules are commands as leaders, retries and zombies would put them into the log."""
+    """Appends commands to the log, including retries and commands of deposed leaders."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -110,27 +110,35 @@ class MembershipMachine(SideBySide):
         self.names_kept, deleted_namespaces.NAMES_KEPT = deleted_namespaces.NAMES_KEPT, 1
         self.history: dict[str, list[tuple[Version, frozenset[Host]]]] = {}
         self.next_sequence: dict[int, int] = {}
-        self.protected: list[Request] = []
-        self.asked: list[tuple[str, Command]] = []
+        self.session_requests: list[Request] = []
+        self.operator_requests: list[tuple[str, Command]] = []
         self.repeated = 0
 
     def submit(self, request: Request) -> None:
-        """One more entry of the log: both take it, and answer alike."""
+        """Apply an entry to the implementation and the model, and compare their responses."""
         self.log.append(commands.encode_request(request))
         self.first.catch_up(self.log, len(self.log))
         result = self.first.replies[-1]
         identity = request.request_id
         if identity.session == commands.NO_SESSION:
-            expected = self.model.entry(lambda: self.carry_out_asked(request))
+            expected = self.model.entry(lambda: self.apply_request(request))
         else:
             expected = self.model.once(
-                identity.session, identity.sequence, identity.acknowledged_below, lambda: self.carry_out_asked(request)
+                identity.session, identity.sequence, identity.acknowledged_below, lambda: self.apply_request(request)
             )
-        agree(self.subject(request, {result.code.value, expected[0]}), (result.code.value, result.number), expected)
+        agree(
+            self.classify_mismatch(request, {result.code.value, expected[0]}),
+            (result.code.value, result.number),
+            expected,
+        )
 
-    def subject(self, request: Request, codes: set[str]) -> str:
-        """The property that answers which differ are about. A wrong version is that of the right members."""
-        if codes & {"stale_request", "expired_session"} or request.operator is not None or request in self.protected:
+    def classify_mismatch(self, request: Request, codes: set[str]) -> str:
+        """Return the property that differing responses would violate."""
+        if (
+            codes & {"stale_request", "expired_session"}
+            or request.operator is not None
+            or request in self.session_requests
+        ):
             return "ApplyOnce"
         about_version = isinstance(request.command, ANSWERED_WITH_A_VERSION) and codes <= {"ok", "unchanged"}
         return "GenerationExact" if about_version and self.members_agree() else "LinearizableMembership"
@@ -140,17 +148,17 @@ class MembershipMachine(SideBySide):
         found = {name: members_of(namespace) for name, namespace in self.first.state.namespaces.items()}
         return found == {name: members_of_model(namespace) for name, namespace in self.model.namespaces.items()}
 
-    def carry_out_asked(self, request: Request) -> tuple[str, int]:
-        """The model's command, for an operator or not."""
-        asked = request.operator
-        if asked is None:
-            return self.apply_effect(request.command)
+    def apply_request(self, request: Request) -> tuple[str, int]:
+        """Apply a request to the model, deduplicating operator requests."""
+        operation = request.operator
+        if operation is None:
+            return self.apply_command(request.command)
         return self.model.apply_operator_request(
-            asked.request_id, asked.digest, lambda: self.apply_effect(request.command)
+            operation.request_id, operation.digest, lambda: self.apply_command(request.command)
         )
 
-    def apply_effect(self, command: Command) -> tuple[str, int]:
-        """The model's command."""
+    def apply_command(self, command: Command) -> tuple[str, int]:
+        """Apply a command to the model."""
         match command:
             case OpenSession():
                 return self.model.open_session()
@@ -163,8 +171,8 @@ class MembershipMachine(SideBySide):
             case DeleteNamespace(name):
                 return self.model.delete(name)
             case CommitBatch(epoch, name, upserts, removals):
-                meant = {removal.name: removal.incarnation for removal in removals}
-                return self.model.batch(epoch, name, [as_host(host) for host in upserts], meant)
+                incarnations = {removal.name: removal.incarnation for removal in removals}
+                return self.model.batch(epoch, name, [as_host(host) for host in upserts], incarnations)
             case RaiseGeneration(generation):
                 return self.model.raise_generation(generation)
             case BeginRestore(source, generation, epoch, next_incarnation):
@@ -177,20 +185,20 @@ class MembershipMachine(SideBySide):
                 return self.model.end_group()
         raise AssertionError(f"no rule for {command}")
 
-    def protect(self, command: Command, data: Any, operator: OperatorRequest | None = None) -> None:
-        """Under a session, as servers do."""
+    def submit_in_session(self, command: Command, data: Any, operator: OperatorRequest | None = None) -> None:
+        """Submit a command with a deduplication id, as replicas do."""
         session = data.draw(st.sampled_from(sorted(self.next_sequence)), label="session")
         sequence = self.next_sequence[session]
         self.next_sequence[session] = sequence + 1
         below = data.draw(st.integers(max(1, sequence - 3), sequence), label="acknowledged_below")
         request = Request(command, RequestId(session, sequence, below), operator)
         self.submit(request)
-        self.protected.append(request)
+        self.session_requests.append(request)
 
     # -- rules -------------------------------------------------------------------------------------------
 
     @initialize(present=st.lists(hosts, max_size=3, unique_by=lambda host: host.name))
-    def begin(self, present: list[SidecarRecord]) -> None:
+    def start(self, present: list[SidecarRecord]) -> None:
         self.open_session()
         self.start_epoch("r1", "n1")
         self.submit(Request(RaiseFeatureLevel(1, KNOWN_FEATURE_LEVEL)))
@@ -209,28 +217,30 @@ class MembershipMachine(SideBySide):
 
     @rule(name=st.sampled_from(NAMESPACES), data=st.data())
     def create_namespace(self, name: str, data: Any) -> None:
-        self.protect(CreateNamespace(name), data)
+        self.submit_in_session(CreateNamespace(name), data)
 
     @rule(name=st.sampled_from(NAMESPACES), data=st.data())
     def delete_namespace(self, name: str, data: Any) -> None:
-        self.protect(DeleteNamespace(name), data)
+        self.submit_in_session(DeleteNamespace(name), data)
 
     @rule(operator=st.sampled_from(OPERATORS), name=st.sampled_from(NAMESPACES), is_new=st.booleans(), data=st.data())
-    def operate(self, *, operator: str, name: str, is_new: bool, data: Any) -> None:
-        """An operator asks for something under an id that may have been used before."""
-        self.asked.append((operator, CreateNamespace(name) if is_new else DeleteNamespace(name)))
-        self._ask(self.asked[-1], data)
+    def operator_request(self, *, operator: str, name: str, is_new: bool, data: Any) -> None:
+        """Submit an operator request, whose id may have been used before."""
+        self.operator_requests.append((operator, CreateNamespace(name) if is_new else DeleteNamespace(name)))
+        self._submit_for_operator(self.operator_requests[-1], data)
 
-    @precondition(lambda self: self.asked)
+    @precondition(lambda self: self.operator_requests)
     @rule(data=st.data())
-    def operate_again(self, data: Any) -> None:
-        """The same, asked of another leader: under another session, or another number."""
-        self._ask(data.draw(st.sampled_from(self.asked), label="asked again"), data)
+    def operator_retry(self, data: Any) -> None:
+        """Retry an operator request with a new session or sequence number, as after a leader change."""
+        self._submit_for_operator(data.draw(st.sampled_from(self.operator_requests), label="retried"), data)
 
-    def _ask(self, asked: tuple[str, Command], data: Any) -> None:
-        request_id, command = asked
+    def _submit_for_operator(self, operation: tuple[str, Command], data: Any) -> None:
+        request_id, command = operation
         content = commands.encode_request(Request(command))
-        self.protect(command, data, OperatorRequest(request_id, hashlib.blake2b(content, digest_size=16).digest()))
+        self.submit_in_session(
+            command, data, OperatorRequest(request_id, hashlib.blake2b(content, digest_size=16).digest())
+        )
 
     @rule(
         name=st.sampled_from(NAMESPACES),
@@ -248,23 +258,23 @@ class MembershipMachine(SideBySide):
         removals = tuple(
             Removal(host, present[host].incarnation - older) for host in sorted(removed) if host in present
         )
-        self.protect(CommitBatch(max(state.epoch - stale, 0), name, tuple(upserts), removals), data)
+        self.submit_in_session(CommitBatch(max(state.epoch - stale, 0), name, tuple(upserts), removals), data)
 
     @rule(name=st.sampled_from(NAMESPACES), data=st.data())
-    def leave_and_come_back(self, name: str, data: Any) -> None:
-        """Everybody leaves and is there again within one batch: new incarnations, but the same table."""
+    def leave_and_rejoin(self, name: str, data: Any) -> None:
+        """All members leave and rejoin in one batch, which changes their incarnations but not the table."""
         state = self.first.state
         members = list(state.namespaces[name].members.values()) if name in state.namespaces else []
         removals = tuple(Removal(member.name, member.incarnation) for member in members)
-        self.protect(CommitBatch(state.epoch, name, tuple(member.host for member in members), removals), data)
+        self.submit_in_session(CommitBatch(state.epoch, name, tuple(member.host for member in members), removals), data)
 
     @rule(name=st.sampled_from(NAMESPACES), data=st.data())
     def empty(self, name: str, data: Any) -> None:
-        """Everybody leaves, so that the namespace can be deleted."""
+        """All members leave, so that the namespace can be deleted."""
         state = self.first.state
         members = state.namespaces[name].members.values() if name in state.namespaces else ()
         removals = tuple(Removal(member.name, member.incarnation) for member in members)
-        self.protect(CommitBatch(state.epoch, name, (), removals), data)
+        self.submit_in_session(CommitBatch(state.epoch, name, (), removals), data)
 
     @rule(step=st.integers(-1, 3))
     def raise_generation(self, step: int) -> None:
@@ -284,8 +294,8 @@ class MembershipMachine(SideBySide):
 
     @precondition(lambda self: self.model.namespaces and not self.model.restoring)
     @rule()
-    def move_into_another_group(self) -> None:
-        """The log ends, and another one goes on with its state."""
+    def move_cluster(self) -> None:
+        """End the log, and transfer its state to a new replica group."""
         self.submit(Request(EndGroup("two", ("h:1",))))
         name, host = next(iter(self.model.namespaces)), SidecarRecord(NAMES[0], "late", TYPES)
         self.submit(Request(CommitBatch(self.model.epoch, name, (host,))))
@@ -301,14 +311,14 @@ class MembershipMachine(SideBySide):
             self.log.append(commands.encode_request(Request(command)))
         self.first.catch_up(self.log, len(self.log))
         self.model = self.model.make_successor(source, len(self.log))
-        self.model.sessions_issued, self.next_sequence, self.protected = 0, {}, []
+        self.model.sessions_issued, self.next_sequence, self.session_requests = 0, {}, []
         self.open_session()
 
-    @precondition(lambda self: self.protected)
+    @precondition(lambda self: self.session_requests)
     @rule(data=st.data())
-    def repeat_a_request(self, data: Any) -> None:
-        """A retry or a zombie: the same entry stands in the log once more, at any later position."""
-        request = data.draw(st.sampled_from(self.protected), label="repeated")
+    def repeat_request(self, data: Any) -> None:
+        """Append an earlier entry again, as a retry or a deposed leader would."""
+        request = data.draw(st.sampled_from(self.session_requests), label="repeated")
         self.submit(request)
         self.repeated += 1
         self.aim("repetitions", self.repeated)
@@ -341,7 +351,7 @@ class MembershipMachine(SideBySide):
 
     @invariant()
     def linearizable_membership(self) -> None:
-        """LinearizableMembership: the state is the model's, whole, after every entry."""
+        """LinearizableMembership: the whole state matches the model after every entry."""
         state, model = self.first.state, self.model
         agree("GenerationExact", state.generation, model.generation)
         agree("LinearizableMembership", state.epoch, model.epoch)
@@ -356,7 +366,7 @@ class MembershipMachine(SideBySide):
 
     @invariant()
     def apply_once(self) -> None:
-        """ApplyOnce: what is remembered of clients is what the model remembers."""
+        """ApplyOnce: the sessions and cached responses match the model."""
         state = self.first.state
         agree("ApplyOnce", set(state.sessions), set(self.model.sessions))
         for number, expected in self.model.sessions.items():
@@ -364,11 +374,11 @@ class MembershipMachine(SideBySide):
             agree("ApplyOnce", replies, expected.answers)
         operators = [(kept.request_id, (kept.answer.code.value, kept.answer.number)) for kept in state.operator_answers]
         agree("ApplyOnce", operators, [(request_id, reply) for request_id, _, reply in self.model.operators])
-        self.aim("answers kept", sum(len(session.answers) for session in state.sessions.values()))
+        self.aim("cached responses", sum(len(session.answers) for session in state.sessions.values()))
 
     @invariant()
     def generation_exact(self) -> None:
-        """GenerationExact and TableAgreement, over everything that ever was."""
+        """GenerationExact and TableAgreement, over all versions so far."""
         for name, namespace in self.first.state.namespaces.items():
             version = (namespace.version.generation, namespace.version.counter)
             table = frozenset(as_host(member.host) for member in namespace.members.values())
@@ -379,7 +389,7 @@ class MembershipMachine(SideBySide):
 
     @invariant()
     def replica_agreement(self) -> None:
-        """ReplicaAgreement, and the same answers everywhere."""
+        """ReplicaAgreement: both replicas have the same state and responses."""
         lag = self.first.state.applied_index - self.lagging.state.applied_index
         if lag == 0:
             agree("ReplicaAgreement", snapshot.digest(self.lagging.state), snapshot.digest(self.first.state))
@@ -387,7 +397,7 @@ class MembershipMachine(SideBySide):
         self.aim("entries that the lagging replica lacks", lag)
 
     def finish(self) -> None:
-        """The log alone is enough, and so is a snapshot alone."""
+        """Check that the state can be rebuilt from the log alone, and from a snapshot alone."""
         fresh = Replica()
         fresh.catch_up(self.log, len(self.log))
         agree("ReplicaAgreement", snapshot.digest(fresh.state), snapshot.digest(self.first.state))

@@ -1,4 +1,4 @@
-"""Recorded Hypothesis examples for seeded bugs that take long to find.
+"""Recorded Hypothesis examples and walk seeds for seeded bugs that take long to find.
 
 `make test` tries the recorded example of a bug first. If it no longer reproduces the bug because the machine has
 changed, the test falls back to a full search. To record all examples again, run:
@@ -17,20 +17,22 @@ from hypothesis.errors import HypothesisException
 from hypothesis.stateful import run_state_machine_as_test
 
 from harness.seeded_bugs import BUGS, Bug, inject_bug
+from tests.properties.reference.machines import find_machine, find_walk, search_walks
 from tests.properties.reference.support import bounded, name_of, search, steps_of
-from tests.seeded_bugs.detectors import REQUIRED_DETECTORS, Limits, machine_of
+from tests.seeded_bugs.detectors import Limits
 
 FILE = Path(__file__).with_name("recorded_examples.json")
 LONG_S = 0.5
 """Minimum CPU time of a search for its example to be recorded."""
 
 
-def shows(bug: Bug) -> bool:
-    """Return whether there is an example for this bug that still shows it."""
+def reproduces(bug: Bug) -> bool:
+    """Return whether the bug has a recorded example that still fails."""
     example = json.loads(FILE.read_text(encoding="utf-8")).get(bug.name)
     if example is None:
         return False
-    machine = machine_of(bug)
+    if (machine := find_machine(bug)) is None:
+        return search_walks(bug, [example]) is not None
     replayed = hypothesis.reproduce_failure(hypothesis.__version__, example.encode())(type("Replayed", (machine,), {}))
     try:
         with inject_bug(bug):
@@ -42,16 +44,23 @@ def shows(bug: Bug) -> bool:
     return False
 
 
-def main() -> None:
-    """Search for all bugs that machines have to find, and record the examples of long searches."""
-    found = {}
-    for name in REQUIRED_DETECTORS["machines"]:
-        bug, began_s = BUGS[name], time.process_time()
-        machine = machine_of(bug)
+def find_example(bug: Bug) -> str | int | None:
+    """Return a failing example of the bug's machine, or a failing seed of its walk. None if it has neither."""
+    if machine := find_machine(bug):
         with inject_bug(bug):
             effort, _ = search(machine, examples=Limits().examples, steps=steps_of(machine), properties=bug.properties)
-        if time.process_time() - began_s > LONG_S:
-            found[name] = effort.example
+        return effort.example
+    found = search_walks(bug, range(Limits().examples)) if find_walk(bug) else None
+    return found[0] if found else None
+
+
+def main() -> None:
+    """Search for all bugs that machines and walks must find, and record the results of long searches."""
+    found = {}
+    for name, bug in BUGS.items():
+        began_s = time.process_time()
+        if (example := find_example(bug)) is not None and time.process_time() - began_s > LONG_S:
+            found[name] = example
     FILE.write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
 
 

@@ -29,22 +29,14 @@ class Effort:
     example: str = ""
 
 
-class Disagreement(AssertionError):
-    """Implementation and model are not of one mind; `name` is the property that they disagree about."""
-
-    def __init__(self, name: str, text: str) -> None:
-        super().__init__(f"{name}: {text}")
-        self.name = name
-
-
 def agree(name: str, found: object, expected: object) -> None:
-    """Fail unless the implementation has what the model has."""
+    """Report a violation of the property `name` if the implementation and the model differ."""
     if found != expected:
-        raise Disagreement(name, f"the implementation has {found}, the model {expected}")
+        raise PropertyViolation(name, f"the implementation has {found}, but the model expects {expected}")
 
 
 def times_of(settings: HandoffSettings) -> Times:
-    """As the models know them."""
+    """Convert handoff settings to the models' type."""
     return Times(
         settings.lease_ms,
         settings.drain_ms,
@@ -57,7 +49,7 @@ def times_of(settings: HandoffSettings) -> Times:
 
 
 def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
-    """Fail unless a namespace of policy `exclusive` has the members, tombstones and rights that its model has."""
+    """Compare the members, tombstones and grants of an `exclusive` namespace with the model."""
     members = {name: member.incarnation for name, member in namespace.members.items()}
     agree("LinearizableMembership", members, {name: each.incarnation for name, each in server.members.items()})
     agree("LinearizableMembership", set(namespace.tombstones), server.tombstones)
@@ -70,39 +62,39 @@ def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
     expected = {name: (slot.owner, slot.since, slot.pending, slot.fence) for name, slot in server.slots.items()}
     if found != expected:
         wrong = {name: (found.get(name), each) for name, each in expected.items() if found.get(name) != each}
-        raise Disagreement("OwnerAgreement", f"(owner, since, pending, fence) in code and model: {wrong}")
+        raise PropertyViolation("OwnerAgreement", f"(owner, since, pending, fence) in code and model: {wrong}")
 
 
 def name_of(failure: BaseException) -> str:
-    """The property that a failure is about; empty if it names none."""
-    return failure.name if isinstance(failure, (Disagreement, PropertyViolation)) else ""
+    """Return the name of the violated property, or an empty string for other failures."""
+    return failure.name if isinstance(failure, PropertyViolation) else ""
 
 
 class SideBySide(RuleBasedStateMachine):
-    """Implementation and model, compared after every step."""
+    """Runs the implementation and its model side by side, and compares them after every step."""
 
     effort: ClassVar[Effort] = Effort()
 
     def __init__(self) -> None:
         super().__init__()
-        self._aims: dict[str, float] = {}
+        self._targets: dict[str, float] = {}
         SideBySide.effort.examples += 1
 
     @invariant()
-    def counted(self) -> None:
+    def count_step(self) -> None:
         SideBySide.effort.steps += 1
 
     def aim(self, label: str, value: float) -> None:
-        """Hypothesis prefers examples in which the highest of these values is higher."""
-        self._aims[label] = max(value, self._aims.get(label, value))
+        """Steer Hypothesis toward examples that maximize this value."""
+        self._targets[label] = max(value, self._targets.get(label, value))
 
     def finish(self) -> None:
         """Check what must hold at the end of an example that did not fail."""
 
     def teardown(self) -> None:
-        if sys.exc_info()[0] is None:  # a failure is not to be hidden behind what follows from it
+        if sys.exc_info()[0] is None:  # do not hide a failure behind its consequences
             self.finish()
-        for label, value in sorted(self._aims.items()):
+        for label, value in sorted(self._targets.items()):
             target(value, label=label)
 
 
@@ -113,13 +105,12 @@ class NotFoundError(Exception):
 def search(
     machine: type[RuleBasedStateMachine], *, examples: int, steps: int, properties: Collection[str]
 ) -> tuple[Effort, str]:
-    """Look for a failure that names one of these properties, without shrinking; failures that name others are passed
-    over. Returns what it cost, and the name.
+    """Search for a violation of one of `properties`, without shrinking. Return the effort and the property.
 
-    What Hypothesis draws depends on which modules the process has loaded, and so does what is found first.
+    Other failures are ignored. The result depends on the loaded modules, whose constants Hypothesis draws from.
 
     Raises:
-        NotFoundError: there is none within so many examples; the message says what there was instead.
+        NotFoundError: No example violated them. The message lists the other failures.
     """
     SideBySide.effort = effort = Effort()
     others: set[str] = set()
@@ -141,13 +132,13 @@ def search(
 
 
 def bounded(examples: int, steps: int) -> settings:
-    """Return settings for so many examples of at most so many steps, without shrinking."""
+    """Return settings that limit the examples and their steps, without shrinking."""
     return settings(
         max_examples=examples,
         stateful_step_count=steps,
         deadline=None,
         database=None,
-        phases=[Phase.generate],  # aiming knows no bound on how often it tries
+        phases=[Phase.generate],  # the target phase does not respect max_examples
         report_multiple_bugs=False,
         print_blob=True,
         suppress_health_check=list(HealthCheck),

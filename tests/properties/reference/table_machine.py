@@ -33,11 +33,12 @@ from callboard.core.state.records import ReplicatedState, ResultCode
 from callboard.core.state.slot_records import HandoffSettings, HostMark, HostNamespace, HostRecord, SlotTable
 from callboard.core.state.table_view import TableError, TableView, build_view, empty_view
 from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
 from spec.model.deltas import PatchOfDiff, Table, TableMonotonic
 from spec.model.exclusive import Member, OneStore, Server
 from spec.model.slots import Balance, Hosts, MinimalMovement
 from spec.model.slots import Host as Candidate
-from tests.properties.reference.support import Disagreement, SideBySide, agree, agree_on_grants
+from tests.properties.reference.support import SideBySide, agree, agree_on_grants
 
 NAMESPACE = "shop"
 SLOT_BITS = 4
@@ -66,13 +67,13 @@ marks = st.builds(
 
 
 def as_member(host: HostRecord) -> Member:
-    """As the model knows it, without an incarnation."""
-    said = (host.address, host.labels)
-    return Member(0, host.process, host.actor_types, host.weight, said, host.store_id, host.leaving)
+    """Convert a host record to the model's type, without an incarnation."""
+    details = (host.address, host.labels)
+    return Member(0, host.process, host.actor_types, host.weight, details, host.store_id, host.leaving)
 
 
 def as_candidate(mark: HostMark) -> Candidate:
-    """As the model knows it."""
+    """Convert a mark to the model's type."""
     return Candidate(mark.weight or 0, mark.cordoned, mark.draining)
 
 
@@ -101,24 +102,24 @@ def facts_of_model(server: Server) -> Table:
 
 
 @define(eq=False)
-class Holder:
-    """A host as far as tables go: what it has installed, and what is on its way to it."""
+class Receiver:
+    """A host's installed table, and the deltas in flight to it."""
 
     view: TableView = field(factory=lambda: empty_view(SLOT_BITS))
-    coming: list[TableDelta] = field(factory=list)
-    told: int = 0
-    """The version to which what was sent leads."""
+    in_flight: list[TableDelta] = field(factory=list)
+    sent_version: int = 0
+    """The version that the last delta sent produces."""
 
 
 class TableMachine(SideBySide):
-    """Rules are changes of members, and what becomes of deltas."""
+    """Changes the members, and delivers the resulting deltas unreliably."""
 
     def __init__(self) -> None:
         super().__init__()
         self.state = ReplicatedState()
         self._apply(StartEpoch("r", "n"))
         self.committed: dict[int, Table] = {0: Table()}
-        self.holders = [Holder(), Holder()]
+        self.receivers = [Receiver(), Receiver()]
 
     def _apply(self, command: Any, *, rejected: bool = False) -> int:
         before = self.state
@@ -141,16 +142,16 @@ class TableMachine(SideBySide):
         command = CommitHostBatch(
             1, NAMESPACE, tuple(upserts), tuple(Removal(*each) for each in removals), tuple(changed or ())
         )
-        coming = [(host.name, as_member(host)) for host in upserts]
-        rejected = self.model.rejects(coming, removals)
+        joining = [(host.name, as_member(host)) for host in upserts]
+        rejected = self.model.rejects(joining, removals)
         version = self._apply(command, rejected=rejected)
         if rejected:
             return
-        rose = self.model.batch(coming, removals, {mark.name: as_candidate(mark) for mark in changed or ()})
+        version_changed = self.model.batch(joining, removals, {mark.name: as_candidate(mark) for mark in changed or ()})
         agree("OneStore", OneStore(self.model), True)
         self._check_assignment(before)
         agree("GenerationExact", version, self.model.version)
-        if rose:
+        if version_changed:
             self.feed.follow(self.namespace)
         for kind in self.model.kinds:
             agree("OwnerAgreement", self._owners(kind), self.model.owners(kind))
@@ -159,18 +160,18 @@ class TableMachine(SideBySide):
         agree("GenerationExact", earlier, table)
 
     def _check_assignment(self, before: Mapping[str, tuple[SlotTable, Hosts]]) -> None:
-        """Check the code's owners by themselves, before they are compared with the model's."""
+        """Check balance and minimal movement, independently of the model's assignment."""
         for kind in self.model.kinds:
             present = self.model.hosts_of(kind)
-            came = present.keys() - (before[kind][1].keys() if kind in before else ())
-            agree("Balance", Balance(self._owners(kind), present, came), True)
+            joined = present.keys() - (before[kind][1].keys() if kind in before else ())
+            agree("Balance", Balance(self._owners(kind), present, joined), True)
         for kind, (then, hosts) in before.items():
             now = self.namespace.tables[kind]
             moves = MinimalMovement(then.owners, now.owners, hosts, self.model.hosts_of(kind))
             agree("MinimalMovement", moves, True)
             slots = zip(then.owners, now.owners, then.since, now.since, strict=True)
             renewed = [slot for slot, (old, new, since, later) in enumerate(slots) if old == new and since != later]
-            agree("MinimalMovement", renewed, [])  # an owner that stays gets its slot again
+            agree("MinimalMovement", renewed, [])  # an unchanged owner must keep its grant
 
     def _owners(self, kind: str) -> list[int]:
         return list(self.namespace.tables[kind].owners)
@@ -179,7 +180,7 @@ class TableMachine(SideBySide):
         policy=st.sampled_from((Policy.EVENTUAL, Policy.EXCLUSIVE)),
         present=st.lists(records, min_size=1, max_size=4, unique_by=lambda host: host.name),
     )
-    def begin(self, policy: Policy, present: list[HostRecord]) -> None:
+    def start(self, policy: Policy, present: list[HostRecord]) -> None:
         self._apply(CreateHostNamespace(NAMESPACE, policy, SLOT_BITS, HandoffSettings()))
         self.model = Server(SLOTS, one_store=policy is Policy.EXCLUSIVE)
         self.feed = TableFeed(STEPS_KEPT, build_view(self.namespace))
@@ -204,14 +205,14 @@ class TableMachine(SideBySide):
         self._batch([], [(name, self.model.members[name].incarnation)])
 
     @rule(host=records)
-    def take_the_place_of_all(self, host: HostRecord) -> None:
-        """A host comes in the batch in which all others leave."""
+    def replace_all_hosts(self, host: HostRecord) -> None:
+        """A host joins in the batch that removes all others."""
         self._batch([host], [(name, each.incarnation) for name, each in sorted(self.model.members.items())])
 
     @precondition(lambda self: self.model.members)
     @rule(data=st.data())
-    def move_house(self, data: st.DataObject) -> None:
-        """A host answers at another address; nothing else is new."""
+    def change_address(self, data: st.DataObject) -> None:
+        """Change only a host's address."""
         name = data.draw(st.sampled_from(sorted(self.namespace.members)))
         host = self.namespace.members[name].host
         self._batch([evolve(host, address=ADDRESSES[host.address == ADDRESSES[0]])], [])
@@ -220,7 +221,7 @@ class TableMachine(SideBySide):
     def mark(self, mark: HostMark) -> None:
         self._batch([], [], [mark])
 
-    # -- rights, which policy `exclusive` has
+    # -- grants, under policy `exclusive`
 
     def _span(self, data: st.DataObject) -> tuple[str, int, int]:
         first = data.draw(st.integers(0, SLOTS - 1))
@@ -229,7 +230,7 @@ class TableMachine(SideBySide):
     @precondition(lambda self: self.model.one_store and self.model.kinds)
     @rule(data=st.data(), late=st.booleans())
     def confirm(self, data: st.DataObject, late: bool) -> None:
-        """Earlier owners let go of slots. `late`: before these got their present owner."""
+        """Confirm that earlier owners released slots. If `late`, the confirmation is for an older assignment."""
         kind, first, count = self._span(data)
         since = self.namespace.tables[kind].since[first] - late
         self._apply(ConfirmClear(NAMESPACE, (SlotSpan(kind, first, count, since),)))
@@ -239,7 +240,7 @@ class TableMachine(SideBySide):
     @precondition(lambda self: self.model.one_store and self.model.kinds)
     @rule(data=st.data(), late=st.booleans())
     def raise_fences(self, data: st.DataObject, late: bool) -> None:
-        """A host asks for higher fences. `late`: it knows an older fence than the present one."""
+        """A host requests higher fencing tokens. If `late`, it names a stale token."""
         kind, first, count = self._span(data)
         since, fence = self.namespace.tables[kind].since[first], self.namespace.grants[kind].fences[first] - late
         self._apply(RaiseFences(NAMESPACE, (FenceSpan(kind, first, count, since, fence),)))
@@ -248,7 +249,7 @@ class TableMachine(SideBySide):
     @precondition(lambda self: self.model.one_store and self.model.kinds)
     @rule(data=st.data())
     def remove_tombstones(self, data: st.DataObject) -> None:
-        """Of removed incarnations; one that is a member has none."""
+        """Remove tombstones. Naming a current member must have no effect."""
         known = sorted(self.model.tombstones | {member.incarnation for member in self.model.members.values()})
         if known:
             gone = data.draw(st.lists(st.sampled_from(known), min_size=1, max_size=2, unique=True))
@@ -258,7 +259,7 @@ class TableMachine(SideBySide):
 
     @rule()
     def restart_replica(self) -> None:
-        """The replica goes on from its snapshot."""
+        """Restore the state from a snapshot."""
         content = snapshot.encode_state(self.state)
         restored = snapshot.decode_state(content)
         agree("ReplicaAgreement", restored == self.state and snapshot.encode_state(restored) == content, True)
@@ -268,57 +269,57 @@ class TableMachine(SideBySide):
 
     @rule(which=st.integers(0, 1))
     def send(self, which: int) -> None:
-        """Send what leads on from the table that the leader believes the host to have."""
-        holder = self.holders[which]
-        holder.coming += self.feed.find_deltas(holder.told)
-        holder.told = self.feed.view.version
+        """Send the deltas since the version last sent to a host."""
+        receiver = self.receivers[which]
+        receiver.in_flight += self.feed.find_deltas(receiver.sent_version)
+        receiver.sent_version = self.feed.view.version
 
     @rule(which=st.integers(0, 1), lost=st.booleans(), damaged=st.booleans(), repeated=st.booleans())
     def arrive(self, which: int, lost: bool, damaged: bool, repeated: bool) -> None:
-        holder = self.holders[which]
-        if not holder.coming:
+        receiver = self.receivers[which]
+        if not receiver.in_flight:
             return
-        delta = holder.coming[0]
+        delta = receiver.in_flight[0]
         if not repeated:
-            del holder.coming[0]
+            del receiver.in_flight[0]
         if damaged and delta.changes:
             delta = evolve(delta, changes=delta.changes[1:])
         if not lost or damaged:
-            self._install(holder, delta)
+            self._install(receiver, delta)
 
     @rule(which=st.integers(0, 1))
     def overtake(self, which: int) -> None:
-        """Deliver first what was sent last."""
-        if self.holders[which].coming:
-            self._install(self.holders[which], self.holders[which].coming.pop())
+        """Deliver the newest delta out of order."""
+        if self.receivers[which].in_flight:
+            self._install(self.receivers[which], self.receivers[which].in_flight.pop())
 
     @rule(which=st.integers(0, 1))
     def reconnect(self, which: int) -> None:
-        """A new connection: it begins with a snapshot, whatever is still on its way by the old one."""
-        self.holders[which].told = 0
+        """Send a snapshot on a new connection, while deltas of the old one may still arrive."""
+        self.receivers[which].sent_version = 0
         self.send(which)
 
     @rule(which=st.integers(0, 1))
-    def rot(self, which: int) -> None:
-        """An installed table goes wrong unnoticed; no delta may make it worse."""
-        view = self.holders[which].view
+    def corrupt_table(self, which: int) -> None:
+        """Silently corrupt an installed table. No delta may then produce a wrong table."""
+        view = self.receivers[which].view
         for kind, table in view.tables.items():
             owners = (table.owners[0] + 1, *table.owners[1:])
-            self.holders[which].view = evolve(view, tables={**view.tables, kind: evolve(table, owners=owners)})
-            self.holders[which].told = 0
+            self.receivers[which].view = evolve(view, tables={**view.tables, kind: evolve(table, owners=owners)})
+            self.receivers[which].sent_version = 0
             return
 
-    def _install(self, holder: Holder, delta: TableDelta) -> None:
-        before = facts_of_view(holder.view)
+    def _install(self, receiver: Receiver, delta: TableDelta) -> None:
+        before = facts_of_view(receiver.view)
         try:
-            after = tables.patch(holder.view, delta)
+            after = tables.patch(receiver.view, delta)
         except TableError:
-            holder.told = 0  # it asks for a snapshot
+            receiver.sent_version = 0  # it asks for a snapshot
             return
         found = facts_of_view(after)
         agree("TableMonotonic", TableMonotonic(before, found) and found.version > before.version, True)
         agree("TableAgreement", found, self.committed[after.version])
-        holder.view = after
+        receiver.view = after
 
     # -- invariants
 
@@ -328,23 +329,23 @@ class TableMachine(SideBySide):
         agree("TableAgreement", facts_of_view(build_view(self.namespace)), facts_of_model(self.model))
         if self.model.one_store:
             agree_on_grants(self.namespace, self.model)
-        self.aim("versions that a host lags", self.feed.view.version - min(h.view.version for h in self.holders))
-        self.aim("deltas on their way", max(len(holder.coming) for holder in self.holders))
+        self.aim("versions that a host lags", self.feed.view.version - min(h.view.version for h in self.receivers))
+        self.aim("deltas in flight", max(len(receiver.in_flight) for receiver in self.receivers))
 
     def finish(self) -> None:
-        """Convergence: whatever was lost, one more exchange brings everybody up to date."""
+        """Convergence: whatever was lost, one more exchange brings every host up to date."""
         newest = facts_of_model(self.model)
-        for holder in self.holders:
-            if facts_of_view(holder.view) != self.committed.get(holder.view.version):
-                holder.view = empty_view(SLOT_BITS)  # it rotted: its host was restarted
-            for delta in self.feed.find_deltas(holder.view.version, holder.view.digest):
+        for receiver in self.receivers:
+            if facts_of_view(receiver.view) != self.committed.get(receiver.view.version):
+                receiver.view = empty_view(SLOT_BITS)  # restart a host whose table is corrupt
+            for delta in self.feed.find_deltas(receiver.view.version, receiver.view.digest):
                 before, after = self.committed[delta.from_version], self.committed[delta.to_version]
                 agree("PatchOfDiff", PatchOfDiff(before, after), True)
                 try:
-                    holder.view = tables.patch(holder.view, delta)
+                    receiver.view = tables.patch(receiver.view, delta)
                 except TableError as error:
-                    raise Disagreement("Convergence", f"{delta} does not fit: {error}") from None
-            agree("Convergence", facts_of_view(holder.view), newest)
+                    raise PropertyViolation("Convergence", f"{delta} does not apply: {error}") from None
+            agree("Convergence", facts_of_view(receiver.view), newest)
 
 
 TestTables = TableMachine.TestCase

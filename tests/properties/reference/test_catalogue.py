@@ -8,7 +8,7 @@ from spec import catalogue
 from spec.catalogue import find_drift, main
 
 
-def test_the_table_in_the_readme_is_up_to_date() -> None:
+def test_readme_table_is_current() -> None:
     assert main(["--check"]) == 0, "python -m spec.catalogue --write"
 
 
@@ -37,7 +37,7 @@ def test_the_table_in_the_readme_is_up_to_date() -> None:
     ],
 )
 def test_drift_is_detected(find: str, put: str, words: str) -> None:
-    """Also in one cell of one row."""
+    """A change to a single cell is enough."""
     text = catalogue.README.read_text(encoding="utf-8")
     at = text.index(find, text.index("| `ApplyOnce` |"))
     changed = text[:at] + put + text[at + len(find) :]

@@ -33,7 +33,7 @@ settings_ = st.builds(
 
 @given(HOSTS, HOSTS)
 def test_rings_match_the_model(before: list[str], after: list[str]) -> None:
-    """OwnerAgreement beside the implementation; MinimalMovement of the model, and so of both."""
+    """The implementation agrees with the model, so the model's MinimalMovement holds for both."""
     for actor in ACTORS:
         assert ring.OwnerAgreement(
             actor, before, [Ring(before).lookup(actor), Ring(sorted(before)[::-1]).lookup(actor)]
@@ -71,7 +71,7 @@ def test_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]:
-    """A lease that is given, and a leader that looks at its clock about when the wait is over."""
+    """Generate a lease renewal, and a time near the end of the leader's wait for that lease."""
     ppm = draw(st.integers(0, 200_000))
     rho = Fraction(ppm, 1_000_000)
     times = Times(draw(st.integers(1, 3000)), 0, 0, 1, rho, 1)
@@ -85,19 +85,19 @@ def histories(draw: st.DrawFn) -> tuple[Times, Clock, Clock, Fraction, Fraction,
 
 
 @given(histories())
-def test_gone_implies_gate_shut(history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]) -> None:
+def test_gone_implies_lease_expired(history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]) -> None:
     times, host, leader, sent, answered, believed = history
     assume(believed >= answered)
     assert gone_implies_lease_expired(times, host, leader, sent=sent, answered=answered, believed=believed)
 
 
-@pytest.mark.parametrize("wrong", ["rates ignored", "no millisecond for cut readings"])
-def test_a_shorter_wait_is_not_enough(wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bound is exact: with less there is a lease that outlives it."""
+@pytest.mark.parametrize("wrong", ["rates ignored", "rounding ignored"])
+def test_shorter_wait_is_unsafe(wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bound is tight: some lease outlives any shorter wait."""
     rho, exact = Fraction(1, 10), leases.wait_ms
-    times = Times(900, 0, 0, 1, rho, 1)  # 900 x 1.1 / 0.9 is whole
+    times = Times(900, 0, 0, 1, rho, 1)  # 900 x 1.1 / 0.9 is an integer
     host, leader = Clock(Fraction(0), 1 - rho), Clock(Fraction(0), 1 + rho)
-    shorter = {"rates ignored": lambda t: t.lease_ms + 1, "no millisecond for cut readings": lambda t: exact(t) - 1}
+    shorter = {"rates ignored": lambda t: t.lease_ms + 1, "rounding ignored": lambda t: exact(t) - 1}
     monkeypatch.setattr(leases, "wait_ms", shorter[wrong])
     moments = [Fraction(number, 100) for number in range(500)]
     violated = [

@@ -20,7 +20,7 @@ def test_seeded_bug_patch_targets_exist(name: str) -> None:
         assert BUGS[name].what
 
 
-def test_a_simulation_is_interrupted_even_if_its_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_cleanup_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     interrupted = []
 
     def run_forever(_plan: object) -> None:
@@ -45,25 +45,21 @@ def test_the_command_finds_a_bug() -> None:
     assert BUGS["any_epoch_may_write"].what in ran.output
 
 
-def test_weakened_detectors_and_undetected_bugs_are_errors() -> None:
+def test_missed_bugs_are_errors() -> None:
     assert missed("any_epoch_may_write", {"traces": "caught (3 of 80 traces)"}) == []
     assert missed("any_epoch_may_write", {"traces": "missed (80 traces)"}) != []
-    in_vain = dict.fromkeys(DETECTORS, "-") | {"simulator": "missed (20 seeds)", "TLC": "MCModel"}
-    assert missed("b", in_vain) == ["b: missed by all detectors"]
-    assert missed("b", in_vain | {"scenarios": "1 scenario"}) == []
+    all_missed = dict.fromkeys(DETECTORS, "-") | {"simulator": "missed (20 seeds)", "TLC": "MCModel"}
+    assert missed("b", all_missed) == ["b: missed by all detectors"]
+    assert missed("b", all_missed | {"scenarios": "1 scenario"}) == []
 
 
-WRONG = [
-    ("machines", "any_epoch_may_write"),
-    ("machines", "unlock_without_update"),
-    ("machines", "release_while_serving"),
-]
+WRONG = [("machines", "any_epoch_may_write"), ("walks", "unlock_without_update"), ("walks", "release_while_serving")]
 
 
 @pytest.mark.parametrize(("detector", "name"), WRONG)
 @pytest.mark.slow
-def test_a_failure_about_another_property_does_not_count(detector: str, name: str) -> None:
-    """The same bugs, said to break what they do not break."""
+def test_wrong_property_does_not_count(detector: str, name: str) -> None:
+    """Register each bug for a property that it does not violate."""
     limits = Limits(examples=20)
     assert DETECTORS[detector](BUGS[name], limits).found
     assert DETECTORS[detector](evolve(BUGS[name], properties=("Balance",)), limits).found is False
@@ -76,7 +72,7 @@ def test_the_simulator_finds_a_bug() -> None:
     assert found.named in {"SingleActivation", "FenceMonotonic"}
 
 
-def test_a_quick_search_reports_the_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_search_has_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
     for results in product((False, True), repeat=len(DETECTORS)):
         for detector, found in zip(DETECTORS, results, strict=True):
             monkeypatch.setitem(DETECTORS, detector, lambda *_, found=found: Finding(found, "1 run"))

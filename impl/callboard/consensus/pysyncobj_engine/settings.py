@@ -6,23 +6,34 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, ClassVar
 
-from attrs import frozen
+from attrs import field, frozen
 from typing_extensions import override
 
-from callboard.consensus.interface import Engine, EngineSettings, StateMachine
+from callboard.consensus.interface import Engine, EngineSettings, StateMachine, flag
 from callboard.consensus.pysyncobj_engine.identity import IDENTITY_FILE
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
+from callboard.consensus.pysyncobj_engine.options import CoreSettings, PysyncobjOptions
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 
 
 @frozen
 class PysyncobjSettings(EngineSettings):
-    """Settings of the embedded engine. It adds no flags of its own."""
+    """Settings of the embedded engine."""
 
     name: ClassVar[str] = "pysyncobj"
     links: ClassVar[bool] = True
     files: ClassVar[tuple[str, ...]] = (IDENTITY_FILE, JOURNAL_FILE)
+
+    snapshot_entries: int = field(
+        default=CoreSettings().snapshot_entries,
+        metadata=flag("--raft-snapshot-entries", "Compact the Raft log when it has more entries than this."),
+    )
+
+    def __attrs_post_init__(self) -> None:
+        """Raise ValueError if a flag is out of range."""
+        if self.snapshot_entries < 2:
+            raise ValueError(f"--raft-snapshot-entries is {self.snapshot_entries}, but must be at least 2")
 
     @override
     def build(
@@ -36,7 +47,6 @@ class PysyncobjSettings(EngineSettings):
     ) -> Engine:
         from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
         from callboard.consensus.pysyncobj_engine.environment import Environment
-        from callboard.consensus.pysyncobj_engine.options import PysyncobjOptions
 
         if self.tls is None:
             certificates = None
@@ -50,5 +60,6 @@ class PysyncobjSettings(EngineSettings):
             listen_port=self.listen_port,
             tls=certificates,
             allow_plaintext=self.allow_plaintext,
+            settings=CoreSettings(snapshot_entries=self.snapshot_entries, keep_entries=self.snapshot_entries // 10),
         )
         return PysyncobjEngine(options, state_machine, Environment(random=random, trace=trace))

@@ -8,9 +8,6 @@ from __future__ import annotations
 from random import Random
 
 from attrs import define, field
-from hypothesis import settings
-from hypothesis import strategies as st
-from hypothesis.stateful import rule
 
 from callboard.core.dapr.events import (
     ACKNOWLEDGED_PHASE,
@@ -38,13 +35,13 @@ from harness.checkers.violation import PropertyViolation
 from spec.model.barrier import BarrierOrder, Host, Leader, Output
 from tests.core.dapr.barrier_network import BarrierNetwork
 from tests.core.dapr.barrier_walk import walk
-from tests.properties.reference.support import Disagreement, SideBySide, agree
+from tests.properties.reference.support import agree
 
 WALK_STEPS = 400
 
 
 def as_host(host: SidecarRecord | SidecarReport) -> Host:
-    """As the model knows it."""
+    """Convert a sidecar to the model's type."""
     return Host(host.name, host.app_id, host.actor_types)
 
 
@@ -62,43 +59,43 @@ def to_output(effect: Effect) -> Output:
             return "propose", frozenset(as_host(host) for host in upserts), names
 
 
-def in_order(outputs: list[Output]) -> list[Output]:
-    """Orders to different streams have no order among themselves."""
+def normalize(outputs: list[Output]) -> list[Output]:
+    """Sort outputs by stream, because the order across streams is unspecified."""
     return sorted(outputs, key=lambda each: (str(each[0]) not in {"order", "close"}, str(each[0]), str(each[1:2])))
 
 
-def blamed(outputs: list[Output], expected: list[Output], *, in_round: bool) -> str:
-    """The property that a disagreement is about. `in_round`: by the model a round runs after the event."""
-    more = [each for each in outputs if each not in expected]
-    less = [each for each in expected if each not in outputs]
-    kinds = {str(each[0]) for each in more or less}
+def classify_mismatch(outputs: list[Output], expected: list[Output], *, in_round: bool) -> str:
+    """Return the property that a mismatch violates. `in_round` is whether the model is in a round afterwards."""
+    extra = [each for each in outputs if each not in expected]
+    missing = [each for each in expected if each not in outputs]
+    kinds = {str(each[0]) for each in extra or missing}
     if "close" in kinds:
         return "SlowHostIsolation"
-    if not more and "finished" in kinds:  # the machine still waits in its round, so nothing else begins either
+    if not extra and "finished" in kinds:  # the implementation is stuck in its round
         return "SlowHostIsolation"
     if "propose" in kinds:  # nothing begins while a round runs
-        return "BarrierOrder" if more and in_round else "Convergence"
-    if not more:  # the machine waits: somebody gets no table, or the round stands still
-        return "Convergence" if any(each[2:3] == ("lock",) for each in less) else "SlowHostIsolation"
-    meant = {each[:3]: each[3] for each in less if each[0] == "order"}
-    older = any(int(str(each[3])) < int(str(meant.get(each[:3], 0))) for each in more if each[0] == "order")
+        return "BarrierOrder" if extra and in_round else "Convergence"
+    if not extra:  # a sidecar gets no table, or the round is stalled
+        return "Convergence" if any(each[2:3] == ("lock",) for each in missing) else "SlowHostIsolation"
+    versions = {each[:3]: each[3] for each in missing if each[0] == "order"}
+    older = any(int(str(each[3])) < int(str(versions.get(each[:3], 0))) for each in extra if each[0] == "order")
     return "TableMonotonic" if older else "BarrierOrder"
 
 
 @define(eq=False)
 class ShadowedNetwork(BarrierNetwork):
-    """The model hears every event that the machine hears."""
+    """Gives the model every event that the implementation receives."""
 
     model: Leader = field(init=False)
     orders: dict[int, list[tuple[str, int]]] = field(init=False, factory=dict)
 
     def observe(self, event: Event, effects: list[Effect]) -> None:
-        self._tell(event)
-        outputs, expected = in_order([to_output(effect) for effect in effects]), in_order(self.model.outputs)
+        self._update_model(event)
+        outputs, expected = normalize([to_output(effect) for effect in effects]), normalize(self.model.outputs)
         self.model.outputs = []
         if outputs != expected:
-            text = f"after {event} the machine says {outputs}, the model {expected}"
-            raise Disagreement(blamed(outputs, expected, in_round=self.model.round is not None), text)
+            text = f"after {event} the implementation emits {outputs}, the model {expected}"
+            raise PropertyViolation(classify_mismatch(outputs, expected, in_round=self.model.round is not None), text)
         for each in outputs:
             if each[0] == "order":
                 orders = self.orders.setdefault(int(str(each[1])), [])
@@ -106,11 +103,11 @@ class ShadowedNetwork(BarrierNetwork):
                 agree("BarrierOrder", BarrierOrder(orders), True)
 
     def finish_batch(self, how: str) -> None:
-        """See `BarrierNetwork`. Whom to blame when several were refused is not the model's business."""
+        """See `BarrierNetwork`. The model does not specify which change caused a batch to be rejected."""
         several = self.batch is not None and len(self.batch.upserts) + len(self.batch.removals) > 1
         super().finish_batch("failed" if how == "refused" and several else how)
 
-    def _tell(self, event: Event) -> None:
+    def _update_model(self, event: Event) -> None:
         if isinstance(event, Started):
             times = self.settings
             self.model = Leader(
@@ -154,25 +151,18 @@ def _table(members: dict[str, SidecarMember] | object) -> dict[str, Host]:
     return {name: as_host(member.host) for name, member in members.items()}
 
 
-class BarrierMachine(SideBySide):
-    """Each example is one walk, at whose end the machine comes to rest, and so does the model."""
-
-    @rule(seed=st.integers(0, 1 << 30), coalesce_ms=st.sampled_from((0, 100)), collect_ms_max=st.sampled_from((0, 300)))
-    def walk(self, seed: int, coalesce_ms: int, collect_ms_max: int) -> None:
-        """`coalesce_ms`, `collect_ms_max`: how long changes wait for others."""
-        times = BarrierSettings(
-            round_timeout_ms=2000,
-            phase_ms_min=500,
-            coalesce_ms=coalesce_ms,
-            collect_ms_max=collect_ms_max,
-            member_grace_ms=3000,
-            retry_ms=100,
-        )
-        network = ShadowedNetwork(times)
-        walk(network, Random(seed), WALK_STEPS)
-        if not network.model.at_rest():
-            raise PropertyViolation("Convergence", f"the machine rests, the model does not: {network.model}")
-
-
-TestBarrier = BarrierMachine.TestCase
-TestBarrier.settings = settings(stateful_step_count=1)
+def walk_barrier(seed: int) -> None:
+    """Run one walk, after which the implementation and the model must both be idle."""
+    random = Random(seed)
+    times = BarrierSettings(
+        round_timeout_ms=2000,
+        phase_ms_min=500,
+        coalesce_ms=random.choice((0, 100)),
+        collect_ms_max=random.choice((0, 300)),
+        member_grace_ms=3000,
+        retry_ms=100,
+    )
+    network = ShadowedNetwork(times)
+    walk(network, random, WALK_STEPS)
+    if not network.model.at_rest():
+        raise PropertyViolation("Convergence", f"the implementation is idle, but the model is not: {network.model}")

@@ -1,0 +1,71 @@
+"""Run the Hypothesis state machines, and print what they exercised, or a shrunk counterexample.
+
+The exit code is 1 if a property is violated. With --bug, it is 1 if the bug is not found.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+import textwrap
+from collections import Counter
+from collections.abc import Sequence
+
+import click
+
+from callboard.cli.types import DurationMs
+from harness.seeded_bugs import BUGS
+from tests.properties.reference.machines import find_machine
+from tests.properties.search import MACHINES, search
+
+BUG_SEARCH_MS = 300_000
+WIDTH = 80
+
+
+def _format_counts(name: str, counts: Counter[str]) -> str:
+    text = ", ".join(f"{what} {count:,}".replace(" ", "~") for what, count in counts.items())
+    return textwrap.fill(text, WIDTH, initial_indent=f"  {name:12}", subsequent_indent=" " * 14).replace("~", " ")
+
+
+def _choose_machine(bug: str) -> str:
+    """Return the reference machine of the bug's component if there is one, and otherwise the cluster machine."""
+    if bug not in BUGS:
+        examples = "".join(f"\n  {name}" for name, each in BUGS.items() if each.part == "cluster")
+        raise click.BadParameter(f"{bug!r} is not in harness/seeded_bugs. Try:{examples}", param_hint="--bug")
+    return next((name for name, each in MACHINES.items() if each is find_machine(BUGS[bug])), "cluster")
+
+
+@click.command(help=__doc__)
+@click.argument("names", nargs=-1, type=click.Choice(list(MACHINES)))
+@click.option("--time", "time_ms", type=DurationMs(), help="Keep searching for this long.  [default: 5m with --bug]")
+@click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
+@click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
+@click.option("--jobs", type=click.IntRange(1), default=os.cpu_count(), help="Processes.  [default: one per core]")
+def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: int, jobs: int) -> None:
+    """Stop at the first counterexample."""
+    if bug:
+        chosen = _choose_machine(bug)
+        names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
+        click.echo(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
+    totals, cpu_s = {name: Counter[str]() for name in names or MACHINES}, 0.0
+    click.echo(f"Searching: {', '.join(totals)}")
+    for name, batch_seed, batch in search(list(totals), seed, time_ms or 0, jobs, bug):
+        totals[name].update(batch.counts)
+        cpu_s += batch.search_s
+        examples = totals[name]["examples"]
+        if batch.failure:
+            click.echo("\n".join(["", *batch.steps, "", batch.failure, ""]))
+            click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds; shrunk in {batch.shrink_s:.0f}.")
+            click.echo(f"Repeat: make properties ONLY={name} SEED={batch_seed}" + f" BUG={bug}" * bool(bug))
+            sys.exit(0 if bug else 1)
+        click.echo(f"seed {batch_seed}: {name} passed {examples} examples so far")
+    click.echo(f"\nNo property was violated in {cpu_s:.0f} CPU seconds. Exercised:")
+    for name, counts in totals.items():
+        click.echo(_format_counts(name, counts))
+    if bug:
+        raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
+
+
+if __name__ == "__main__":
+    main(prog_name="python -m tests.properties")

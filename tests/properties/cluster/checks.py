@@ -1,0 +1,90 @@
+"""Applies the fault suite's checkers to what the clients of a simulated cluster have observed."""
+
+from __future__ import annotations
+
+from harness.checkers.calls import check_marks
+from harness.checkers.membership import check_membership, check_minority
+from harness.checkers.placement import find_laggards, group_samples, measure_duplicates
+from harness.checkers.verdict import Verdict
+from harness.checkers.violation import PropertyViolation
+from harness.faults.samples import ACTOR_TYPE, SAMPLE_PERIOD_S, sample_view
+from harness.simulation.checkers import SEARCH_S
+from harness.simulation.convergence import find_problem
+from harness.simulation.goals import DiskGoal
+from tests.properties.cluster.simulation import Cluster
+
+CONVERGENCE_S = 20.0
+"""Covers an election, the longest timeout of a client, an eviction and the wait for a lease."""
+
+
+def check_one_owner(cluster: Cluster) -> None:
+    """Raise PropertyViolation if two hosts have been ready to serve the same actor."""
+    ids, duration_s = measure_duplicates(cluster.world.recorder.history())
+    if ids:
+        raise PropertyViolation("SingleActivation", f"{ids} actor ids had two owners for {duration_s:.1f} s")
+
+
+def check_membership_is_cp(cluster: Cluster) -> None:
+    """Raise PropertyViolation if a minority acknowledged a request, or members or marks were not linearizable."""
+    history = cluster.world.recorder.history()
+    for result in (check_minority(history), check_membership(history, SEARCH_S), check_marks(history, SEARCH_S)):
+        if result.verdict is Verdict.INVALID:
+            raise PropertyViolation("LinearizableMembership", "\n".join(result.explanation))
+
+
+def check_convergence(cluster: Cluster, *, lasting: bool = False) -> None:
+    """Wait until every host, router, watch and sidecar holds the newest table, and each actor has one owner.
+
+    Args:
+        cluster: A cluster without faults.
+        lasting: Whether this must then hold for a failure timeout, in which a lease that is not renewed would expire.
+
+    Raises:
+        PropertyViolation: There is still a disagreement after `CONVERGENCE_S`.
+    """
+    world = cluster.world
+    hold_s = world.plan.handoff.failure_timeout_ms / 1000 if lasting else 0
+    begun_s = disagreed_s = world.now_s()
+    while world.now_s() <= disagreed_s + hold_s:
+        cluster.wait(1000 * SAMPLE_PERIOD_S)
+        if disagreements := _list_disagreements(cluster):
+            disagreed_s = world.now_s()
+            if disagreed_s - begun_s > CONVERGENCE_S:
+                lines = [f"after {CONVERGENCE_S:g} s without faults,", *disagreements]
+                raise PropertyViolation("Convergence", "\n  ".join(lines))
+
+
+def _list_disagreements(cluster: Cluster) -> list[str]:
+    world, namespace = cluster.world, cluster.world.namespace()
+    if namespace is None or ACTOR_TYPE not in namespace.tables:
+        return ["no host is a member"]
+    view = world.checker.views[world.plan.namespace, namespace.version.wire]
+    owners = [view.tables[ACTOR_TYPE].owners[slot] for slot in cluster.slots]
+    newest = sample_view(view) | {
+        "processes": [*world.hosts, *(each.name for each in world.routers), *cluster.watches],
+        "owned": {
+            host.name: [number for number, owner in enumerate(owners) if owner == host.incarnation]
+            for host in view.hosts.values()
+        },
+    }
+    if laggards := find_laggards(group_samples(world.recorder.history().notes), newest):
+        return laggards
+    problem = find_problem(world)  # the sidecars' tables, and whether the members are the running processes
+    return [problem.text] if problem else []
+
+
+def count_exercised(cluster: Cluster) -> dict[str, int]:
+    """Return what happened in a finished run. A count of zero exposes a check that could not have failed."""
+    world, history = cluster.world, cluster.world.recorder.history()
+    membership, minority = check_membership(history, SEARCH_S), check_minority(history).stats
+    return {
+        f"{world.plan.policy} runs": 1,
+        "simulated seconds": round(world.now_s()),
+        **{name: membership.stats[name] for name in ("joins", "leaves", "removals", "evictions", "lists")},
+        "requests to a minority": minority["reads"] + minority["writes"],
+        "leader changes": world.checker.state.epoch - 1,
+        "snapshots installed": world.rare[DiskGoal.SNAPSHOT],
+        "host tables": len(world.tables),
+        "barrier tables": len(world.checker.members),
+        "undecided histories": membership.verdict is Verdict.UNKNOWN,
+    }

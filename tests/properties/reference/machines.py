@@ -1,0 +1,52 @@
+"""Lists the state machines and seeded walks that compare a component with its reference model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from callboard.core.state.versions import Policy
+from harness.seeded_bugs import Bug, Scope, inject_bug
+from tests.properties.reference.actor_machine import ActorMachine
+from tests.properties.reference.barrier_walk import walk_barrier
+from tests.properties.reference.connection_machine import ConnectionMachine
+from tests.properties.reference.exclusive_walk import walk_exclusive
+from tests.properties.reference.membership_machine import MembershipMachine
+from tests.properties.reference.store_machine import StoreMachine
+from tests.properties.reference.support import SideBySide, name_of
+from tests.properties.reference.table_machine import TableMachine
+
+MACHINES: dict[str, type[SideBySide]] = {
+    "membership": MembershipMachine,
+    "tables": TableMachine,
+    "connection": ConnectionMachine,
+    "actors": ActorMachine,
+    "stores": StoreMachine,
+}
+WALKS: dict[str, Callable[[int], None]] = {"barrier": walk_barrier, "handoff": walk_exclusive}
+"""Each takes a seed and runs hundreds of random steps. Walks do not shrink."""
+
+
+def find_machine(bug: Bug) -> type[SideBySide] | None:
+    """Return the machine that must find a seeded bug, if any."""
+    return (MACHINES | {"slots": TableMachine}).get(bug.part) if _is_in_scope(bug) else None
+
+
+def find_walk(bug: Bug) -> Callable[[int], None] | None:
+    """Return the walk that must find a seeded bug, if any."""
+    return WALKS.get(bug.part) if _is_in_scope(bug) else None
+
+
+def search_walks(bug: Bug, seeds: Iterable[int]) -> tuple[int, str] | None:
+    """Return the first seed whose walk violates one of the bug's properties, and that property."""
+    with inject_bug(bug):
+        for seed in seeds:
+            try:
+                WALKS[bug.part](seed)
+            except AssertionError as failure:
+                if name_of(failure) in bug.properties:
+                    return seed, name_of(failure)
+    return None
+
+
+def _is_in_scope(bug: Bug) -> bool:
+    return bug.policy is Policy.EXCLUSIVE and bug.needs is Scope.PART

@@ -1,0 +1,126 @@
+"""Runs state machines in batches of examples, and reports what they exercised or how they failed."""
+
+from __future__ import annotations
+
+import itertools
+import multiprocessing
+import os
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from queue import SimpleQueue
+from typing import Any
+
+import click
+import hypothesis
+from attrs import Factory, define
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
+
+from callboard.cli.dependent import exit_with_parent
+from harness.checkers.violation import PropertyViolation
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.properties.cluster.machine import ClusterMachine
+from tests.properties.cluster.shrink import shrink
+from tests.properties.reference import machines
+
+MACHINES: dict[str, type[RuleBasedStateMachine]] = {"cluster": ClusterMachine, **machines.MACHINES}
+EXAMPLES = 50
+"""Examples per batch. The time limit is checked between batches."""
+CLUSTER_EXAMPLES = 10
+"""After ten examples, Hypothesis mostly runs slight variations of earlier ones. Clusters are too slow for that."""
+
+
+@define
+class Batch:
+    """The result of a search.
+
+    Attributes:
+        counts: The examples and steps up to the first failure, and what the machine counted in its `exercised`.
+        search_s: CPU time up to the first failure.
+        shrink_s: CPU time after it.
+        failure: The violated property and its evidence, or a traceback. Empty if all examples passed.
+        steps: The shrunk counterexample, as lines of Python.
+    """
+
+    counts: Counter[str] = Factory(Counter)
+    search_s: float = 0.0
+    shrink_s: float = 0.0
+    failure: str = ""
+    steps: list[str] = Factory(list)
+
+
+def run_batch(machine: type[RuleBasedStateMachine], seed: int, say: Callable[[str], None]) -> Batch:
+    """Generate a batch of examples, and shrink the first that fails. `say` receives the shrinker's progress."""
+    batch, begun_s = Batch(), time.process_time()
+
+    class Counted(machine):  # type: ignore[valid-type,misc]
+        has_failed = False
+        steps_run = -1  # Hypothesis also checks the invariants before the first step
+
+        def check_invariants(self, *arguments: Any) -> None:
+            self.steps_run += 1
+            super().check_invariants(*arguments)
+
+        def teardown(self) -> None:
+            try:
+                super().teardown()
+            finally:
+                if not Counted.has_failed:
+                    batch.counts.update({"examples": 1, "steps": self.steps_run, **getattr(self, "exercised", {})})
+                    batch.search_s = time.process_time() - begun_s
+                    Counted.has_failed = isinstance(sys.exception(), Exception)
+
+    Counted.__name__ = machine.__name__
+    limits = settings(
+        machine.TestCase.settings,
+        max_examples=CLUSTER_EXAMPLES if machine is ClusterMachine else EXAMPLES,
+        deadline=None,
+        database=None,
+        derandomize=False,
+        phases=[Phase.generate] if machine is ClusterMachine else [Phase.generate, Phase.shrink],
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    try:
+        run_state_machine_as_test(hypothesis.seed(seed)(Counted), settings=limits)
+    except Exception as error:  # noqa: BLE001 - any exception is a counterexample
+        invariants = {f"state.{each.function.__name__}()" for each in machine.setup_state().invariants}
+        notes = vars(error).pop("__notes__", ())
+        batch.steps = [line for line in notes if line.startswith(("state", "Draw")) and line not in invariants]
+        batch.failure = str(error) if isinstance(error, PropertyViolation) else traceback.format_exc()
+        if machine is ClusterMachine and isinstance(error, PropertyViolation):
+            batch.steps[1:-1], violation = shrink(batch.steps[1:-1], error, say)
+            batch.failure = str(violation)
+        batch.shrink_s = time.process_time() - begun_s - batch.search_s
+    return batch
+
+
+def _run_task(task: tuple[str, int], bug: str | None) -> tuple[str, int, Batch]:
+    name, seed = task
+    with inject_bug(BUGS[bug]) if bug else nullcontext():
+        return name, seed, run_batch(MACHINES[name], seed, lambda text: click.echo(f"seed {seed}: {text}"))
+
+
+def search(
+    names: Sequence[str], seed: int, time_ms: int, jobs: int, bug: str | None
+) -> Iterator[tuple[str, int, Batch]]:
+    """Yield one batch of each machine, then batches with further seeds until the time is up."""
+    until_s = time.monotonic() + time_ms / 1000
+    results: SimpleQueue[tuple[str, int, Batch] | BaseException] = SimpleQueue()
+    seeds = itertools.takewhile(lambda each: each == seed or time.monotonic() < until_s, itertools.count(seed))
+    tasks, running = ((name, each) for each in seeds for name in names), 0
+    with multiprocessing.get_context("spawn").Pool(jobs, exit_with_parent, (os.getpid(),)) as pool:
+        while True:
+            for task in itertools.islice(tasks, jobs - running):
+                pool.apply_async(_run_task, (task, bug), callback=results.put, error_callback=results.put)
+                running += 1
+            if not running:
+                return
+            result, running = results.get(), running - 1
+            if isinstance(result, BaseException):
+                raise result
+            yield result
