@@ -34,6 +34,7 @@ HYPOTHESIS_PATHS = (
     "tests/properties/reference/*.py",
     "tests/core/*.py",
     "tests/core/dapr/*.py",
+    "tests/host/stores/*.py",
 )
 CHECKERS = ROOT / "harness" / "checkers"
 VERDICTS = ROOT / "harness" / "faults" / "verdicts.py"

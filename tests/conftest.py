@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequen
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Verbosity, settings
+from hypothesis import HealthCheck, Phase, Verbosity, settings
 
 from callboard.testing.virtual_time import VirtualLoop
 from harness.cluster.postgres import PostgresServer
@@ -41,6 +41,7 @@ settings.register_profile(
     verbosity=Verbosity.normal,
     suppress_health_check=_SLOW,
 )
+settings.register_profile("no-shrinking", settings.get_profile("usual"), phases=[Phase.explicit, Phase.generate])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "usual"))
 
 
@@ -75,8 +76,8 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    if "not slow" in config.option.markexpr:
-        terminalreporter.write_line(f"Slow tests excluded: {config.stash.get(_EXCLUDED, 0)}. Run them: make test-slow")
+    if "not slow" in config.option.markexpr and _EXCLUDED in config.stash:
+        terminalreporter.write_line(f"Slow tests excluded: {config.stash[_EXCLUDED]}. Run them: make test-slow")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -117,8 +118,17 @@ def database_server() -> Iterator[PostgresServer]:
         yield server
 
 
+def _uses_postgres(item: pytest.Function) -> bool:
+    """Tests that are parametrized by store request the server only when they run."""
+    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    names = {each for each in values if isinstance(each, str)}
+    return "database_server" in item.fixturenames or not names.isdisjoint({"postgres", "pgbouncer"})
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give each async test `nothing_left` as its first fixture, which ends last."""
+    """Give each async test `nothing_left` as its first fixture, which ends last. Tests with PostgreSQL are slow."""
+    if isinstance(item, pytest.Function) and _uses_postgres(item):
+        item.add_marker("slow")
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         item.fixturenames = ["nothing_left", *item.fixturenames]
 

@@ -17,6 +17,7 @@
     engine      the embedded Raft engine
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
+    repetition  a second change, fault, turn or namespace
     cluster     membership and convergence bugs that the cluster state machine must find
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
@@ -38,6 +39,7 @@ from harness.seeded_bugs import (
     local,
     membership,
     owned,
+    repetition,
     resources,
     server,
     slots,
@@ -67,6 +69,7 @@ PARTS = (
     engine,
     resources,
     local,
+    repetition,
     cluster,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}

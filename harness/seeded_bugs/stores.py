@@ -104,6 +104,8 @@ def writes_pass_under_any_fence(patched: pytest.MonkeyPatch) -> None:
         connection.execute(lower, (commit.fence, key.namespace, key.actor_type, key.actor_id))
         return in_file(store, evolve(commit, expected_version=version, fence=0), connection)
 
+    patched.setattr(MemoryStore, "_check_write", MemoryStore._check)
+    patched.setattr(SqliteStore, "_require_token", lambda *_: None)
     patched.setattr(MemoryStore, "commit", commit_in_memory)
     patched.setattr(SqliteStore, "_apply_commit", commit_in_file)
 
@@ -188,3 +190,10 @@ def unanswered_batches_are_retried(patched: pytest.MonkeyPatch) -> None:
             await original(self, batch)
 
     patched.setattr(Batcher, "_run_batch", run_batch)
+
+
+@bug("FencingHasNoBypass")
+def tokenless_writes_always_pass(patched: pytest.MonkeyPatch) -> None:
+    """A store accepts a write without a fencing token, even in an exclusive namespace."""
+    patched.setattr(MemoryStore, "_check_write", MemoryStore._check)
+    patched.setattr(SqliteStore, "_require_token", lambda *_: None)

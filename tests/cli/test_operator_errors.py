@@ -31,11 +31,10 @@ from callboard.cli.printing import format_timestamp, print_reply
 from callboard.consensus.interface import ReadFailed
 from callboard.core.state.snapshot import decode_state, encode_state
 from callboard.protos.generated import admin_pb2
-from callboard.server.admin.changes import NOTHING_CHANGED, ONLY_THE_LEADER
 from callboard.server.admin.service import SERVICE
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
-from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError
+from callboard.transport import OK, Code, Reason, ServerCall, Service, Status, StatusError
 from harness.cluster.processes import REPOSITORY
 from tests.core.log_driver import two_namespaces
 from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, serving
@@ -125,18 +124,18 @@ async def test_an_unanswered_change_can_be_retried_with_its_request_id(code: Cod
 
 
 async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> None:
-    replies = list[str]()
+    replies = list[Reason | None]()
 
     async def fails(_request: bytes, _call: ServerCall) -> bytes:
-        raise StatusError(Code.UNAVAILABLE, replies.pop(0))
+        raise Status(Code.UNAVAILABLE, "any wording", replies.pop(0)).error()
 
     service = Service(SERVICE, unary={"MarkHost": fails})
     async with served(service) as first, served(service) as second:
         command = ["cordon", "h1", "--before-start", f"--address=127.0.0.1:{first.port},127.0.0.1:{second.port}"]
-        for both in itertools.product(("Socket closed", NOTHING_CHANGED, ONLY_THE_LEADER), repeat=2):
+        for both in itertools.product((None, Reason.NOT_APPLIED, Reason.NOT_LEADER), repeat=2):
             replies[:] = both
             result = await asyncio.to_thread(CliRunner().invoke, main, command)
-            assert (result.exit_code, "may have been made" in result.output) == (3, "Socket closed" in both), both
+            assert (result.exit_code, "may have been made" in result.output) == (3, None in both), both
 
 
 async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> None:
@@ -204,6 +203,7 @@ def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pyt
     assert (printed["name"], printed["version"], printed["table_bytes"]) == ("7", version, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["--help", "certificates certs --operator ada"])
 def test_a_full_output_disk_gives_a_one_line_error(words: str, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "callboard", *words.split()]
@@ -285,6 +285,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_operator_mistakes_are_reported_as_failures() -> None:
     with capture_logs():
         async with serving(LONG_TIMEOUT_SETTINGS) as replica:
@@ -350,12 +351,13 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
         kept.read_bytes(),
         (await callboard(replica, "backup", "-")).stdout_bytes,
     ):
-        assert decode_state(content).native.keys() == replica.state.native.keys()
+        assert decode_state(content).host_namespaces.keys() == replica.state.host_namespaces.keys()
     os.close(reader)
     assert link.is_symlink()
     assert pipe.is_fifo()
 
 
+@pytest.mark.slow
 async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Path) -> None:
     file = tmp_path / "state.backup"
     with capture_logs():

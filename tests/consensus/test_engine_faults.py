@@ -42,6 +42,7 @@ def numbered(count: int, name: bytes = b"") -> list[bytes]:
     return [(b"%s%d" % (name, number)).ljust(40) for number in range(count)]
 
 
+@pytest.mark.slow
 async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages() -> None:
     """V1: the library's leader sends accepted entries again, and the first of them cuts the log of the follower."""
     for messages in range(1, 30, 4):
@@ -234,6 +235,7 @@ async def test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome() ->
         assert await settled(cluster) == [b"x"]
 
 
+@pytest.mark.slow
 async def test_acknowledged_commands_survive_a_power_cut_at_any_write() -> None:
     """D1, D2, D3: a follower loses its power in the middle of a write, and the leader, which has counted it, dies."""
     for write in range(0, 60, 6):
@@ -403,6 +405,7 @@ def failing(operation: str, prefix: str, number: int) -> Callable[[str, str], in
     return fault
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
 async def test_a_disk_that_fails_stops_its_replica_and_nothing_is_lost(victim_leads: bool) -> None:
     commands, ends = list[bytes](), []
@@ -438,6 +441,8 @@ async def test_snapshots_wait_while_no_file_can_be_opened(operation: str, prefix
         for command in numbered(60, b"more"):
             await cluster.append(command, [leader])
         assert cluster.group.disks[leader].failed, "the leader has tried"
+        applied = cluster.view(lagging).applied_index
+        assert all(index <= applied for index, _ in cluster.state_machines[lagging].entries), "a partial installation"
         for disk in cluster.group.disks.values():
             disk.fault = no_fault
         assert await settled(cluster) == [*numbered(60), *numbered(60, b"more")]
@@ -629,6 +634,7 @@ def test_each_seeded_engine_bug_has_a_scenario() -> None:
     assert CAUGHT_BY.keys() == {bug.name for bug in engine.BUGS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_a_scenario_catches_its_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending

@@ -203,6 +203,7 @@ async def walk_often() -> Counter[CoverageGoal]:
     return sum([await walk(seed) for seed in range(12)], start=Counter())
 
 
+@pytest.mark.slow
 async def test_the_contract_holds_under_all_faults_and_every_situation_occurs() -> None:
     assert set(await walk_often()) == set(CoverageGoal)
 
@@ -245,6 +246,7 @@ def deny_what_is_unknown(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(shared_log, "OutcomeUnknown", NotApplied)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", [lose_a_commit, commit_twice, read_what_is_there, deny_what_is_unknown])
 async def test_a_log_that_breaks_the_contract_is_caught(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

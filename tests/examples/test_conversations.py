@@ -61,6 +61,7 @@ async def service(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ser
             lease.release()
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_requests_reach_the_owner_of_a_conversation(service: Service) -> None:
@@ -79,6 +80,7 @@ async def until_empty(socket: aiohttp.ClientWebSocketResponse) -> AsyncIterator[
         yield word
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(service: Service) -> None:
@@ -98,6 +100,7 @@ async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(servi
     await wait_until(both_are_kept, what="the actor has noticed that the browser left")
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
 async def test_a_request_that_can_never_succeed_gets_status_400(service: Service) -> None:
@@ -118,6 +121,7 @@ async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypa
         assert [word async for word in (await asking).body_iterator] == [""]
 
 
+@pytest.mark.slow
 async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:
     web = example("conversations/web.py")
     monkeypatch.setattr(web, "WORD_SECONDS", 2)
@@ -141,6 +145,7 @@ async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch)
         await asyncio.gather(*stopping)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_web_server_ends_by_a_signal_even_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
     directory = str(REPOSITORY / "impl" / "examples" / "conversations")

@@ -154,6 +154,7 @@ async def test_ignoring_cancellation_exits_before_the_next_owner_starts(
         assert "exiting without releasing its key: key='Work/only'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError, None])
 async def test_a_function_that_ends_restarts_with_backoff(error: type[BaseException] | None) -> None:
     starts = []
@@ -210,6 +211,7 @@ async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.Log
         await cluster.until(lambda: not any(cluster.activations().values()))
 
 
+@pytest.mark.slow
 async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover() -> None:
     work, kills = Work(), []
 
@@ -223,7 +225,7 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
         await work.run(key)
 
     async with ActorTestCluster([function], hosts=6) as cluster:
-        await cluster.advance(900_000)
+        await cluster.advance(400_000)
         assert len(kills) == 4
         assert work.holds(KEYS)
         [problem] = [each for host in cluster.hosts.values() for each in host.report_load().problems]

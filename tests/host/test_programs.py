@@ -60,6 +60,16 @@ with ThreadPoolExecutor(8) as pool:
 """,
         r"\[1, 2, 3, 4, 5, 6, 7, 8\]\nleaving\nexit 0",
     ),
+    "without threading's private exit hook, the host still leaves": (
+        """
+del threading._register_atexit, Cart.on_deactivate
+import atexit
+own = host()
+atexit.register(lambda: print(own.runner.deregistration_confirmed))
+print(add(own.in_thread()))
+""",
+        r"1\nTrue\nexit 0",
+    ),
     "each caller gets the reason why the host cannot start": (
         """
 router = host(listen=os.environ["CALLBOARD_ADDRESS"]).in_thread()
@@ -157,6 +167,7 @@ STALL = re.compile(r"the event loop stalled|a turn held the event loop")
 """What hosts log on a busy machine."""
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("what", PROGRAMS)
 async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) -> None:
@@ -178,6 +189,7 @@ async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) 
     assert re.fullmatch(expected, f"{printed}exit {done.returncode}", re.DOTALL), done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_actors_can_be_tested_without_unix_only_apis() -> None:
     program = """

@@ -1,6 +1,6 @@
 """Seeded bug detectors: state machines, walks, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
 
-A detector injects one bug, searches for a failure within a budget, and reports the effort. `make test` shows that the
+A detector injects one bug, searches for a failure within a budget, and reports the effort. The tests show that the
 same detectors pass without the bug. Machines and TLC must name a property that the bug is registered to violate. In
 whole clusters any property counts, because violations cascade. Traces and scenarios name no property.
 """
@@ -56,6 +56,7 @@ OWN_TESTS = {
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
     "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
     "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
+    "tokenless_writes_always_pass": "tests/host/stores/test_policy_changes.py",
     "step_downs_do_not_back_off": "tests/server/test_step_down.py",
     "leader_that_cannot_write_stays": "tests/server/test_step_down.py",
     "leader_with_expired_certificate_stays": "tests/server/test_step_down.py",
@@ -70,6 +71,13 @@ OWN_TESTS = {
     "generation_used_twice": "tests/server/test_lifetime.py",
     "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
     "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
+    "sync_starts_at_first_change": "tests/properties/reference/test_journal_changes.py",
+    "etcd_read_joins_earlier_read": "tests/properties/races/test_etcd_log.py",
+    "batch_uses_one_namespace": "tests/properties/reference/test_store_batches.py",
+    "commit_clears_later_reminders": "tests/properties/races/test_runtime.py",
+    "recovery_keeps_the_evidence": "tests/properties/reference/test_drains.py",
+    "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",
+    "only_the_certificate_is_watched": "tests/properties/reference/test_tls_files.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
     "turns_queue_in_the_store": "tests/host/runtime/test_shedding.py",
     "overload_counts_as_a_burst": "tests/host/runtime/test_shedding.py",

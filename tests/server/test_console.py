@@ -38,6 +38,7 @@ def console_of(replica: Replica) -> str:
     return f"http://127.0.0.1:{replica.healthz_port}/"
 
 
+@pytest.mark.slow
 async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> None:
     store = MemoryStore()
     async with (
@@ -65,9 +66,12 @@ async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> N
         await page.keyboard.press("Enter")
         await page.get_by_role("cell", name="drained").wait_for()
         await page.locator("#history").get_by_text(f"{owner} is draining").wait_for()
-        assert replica.state.native["default"].marks[owner].draining
+        assert replica.state.host_namespaces["default"].marks[owner].draining
 
-        leader_epoch, lost = await replica.wait_for_leader_epoch(), replica.state.native["default"].members[owner]
+        leader_epoch, lost = (
+            await replica.wait_for_leader_epoch(),
+            replica.state.host_namespaces["default"].members[owner],
+        )
         removal = Removal(owner, lost.incarnation, Cause.SILENT)
         now_s = replica.system.clock.wall_ms() // 1000
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (), (removal,), at_s=now_s))
@@ -95,6 +99,7 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
         assert "2 running, 1 waiting to start" in found.stdout
 
 
+@pytest.mark.slow
 async def test_actors_of_sidecars_are_found_too() -> None:
     async with (
         serving() as replica,
@@ -107,6 +112,7 @@ async def test_actors_of_sidecars_are_found_too() -> None:
         await page.get_by_text("Cart alice is placed on 10.0.0.1:50002").wait_for()
 
 
+@pytest.mark.slow
 async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
     async with serving() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
@@ -154,7 +160,7 @@ async def test_pages_of_other_sites_can_neither_change_nor_read(headers: dict[st
         assert (await asked(console_of(replica), "state", {}))[0] == 200
         for method in ("RemoveHost", "state"):
             assert (await asked(console_of(replica), method, fields, headers))[0] == 403
-        assert "h1" in replica.state.native["default"].members
+        assert "h1" in replica.state.host_namespaces["default"].members
 
 
 async def test_the_console_answers_under_an_advertised_name_with_capitals() -> None:
@@ -164,6 +170,7 @@ async def test_the_console_answers_under_an_advertised_name_with_capitals() -> N
         assert (await asked(console_of(replica), "state", {}, headers))[0] == 200
 
 
+@pytest.mark.slow
 async def test_replicas_forward_the_browser_identity_to_the_leader(tmp_path: Path) -> None:
     ca = CertificateAuthority()
 

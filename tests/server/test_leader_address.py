@@ -39,6 +39,7 @@ def test_no_replica_relays_to_itself() -> None:
         resolve_leader_address("r1", ANNOUNCED, evolve(OURS, advertise_host="r1.example"), 7000)
 
 
+@pytest.mark.slow
 async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_path: Path) -> None:
     """With TLS: the leader takes relayed hosts from replicas of its group alone."""
     ca = CertificateAuthority()
@@ -51,4 +52,4 @@ async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_
             name = f"h{number}"
             tls = ca.write(tmp_path / name, HostIdentity("carts", name))
             async with host_of(follower, name, Cart, store=MemoryStore(), namespace="carts", tls=tls):
-                assert name in leader.state.native["carts"].members
+                assert name in leader.state.host_namespaces["carts"].members

@@ -25,7 +25,7 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     replica, (first,) = cluster.replicas[REPLICA], cluster.hosts
     backup = encode_state(replica.state)
     await cluster.stop(first)
-    await cluster.until(lambda: not replica.state.native[NAMESPACE].members)
+    await cluster.until(lambda: not replica.state.host_namespaces[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
     await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
     for name in [await cluster.add_host() for _ in range(9)]:
@@ -41,6 +41,7 @@ async def end_all_leases(cluster: ActorTestCluster) -> None:
     cluster.processes[REPLICA].thaw()
 
 
+@pytest.mark.slow
 async def test_an_actor_of_every_slot_answers_after_a_restore_and_the_end_of_all_leases() -> None:
     async with ActorTestCluster(KINDS, slot_bits=SLOT_BITS) as cluster:
         await restore_and_scatter(cluster)

@@ -38,6 +38,8 @@ class Heard:
 
     def repeat_reply(self, number: int) -> None: ...
 
+    def confirm_flush(self) -> None: ...
+
     def end(self, status: Status) -> None:
         self.ended = status
 
@@ -57,9 +59,12 @@ async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypat
             return 0 if runner is None else runner.stream_count()
 
         relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20), lambda: False)
+        used: set[int] = set()
         for _ in range(2):  # the second time in a new call
             links = [Heard() for _ in range(count)]
             numbers = [relay.open(link) for link in links]
+            assert used.isdisjoint(numbers), "a late part of the first call would reach a stream of the second"
+            used.update(numbers)
             for number, link in zip(numbers, links, strict=True):
                 relay.send(number, link, hello())
             await until(lambda: streams() == count, "the leader has every host stream")
@@ -132,6 +137,7 @@ async def test_a_leader_redirects_hosts_to_relays(monkeypatch: pytest.MonkeyPatc
         assert len(service._redirected) == service._settings.streams_max, "the oldest host is forgotten"
 
 
+@pytest.mark.slow
 async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
     monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
@@ -140,11 +146,12 @@ async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatc
             await cluster.add_host()
         await cluster.advance(60_000)
         leader = cluster.replicas[cluster.log.leader or ""]
-        members = leader.state.native["test"].members
+        members = leader.state.host_namespaces["test"].members
         await cluster.advance(120_000)
-        assert (len(members), leader.state.native["test"].members) == (7, members)
+        assert (len(members), leader.state.host_namespaces["test"].members) == (7, members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stalls_s", [[0.6] * 8, [1] * 3, [2.5]])
 async def test_a_stalling_follower_redirects_its_hosts(stalls_s: list[float], monkeypatch: pytest.MonkeyPatch) -> None:
     # The hosts never leave on their own, as happens when each reply arrives just before the timeout.

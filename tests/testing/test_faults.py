@@ -16,8 +16,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
-from callboard.transport import StatusError
-from callboard.util.addresses import format_redirect
+from callboard.transport import Code, Reason, Status, StatusError
 from tests.server.support import LONG_TIMEOUTS
 from tests.support.cart import Cart
 
@@ -48,6 +47,7 @@ async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others
         assert after == before
 
 
+@pytest.mark.slow
 async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_continue() -> None:
     """Calls are tried again more often than a replica can answer, and each attempt looks for a silent replica."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
@@ -83,7 +83,8 @@ async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypat
 
     async def rejected(_: TableWatch, address: str) -> None:
         dials.append((address, asyncio.get_running_loop().time()))
-        raise StatusError("UNAVAILABLE", "not ready" if address == "new:1" else format_redirect(("new:1",)))
+        moved = Status(Code.UNAVAILABLE, "any wording", Reason.MOVED, ("new:1",))
+        raise StatusError("UNAVAILABLE", "not ready") if address == "new:1" else moved.error()
 
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         watch = cluster.client.tables
@@ -110,6 +111,7 @@ async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
         await cluster.until(cluster.settled, "others serve the slots of a host that is dead")
 
 
+@pytest.mark.slow
 async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
     """It is 4 MiB for a message."""
     labels = tuple((f"l{number:02}", "x" * 900) for number in range(31))

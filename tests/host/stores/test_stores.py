@@ -6,16 +6,16 @@ import asyncio
 import sqlite3
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import asyncpg
 import pytest
 from attrs import asdict, evolve
 
+from callboard.core.state.slot_records import UNFENCED
 from callboard.host import (
     ActorKey,
     Commit,
@@ -35,6 +35,7 @@ from callboard.host import (
 )
 from callboard.host.common.validation import SettingError
 from callboard.host.stores import postgres, postgres_schema, sqlite
+from callboard.host.stores.base import Finish
 from harness import seeded_bugs
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
@@ -90,6 +91,31 @@ async def test_conformance(kind: str, scenario: StoreScenario, connect: Connect)
     await check_reuse(await connect(), KEY, ("delete", "save"))
 
 
+@pytest.mark.parametrize("kind", KINDS)
+async def test_writes_need_a_token_unless_the_owner_is_unfenced(connect: Connect) -> None:
+    store, former = await connect(), ""
+    reminder = Reminder(KEY, "r", 1, None, b"", "t")
+
+    async def write(how: str) -> None:
+        commit = Commit(KEY, b"v", expected_version=(await store.load(KEY, 0)).version, fence=0)
+        if how == "reminder":
+            await store.save_reminder(reminder, fence=0)
+        elif how == "finish" and isinstance(store, SqliteStore | PostgresStore):
+            actor = SimpleNamespace(**asdict(KEY), fence=0, _begin_finish=lambda: Finish(commit, None))
+            await run_sql(store, store.finish(actor))
+        else:
+            await store.commit(commit)
+
+    for generation, owner in enumerate(["a", "b" + UNFENCED, "c", "d" + UNFENCED]):
+        ownership = StoreOwnership(owner, generation << 32, 1)
+        assert await store.set_ownership(KEY.namespace, ownership, replaces=former)
+        for how in ("commit", "reminder", "finish"):
+            with nullcontext() if ownership.is_unfenced else pytest.raises(Exception, match="without a fencing token"):
+                await write(how)
+        await store.delete_reminder(KEY, "r", fence=0)  # as maintenance scripts do
+        former = owner
+
+
 @pytest.mark.parametrize("kind", ["memory", "sqlite", "postgres"])
 async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
     store = await connect()
@@ -99,6 +125,7 @@ async def test_an_id_can_be_reused_after_any_writes(connect: Connect) -> None:
         await check_reuse(store, key, [second])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_the_bug_forget_unused_removes_live_actors_is_caught(kind: str, connect: Connect) -> None:
     with (
@@ -118,7 +145,8 @@ async def run_sql(store: StateStore, script: str) -> None:
             file.executescript(script)
     else:
         assert isinstance(store, PostgresStore)
-        await store._pool.execute(script)
+        async with store._borrow_connection() as session:
+            await session.execute(script)
 
 
 @pytest.mark.parametrize("kind", KINDS[1:])
@@ -156,7 +184,7 @@ async def test_a_forgotten_actor_still_rejects_stale_writes(connect: Connect) ->
     for version in (1, 2):  # without a row, then with a row that a tool has created without a fence
         with pytest.raises(StaleFenceError):
             await store.commit(Commit(KEY, b"stale", expected_version=version, fence=6))
-        with pytest.raises((sqlite3.Error, asyncpg.RaiseError), match="another host serves"):
+        with pytest.raises((sqlite3.Error, StoreUnavailableError), match="another host serves"):
             await run_sql(store, store.fence_check(fenced(KEY, 6)))
         with pytest.raises(VersionConflictError):
             await store.commit(Commit(KEY, b"delayed", expected_version=0, fence=7))
@@ -192,6 +220,7 @@ async def test_accesses_in_a_batch_fail_independently(kind: str, connect: Connec
         assert (type(outcomes[number]), loaded[number]) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None:
     store = await connect()
@@ -207,6 +236,7 @@ async def test_concurrent_accesses_share_a_transaction(connect: Connect) -> None
     assert set(await asyncio.gather(*(store.load(KEY, 1) for _ in range(3)))) == {Stored(large, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", ["existing", "uncommitted"])
 @pytest.mark.parametrize("kind", ["postgres", "pgbouncer"])
 async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> None:
@@ -217,6 +247,7 @@ async def test_locked_rows_stall_no_other_actor(connect: Connect, rows: str) -> 
     if rows == "existing":
         await asyncio.gather(*(store.load(key, 1) for key in keys))
     async with application._open_transaction() as connection:
+        await connection.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         await connection.execute(";".join(application.fence_check(fenced(key, 1)) for key in keys))
         blocked = [asyncio.create_task(store.commit(Commit(key, b"v", expected_version=0, fence=1))) for key in keys]
         for version in range(20):
@@ -242,11 +273,11 @@ async def test_a_store_stays_usable_after_the_next_release_opens_it(
     running = await connect()
     tables = ("callboard_store", "callboard_actor", "callboard_reminder", "callboard_floor")
     with monkeypatch.context() as release:
-        release.setattr(f"callboard.host.stores.{kind}.FORMAT", 2)
+        release.setattr(sqlite if kind == "sqlite" else postgres_schema, "FORMAT", 2)
         release.setattr(sqlite, "_ADDED", [(table, "invented", "TEXT") for table in tables])
-        release.setattr(postgres, "LACKS_SCHEMA", "SELECT true")
+        release.setattr(postgres_schema, "REVISION", postgres_schema.REVISION + 1)
         added = "".join(f"ALTER TABLE {table} ADD invented TEXT;" for table in tables)
-        release.setattr(postgres, "SCHEMA", postgres_schema.SCHEMA + added)
+        release.setattr(postgres_schema, "FUNCTIONS", postgres_schema.FUNCTIONS + added)
         await connect()
     for number, store in enumerate((running, await connect())):
         key, ownership = ActorKey(f"shop{number}", "Cart", "a"), StoreOwnership("ours", 0, 1)
@@ -274,6 +305,7 @@ class TwoSteps(MemoryStore):
         return present + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bug", ["reads_pass_under_any_fence", "writes_pass_under_any_fence", "stores_compare_only_versions"]
 )
@@ -514,6 +546,7 @@ async def test_postgres_ends_the_transaction_of_a_silent_host(
             assert await connection.fetchval("SHOW idle_in_transaction_session_timeout") == "1min"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgres"])
 async def test_a_takeover_during_a_batch_fails_the_commit(connect: Connect) -> None:
     """A trigger on the first access plays the other cluster, which takes the store and loads the second actor."""
@@ -540,9 +573,10 @@ async def test_a_write_that_affects_no_row_fails_the_commit(connect: Connect, ta
         with closing(sqlite3.connect(store.path)) as file:
             file.execute(f"CREATE TRIGGER skip BEFORE INSERT ON {table} BEGIN SELECT RAISE(IGNORE); END")
     elif isinstance(store, PostgresStore):
-        await store._pool.execute(
+        await run_sql(
+            store,
             "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';"
-            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()"
+            f"CREATE TRIGGER skip BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW EXECUTE FUNCTION skip()",
         )
     change = ReminderChange("r", Reminder(KEY, "r", 1, None, b"", "t"))
     with pytest.raises(StoreUnavailableError, match="affected 0 rows"):

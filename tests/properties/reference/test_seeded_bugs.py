@@ -20,6 +20,7 @@ def test_seeded_bug_patch_targets_exist(name: str) -> None:
         assert BUGS[name].what
 
 
+@pytest.mark.slow
 def test_hung_cleanup_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     interrupted = []
 

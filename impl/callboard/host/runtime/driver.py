@@ -47,10 +47,10 @@ from callboard.core.hosts.host_events import (
     Stopped,
     WelcomeReceived,
 )
-from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick
+from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick, split_renewal
 from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
 from callboard.core.state.slot_records import HostRecord, StoreOwnership
-from callboard.core.state.store_owners import FAILOVER, parse_owner_cluster
+from callboard.core.state.store_owners import FAILOVER, is_shared, parse_owner_cluster
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.common.logs import MismatchLog, get_logger
@@ -149,7 +149,7 @@ class HostRunner:
         """Why this host's own last access to the state store failed; empty if it succeeded."""
         self._stream_task: asyncio.Task[Disconnected] | None = None
         """Runs the newest stream to a replica, which may have ended."""
-        self._outgoing: asyncio.Queue[host_pb2.HostMessage] | None = None
+        self._outgoing: asyncio.Queue[list[host_pb2.HostMessage]] | None = None
         """Messages to write to the stream; None once it ends."""
         self._probing: asyncio.Task[None] | None = None
         self._ending = ""
@@ -190,7 +190,7 @@ class HostRunner:
         if not self._has_joined and self.connection.over is not None:
             await self.stop()
             raise HostRefusedError(self.connection.over.reason)
-        if self._store is not None and self.protocol.policy is Policy.EXCLUSIVE:
+        if self._store is not None:
             self._schedule_poll(self._store)
 
     async def leave(self, timeout_ms: int) -> bool:
@@ -320,13 +320,16 @@ class HostRunner:
     def _send(self, effect: MessageToLeader) -> None:
         if self._outgoing is None:
             return
-        message = convert.encode_host_message(effect)
         if isinstance(effect, SendRenewal):
-            message.renewal.load.CopyFrom(self._load())
-        elif isinstance(effect, SendDeregistration):
-            message.deregistration.has_crashed = self._is_for_dead_host
+            parts = (SendRenewal(effect.connection, each) for each in split_renewal(effect.renewal))
+            messages = list(map(convert.encode_host_message, parts))
+            convert.get_renewal(messages[-1]).load.CopyFrom(self._load())
+        else:
+            messages = [convert.encode_host_message(effect)]
+            if isinstance(effect, SendDeregistration):
+                messages[0].deregistration.has_crashed = self._is_for_dead_host
         try:
-            self._outgoing.put_nowait(message)
+            self._outgoing.put_nowait(messages)
         except asyncio.QueueFull:
             self._end_stream(f"send queue is full ({OUTGOING_MAX} messages)")
 
@@ -339,14 +342,14 @@ class HostRunner:
         address = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
         self.handle(ReplicaFound(probe.connection, address))
 
-    async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> Disconnected:
+    async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[list[host_pb2.HostMessage]]) -> Disconnected:
         """Open a stream to a replica, process its messages, and return why it ended."""
         ownership = None
         if self._store is not None and self.connection.joins:
             ownership = await self._retry_store(
                 partial(find_ownership, self._store, self.protocol, self._system.clock.wall_ms())
             )
-            if ownership is not None and self._ownership is not None:
+            if self._ownership is not None:
                 self._has_lost_store = (
                     ownership.owner != self._ownership.owner or parse_owner_cluster(ownership) != self.cluster_id
                 )
@@ -377,7 +380,8 @@ class HostRunner:
         except StatusError as error:
             # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.
             awaits_store = self._has_lost_store and error.code is Code.FAILED_PRECONDITION
-            return Disconnected(dial.connection, error.text, error.code in FINAL and not awaits_store, error.sent)
+            is_rejection = error.code in FINAL and not awaits_store
+            return Disconnected(dial.connection, error.text, is_rejection, error.sent, error.status.addresses)
         finally:
             self._outgoing = None
             writing.cancel()
@@ -408,9 +412,10 @@ class HostRunner:
                 "restore a backup with `callboard restore` before you restart this host",
             )
 
-    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[host_pb2.HostMessage]) -> None:
+    async def _write(self, call: StreamCall, outgoing: asyncio.Queue[list[host_pb2.HostMessage]]) -> None:
         while True:
-            await call.write((await outgoing.get()).SerializeToString())
+            for message in await outgoing.get():
+                await call.write(message.SerializeToString())
 
     def _on_disconnected(self, dial: Dial, stream_task: asyncio.Task[Disconnected]) -> None:
         """Report the end of a stream to the protocol, which then dials the next replica."""
@@ -459,7 +464,7 @@ class HostRunner:
             if not await self._retry_store(partial(set_ownership, self._store, self.protocol, event.welcome)):
                 text = "another placement cluster took the state store"
                 return GoneReceived(event.connection, Gone(NO_INCARNATION, text))
-            self._ownership = event.welcome.store_floor
+            self._ownership = event.welcome.store_floor or self.protocol.record.store_floor
         return event
 
     def _schedule_poll(self, store: StateStore) -> None:
@@ -484,8 +489,12 @@ class HostRunner:
         found = await self._try_store(read, "the state store is not responding")
         if isinstance(found, Exception) or found.owner == expected.owner or process != self.protocol.record.process:
             return
+        if is_shared(self.protocol.policy, found):
+            return
         if FAILOVER in found.owner:
             self.handle(Evicted("the database of the state store has failed over, and may lack commits"))
+        elif found.is_unfenced != expected.is_unfenced:
+            self.handle(Evicted("the state store was taken by a namespace with another policy"))
         else:
             self.handle(Evicted(f"the state store was taken by cluster {parse_owner_cluster(found)!r}"))
 

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import islice
-
-from google.protobuf.message import DecodeError
+from weakref import WeakValueDictionary
 
 from callboard.consensus.interface import ProposalError
 from callboard.core.hosts.leases import watch_heartbeat_ms, watch_timeout_ms
@@ -18,16 +17,9 @@ from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
 from callboard.server.hosts.admission import AdmissionQueue, QuorumProbes
 from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.hosts.limits import parse_host_message
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
-from callboard.server.hosts.stream import (
-    HostSender,
-    HostStream,
-    LeaderContact,
-    LeaderRoute,
-    LocalRoute,
-    RelayedRoute,
-    make_malformed_status,
-)
+from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact, LeaderRoute, LocalRoute, RelayedRoute
 from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
@@ -98,6 +90,8 @@ class HostService:
         self._host_streams: dict[HostStream, None] = {}
         self._leaders: dict[tuple[str, str], Relay] = {}
         """Relays by leader ID and address."""
+        self._large_messages = WeakValueDictionary[str, asyncio.Lock]()
+        """By namespace. See `HostStream.serve`."""
         self._contact = contact
         self._admissions = admissions
         self._probes = probes
@@ -185,7 +179,10 @@ class HostService:
             hello = await self._read_first_hello(call)
             end = self._validate_hello(hello, call)
             end = end or await self._check_cluster(hello.cluster_id, call, host_pb2.ServerMessage)
-            end = end or await host_stream.serve(hello, lambda later: self._validate_hello(later, call), self._attach)
+            large_messages = self._large_messages.setdefault(hello.namespace, asyncio.Lock())
+            end = end or await host_stream.serve(
+                hello, lambda later: self._validate_hello(later, call), self._attach, large_messages
+            )
         finally:
             del self._host_streams[host_stream]
         if end.code in REJECTIONS:
@@ -214,9 +211,9 @@ class HostService:
         if payload is None:
             raise StatusError(Code.INVALID_ARGUMENT, "the stream ended before a hello")
         try:
-            message = host_pb2.HostMessage.FromString(payload)
-        except DecodeError:
-            raise make_malformed_status(payload).error() from None
+            message = parse_host_message(payload)
+        except ValueError as error:
+            raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
         if not message.HasField("hello"):
             kind = message.WhichOneof("message") or "unknown"
             raise StatusError(Code.INVALID_ARGUMENT, f"the first message must be a hello, not {kind}")
@@ -247,14 +244,14 @@ class HostService:
         Returns:
             A rejection if the IDs conflict, a redirect if the caller has no ID and the cluster has moved, or None.
         """
-        state, awaited = self._group.state, self._group.restore_awaited()
+        state, rejection = self._group.state, self._group.check_open()
         # A pending restore will change the cluster ID.
-        if state.cluster_id in {"", expected} or (awaited is not None and state.successor is None):
+        if state.cluster_id in {"", expected} or (rejection is not None and state.successor is None):
             return None
         if mismatch := self._group.find_cluster_mismatch(expected):
             end = Status(Code.ABORTED, mismatch)
-        elif awaited is not None:
-            end = Status(Code.UNAVAILABLE, awaited)
+        elif rejection is not None:
+            end = rejection
         else:
             return None
         await call.write(reply(cluster_id=state.cluster_id).SerializeToString())
@@ -293,9 +290,9 @@ class HostService:
             to retry.
         """
         self._contact.address = ""
-        awaited = self._group.restore_awaited()
-        if awaited is not None:
-            return Status(Code.UNAVAILABLE, awaited)
+        rejection = self._group.check_open()
+        if rejection is not None:
+            return rejection
         cluster_id = self._group.state.cluster_id
         if cluster_id and (mismatch := self._group.find_cluster_mismatch(hello.cluster_id)):
             return Status(Code.ABORTED, mismatch)  # this replica has learned its id since the stream began
@@ -337,7 +334,7 @@ class HostService:
             await self._leaders.pop((leader, address)).close()
             self._contact.record_failure(f"the leader {leader} is not responding at {address}")
             return None
-        namespace = self._group.state.native.get(hello.namespace)
+        namespace = self._group.state.host_namespaces.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
         return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
@@ -395,7 +392,7 @@ class HostService:
         watch.version, watch.digest = request.have_version, request.have_digest
         sign_of_life_s = watch_heartbeat_ms(namespace.policy, namespace.settings) / 1000
         with closing(watch), self._watch_permits.hold():
-            while request.namespace in self._group.state.native and self._check_available() is None:
+            while request.namespace in self._group.state.host_namespaces and self._check_available() is None:
                 for table in watch.changes() or [b""]:
                     await call.write(table + self._encode_staleness(namespace))
                 await watch.wait(sign_of_life_s)
@@ -405,8 +402,7 @@ class HostService:
         """Return an error status if this replica cannot serve tables."""
         if self._epochs.stopped:
             return SHUTTING_DOWN
-        awaited = self._group.restore_awaited()
-        return None if awaited is None else Status(Code.UNAVAILABLE, awaited)
+        return self._group.check_open()
 
     def _encode_staleness(self, namespace: HostNamespace) -> bytes:
         """Encode every WatchUpdate field except the table."""
@@ -421,16 +417,16 @@ class HostService:
         return update.SerializeToString()
 
     def _get_namespace(self, name: str) -> HostNamespace:
-        state, awaited = self._group.state, self._group.restore_awaited()
-        if awaited is not None:
-            raise StatusError(Code.UNAVAILABLE, awaited)
+        state, rejection = self._group.state, self._group.check_open()
+        if rejection is not None:
+            raise rejection.error()
         if name in state.namespaces:
             raise StatusError(Code.FAILED_PRECONDITION, f"namespace {name} is for sidecars")
-        if name not in state.native:
+        if name not in state.host_namespaces:
             if self._group.leader_id() is None:  # this replica's log may lack the namespace
                 raise StatusError(Code.UNAVAILABLE, "no leader is known")
             raise StatusError(Code.NOT_FOUND, f"no namespace {name}: it is created when its first host joins")
-        return state.native[name]
+        return state.host_namespaces[name]
 
 
 async def _get_runner(leader_epoch: LeaderEpoch, namespace: str) -> LeaderRunner | Status | None:
