@@ -15,7 +15,7 @@ Check the specification
 Break a cluster
   make properties     2 min  Hypothesis state machines: TIME=20m BUG=name JOBS=1
   make faults         1 min  a live run: ONLY=list; a campaign: TIME=10m JOBS=2
-  make compare        5 min  duplicate owners and downtime of each policy
+  make compare        6 min  duplicate owners and downtime of each policy
   make fault-matrix  19 min  gray failures on virtual time: ONLY=list SEEDS=1-5
 Develop (CONTRIBUTING.md has more commands)
   make test           4 min  lint, fast tests, tla/check and a live fault run
@@ -71,6 +71,11 @@ explore: setup-model
 properties: setup-pytest
 	@$(PYTHON) -m tests.properties $(ONLY) $(addprefix --time ,$(TIME)) $(addprefix --bug ,$(BUG)) \
 	$(addprefix --seed ,$(SEED)) $(addprefix --jobs ,$(JOBS))
+ifeq ($(ONLY)$(BUG),)
+	@echo; echo 'The machines for turns, store batches and races:'
+	@$(PYTHON) -m pytest -q -n $(or $(JOBS),auto) -k "(hypothesis or are_atomic or are_serializable) and not postgres" \
+	tests/properties/reference/test_{atomic_turns,store_batches}.py tests/properties/races
+endif
 
 LIVE := $(PYTHON) -m pytest tests/faults/test_live.py $(if $(DIR),--fault-dir $(DIR))
 # Campaigns run under pytest-xdist. Each run takes about a minute, so workers take one at a time.

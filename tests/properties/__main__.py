@@ -16,8 +16,10 @@ import click
 
 from callboard.cli.types import DurationMs
 from harness.seeded_bugs import BUGS
+from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine
 from tests.properties.search import MACHINES, search
+from tests.seeded_bugs.detectors import OWN_TESTS
 
 BUG_SEARCH_MS = 300_000
 WIDTH = 80
@@ -33,7 +35,10 @@ def _choose_machine(bug: str) -> str:
     if bug not in BUGS:
         examples = "".join(f"\n  {name}" for name, each in BUGS.items() if each.part == "cluster")
         raise click.BadParameter(f"{bug!r} is not in harness/seeded_bugs. Try:{examples}", param_hint="--bug")
-    return next((name for name, each in MACHINES.items() if each is find_machine(BUGS[bug])), "cluster")
+    for name, machine in MACHINES.items():
+        if machine is find_machine(BUGS[bug]) or OWN_TESTS.get(bug) == f"{machine.__module__.replace('.', '/')}.py":
+            return name
+    return "cluster"
 
 
 @click.command(help=__doc__)
@@ -58,6 +63,8 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
             click.echo("\n".join(["", *batch.steps, "", batch.failure, ""]))
             click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds; shrunk in {batch.shrink_s:.0f}.")
             click.echo(f"Repeat: make properties ONLY={name} SEED={batch_seed}" + f" BUG={bug}" * bool(bug))
+            if bug and name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
+                raise click.ClickException(f"these steps also fail without the seeded bug:\n{violation}")
             sys.exit(0 if bug else 1)
         click.echo(f"seed {batch_seed}: {name} passed {examples} examples so far")
     click.echo(f"\nNo property was violated in {cpu_s:.0f} CPU seconds. Exercised:")

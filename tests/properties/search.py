@@ -25,9 +25,17 @@ from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.cluster.shrink import shrink
-from tests.properties.reference import machines
+from tests.properties.reference import machines, test_drains, test_journal_changes, test_owned_keys, test_tls_files
 
-MACHINES: dict[str, type[RuleBasedStateMachine]] = {"cluster": ClusterMachine, **machines.MACHINES}
+MACHINES: dict[str, type[RuleBasedStateMachine]] = {
+    "cluster": ClusterMachine,
+    **machines.MACHINES,
+    "journal": test_journal_changes.JournalMachine,
+    "drains": test_drains.DrainMachine,
+    "owned": test_owned_keys.OwnedMachine,
+    "tls": test_tls_files.TlsMachine,
+}
+"""`make properties` leaves the machines that need fixtures, and the race machines, to pytest."""
 EXAMPLES = 50
 """Examples per batch. The time limit is checked between batches."""
 CLUSTER_EXAMPLES = 10
@@ -53,7 +61,9 @@ class Batch:
     steps: list[str] = Factory(list)
 
 
-def run_batch(machine: type[RuleBasedStateMachine], seed: int, say: Callable[[str], None]) -> Batch:
+def run_batch(
+    machine: type[RuleBasedStateMachine], seed: int, say: Callable[[str], None], examples: int | None = None
+) -> Batch:
     """Generate a batch of examples, and shrink the first that fails. `say` receives the shrinker's progress."""
     batch, begun_s = Batch(), time.process_time()
 
@@ -77,7 +87,7 @@ def run_batch(machine: type[RuleBasedStateMachine], seed: int, say: Callable[[st
     Counted.__name__ = machine.__name__
     limits = settings(
         machine.TestCase.settings,
-        max_examples=CLUSTER_EXAMPLES if machine is ClusterMachine else EXAMPLES,
+        max_examples=examples or (CLUSTER_EXAMPLES if machine is ClusterMachine else EXAMPLES),
         deadline=None,
         database=None,
         derandomize=False,

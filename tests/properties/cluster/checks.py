@@ -84,7 +84,7 @@ def count_exercised(cluster: Cluster) -> dict[str, int]:
         "requests to a minority": minority["reads"] + minority["writes"],
         "leader changes": world.checker.state.epoch - 1,
         "snapshots installed": world.rare[DiskGoal.SNAPSHOT],
-        "host tables": len(world.tables),
+        "host tables": len(world.committed_s),
         "barrier tables": len(world.checker.members),
         "undecided histories": membership.verdict is Verdict.UNKNOWN,
     }

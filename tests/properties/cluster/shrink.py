@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 from collections.abc import Callable, Sequence
 from functools import cache
 
@@ -31,7 +32,7 @@ def replay(steps: Sequence[str]) -> PropertyViolation | None:
 def shrink(
     steps: Sequence[str], violation: PropertyViolation, say: Callable[[str], None]
 ) -> tuple[Sequence[str], PropertyViolation]:
-    """Return steps that violate the same property, of which no single one can be deleted, and their violation."""
+    """Return fewer and simpler steps that violate the same property, and their violation."""
     steps, attempt = tuple(map(_format_step, steps)), cache(replay)
     say(f"{violation.name} is violated after {len(steps)} steps; shrinking")
     size = len(steps)
@@ -44,6 +45,10 @@ def shrink(
                 say(f"shrunk to {len(steps)} steps")
         # A deletion shifts the timing of later steps, so one that failed before may succeed now.
         size = len(steps) // 2 if len(steps) < before and size == 1 else size // 2
+    for at in range(1, len(steps)):  # a step that is needed only for its delay would mislead the reader
+        simpler = (*steps[:at], re.sub(r".*then_ms", "state.wait(ms", steps[at]), *steps[at + 1 :])
+        if (found := attempt(simpler)) and found.name == violation.name:
+            steps, violation = simpler, found
     return steps, violation
 
 

@@ -36,10 +36,11 @@ def test_partitioned_leader_catches_up(state: ClusterMachine) -> None:
     assert all(state.exercised[each] for each in ("requests to a minority", "leader changes", "snapshots installed"))
 
 
-@pytest.mark.slow
-def test_generated_examples_pass() -> None:
-    batch = run_batch(ClusterMachine, 0, print)
-    assert not batch.failure, "\n".join(batch.steps)
+@pytest.mark.parametrize(("seed", "examples"), [(0, 3), pytest.param(1, 10, marks=pytest.mark.slow)])
+def test_generated_examples_pass(seed: int, examples: int) -> None:
+    batch = run_batch(ClusterMachine, seed, print, examples)
+    assert not batch.failure, "\n".join([*batch.steps, batch.failure])
+    assert batch.counts["steps"] > examples
 
 
 @pytest.mark.slow
@@ -59,6 +60,7 @@ def test_seeded_bug_is_reported(bug: str, step: str, finding: str) -> None:
         assert finding in str(replay([START, f"state.{step}"]))
 
 
+@pytest.mark.slow
 def test_one_owner_detects_duplicates(state: ClusterMachine) -> None:
     """Under `eventual`, an isolated host keeps serving."""
     state.start("eventual", replicas=3, seed=0)

@@ -23,7 +23,7 @@ from spec.model import leases
 from spec.model.actors import DONE, NOT_RUN, UNKNOWN, Call, DefiniteOrUnknown, Host, TurnBased
 from spec.model.leases import Times
 from tests.host.lone_host import SETTINGS, LoneHost
-from tests.properties.reference.support import SideBySide, agree
+from tests.properties.reference.support import SideBySide, agree, require
 
 MAILBOX, EARLY, EARLY_WAIT_MS = 2, 3, 400
 STEP_MS = 25
@@ -205,7 +205,7 @@ class ActorMachine(SideBySide):
             if actor.inside
         }
         agree("TurnBased", found, expected)
-        agree("TurnBased", TurnBased(self.model), True)
+        require("TurnBased", TurnBased(self.model), "turns of one actor overlap")
         self.aim("calls that wait", sum(len(actor.waiting) for actor in self.model.actors.values()))
         self.aim("early calls", len(self.model.early))
         self.aim("calls of unknown outcome", sum(call.outcome == UNKNOWN for call in self.model.calls))
@@ -215,7 +215,11 @@ class ActorMachine(SideBySide):
         found = {number: self.outcome(number) for number in self.tasks}
         agree("DefiniteOrUnknown", found, {call.number: call.outcome for call in self.model.calls})
         for call in self.model.calls:
-            agree("DefiniteOrUnknown", DefiniteOrUnknown(call, call.number in self.ran), True)
+            require(
+                "DefiniteOrUnknown",
+                DefiniteOrUnknown(call, call.number in self.ran),
+                "a call's outcome misreports whether it ran",
+            )
 
     def finish(self) -> None:
         """Check that every call ends by its deadline."""

@@ -35,7 +35,7 @@ from harness.checkers.violation import PropertyViolation
 from spec.model.barrier import BarrierOrder, Host, Leader, Output
 from tests.core.dapr.barrier_network import BarrierNetwork
 from tests.core.dapr.barrier_walk import walk
-from tests.properties.reference.support import agree
+from tests.properties.reference.support import require
 
 WALK_STEPS = 400
 
@@ -100,7 +100,7 @@ class ShadowedNetwork(BarrierNetwork):
             if each[0] == "order":
                 orders = self.orders.setdefault(int(str(each[1])), [])
                 orders.append((str(each[2]), int(str(each[3]))))
-                agree("BarrierOrder", BarrierOrder(orders), True)
+                require("BarrierOrder", BarrierOrder(orders), "a sidecar received orders out of sequence")
 
     def finish_batch(self, how: str) -> None:
         """See `BarrierNetwork`. The model does not specify which change caused a batch to be rejected."""

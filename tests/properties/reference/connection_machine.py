@@ -42,7 +42,7 @@ from callboard.core.hosts.messages import NO_INCARNATION, Gone, RenewalReply, Ti
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from tests.properties.reference.support import SideBySide, agree
+from tests.properties.reference.support import SideBySide, agree, require
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings()
@@ -102,7 +102,11 @@ class ConnectionMachine(SideBySide):
                 return list(self.reply(effect)) if healthy else []
             case Left(is_heard):
                 last = [state for _, state in self.dialled[-len(REPLICAS) :]]
-                agree("Convergence", is_heard or last == ["down"] * len(REPLICAS), True)
+                require(
+                    "Convergence",
+                    is_heard or last == ["down"] * len(REPLICAS),
+                    "the host gave up although a replica is up",
+                )
                 self.leave_confirmed = is_heard
         return []
 
@@ -159,7 +163,7 @@ class ConnectionMachine(SideBySide):
             self.dispatch(event)
         until_ms = self.now_ms + duration_ms
         while (due_ms := self.connection.next_deadline_ms()) is not None and due_ms <= until_ms:
-            agree("Convergence", due_ms > self.now_ms, True)
+            require("Convergence", due_ms > self.now_ms, "the next timer is not in the future")
             self.now_ms = due_ms
             self.dispatch(Tick())
         self.now_ms = until_ms
@@ -191,12 +195,18 @@ class ConnectionMachine(SideBySide):
         self.time_passes(HEALED_MS)
         host = self.connection.host
         if self.connection.is_stopping:
-            agree("Convergence", self.connection.has_left, True)
-            agree("Convergence", self.leave_confirmed and host.incarnation in self.members, False)
+            require("Convergence", self.connection.has_left, "the host did not finish leaving")
+            require(
+                "Convergence",
+                not (self.leave_confirmed and host.incarnation in self.members),
+                "a confirmed leave left the host a member",
+            )
         else:
             agree("Convergence", self.members, {host.incarnation: host.record.process})
         pauses = [later - earlier for (earlier, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
-        agree("Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, True)
+        require(
+            "Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, "the host redials without pausing"
+        )
 
 
 TestConnection = ConnectionMachine.TestCase

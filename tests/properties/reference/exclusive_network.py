@@ -56,7 +56,7 @@ from harness.checkers.violation import PropertyViolation
 from spec.model.exclusive import FenceMonotonic, Host, Leader, Member, Server, SingleActivation, SlotName
 from tests.core.protocol_network import ProtocolNetwork
 from tests.core.protocol_parts import SLOT_BITS, LeaderEpoch, PlainHost, Process, slots_of
-from tests.properties.reference.support import agree, agree_on_grants, times_of
+from tests.properties.reference.support import agree, agree_on_grants, require, times_of
 
 
 def each_slot(spans: Iterable[HeldSpan | FenceSpan]) -> list[tuple[SlotName, int, int]]:
@@ -178,7 +178,11 @@ class ShadowedNetwork(ProtocolNetwork):
             case Propose(_, command):
                 self._check_proposal(shadow, command, now_ms)
             case SendReply(_, reply):
-                agree("SingleActivation", shadow.may_reply(reply.incarnation, reply.number), True)
+                require(
+                    "SingleActivation",
+                    shadow.may_reply(reply.incarnation, reply.number),
+                    "the model forbids this lease reply",
+                )
                 shadow.answered[reply.incarnation] = now_ms
                 self._check_grants(shadow, reply.incarnation, reply.grants)
             case SendGrants(_, grants):
@@ -200,7 +204,9 @@ class ShadowedNetwork(ProtocolNetwork):
                         raise PropertyViolation("GoneImpliesLeaseExpired", text)
             case RaiseFences(_, fences):
                 for name, since, fence in each_slot(fences):
-                    agree("FenceMonotonic", shadow.may_raise_fence(name, since, fence), True)
+                    require(
+                        "FenceMonotonic", shadow.may_raise_fence(name, since, fence), "the model forbids this token"
+                    )
 
     def _check_grants(self, shadow: Leader, incarnation: int, grants: Iterable[HeldSpan]) -> None:
         for name, since, fence in each_slot(grants):
@@ -257,16 +263,18 @@ class ShadowedNetwork(ProtocolNetwork):
         shadow = self.shadow_of(process)
         if isinstance(effect, Stopped) and effect.returns:
             self._sync_table(process, shadow)
-            agree("Convergence", shadow.host.over, True)
+            require("Convergence", shadow.host.over, "the host ended, but its model did not")
         elif isinstance(effect, SendRenewal):
             self._sync_table(process, shadow)
             number, now = effect.renewal.number, process.clock.read(self.true_ms)
             self.reported[effect.renewal.incarnation, number] = shadow.host.send_renewal(number, now)
         elif isinstance(effect, SendDeregistration):
             self._sync_table(process, shadow)
-            agree("GoneImpliesLeaseExpired", shadow.host.over, True)
+            require("GoneImpliesLeaseExpired", shadow.host.over, "the host deregistered while it may still serve")
         elif isinstance(effect, CancelTurns):
-            agree("DrainIsGiven", shadow.cancellable.issuperset(slots_of(*effect.spans)), True)
+            require(
+                "DrainIsGiven", shadow.cancellable.issuperset(slots_of(*effect.spans)), "turns were cancelled too early"
+            )
         super()._carry_out_host(process, effect)  # type: ignore[arg-type]
 
     def _sync_table(self, process: Process, shadow: HostShadow) -> None:
@@ -312,7 +320,7 @@ class ShadowedNetwork(ProtocolNetwork):
     def _note_fences(self, host: Host) -> None:
         if self.policy is Policy.EXCLUSIVE:
             after = {name: max(fence, self.fences.get(name, -1)) for name, fence in host.highest.items()}
-            agree("FenceMonotonic", FenceMonotonic(self.fences, {**self.fences, **after}), True)
+            require("FenceMonotonic", FenceMonotonic(self.fences, {**self.fences, **after}), "a token decreased")
             self.fences.update(after)
 
     # -- the whole cluster
@@ -322,4 +330,4 @@ class ShadowedNetwork(ProtocolNetwork):
         super().advance(duration_ms, settle=settle)
         alive = [process for process in self.processes if not process.crashed]
         shadows = [(self.shadow_of(process).host, process.clock.read(self.true_ms)) for process in alive]
-        agree("SingleActivation", SingleActivation(shadows), True)
+        require("SingleActivation", SingleActivation(shadows), "two hosts may serve one slot")

@@ -42,7 +42,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
 from spec.model.membership import GenerationExact, Host, IncarnationsUnique, Log, Version, wire
 from spec.model.membership import Namespace as ModelNamespace
-from tests.properties.reference.support import SideBySide, agree
+from tests.properties.reference.support import SideBySide, agree, require
 
 NAMES = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
 NAMESPACES = ("default", "other")
@@ -385,7 +385,7 @@ class MembershipMachine(SideBySide):
             known = self.history.setdefault(name, [])
             if not known or known[-1] != (version, table):
                 known.append((version, table))
-                agree("GenerationExact", GenerationExact(known), True)
+                require("GenerationExact", GenerationExact(known), "versions and tables do not correspond")
 
     @invariant()
     def replica_agreement(self) -> None:

@@ -34,7 +34,7 @@ from callboard.host import Commit
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
 from callboard.host.stores.base import ActorKey, MemoryStore
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
-from tests.properties.reference.support import SideBySide, agree
+from tests.properties.reference.support import SideBySide, agree, require
 
 Result = TypeVar("Result")
 CLUSTERS_MAX = 3
@@ -128,7 +128,11 @@ class StoreMachine(SideBySide):
         wanted = find_ownership(log.namespace, host)
         if not may or wanted is None:
             return
-        agree("StoreHasOneCluster", now(at.store.set_ownership("shop", wanted, replaces=found.owner)), True)
+        require(
+            "StoreHasOneCluster",
+            now(at.store.set_ownership("shop", wanted, replaces=found.owner)),
+            "the store rejected its new owner",
+        )
         came = log.namespace.tombstones.keys() - tombstones
         former = tuple(key for key in came if log.namespace.tombstones[key].name == EARLIER_HOSTS)
         agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
@@ -144,7 +148,7 @@ class StoreMachine(SideBySide):
         """Check that no slot is granted until the other cluster's leases have expired."""
         pending = log.namespace.grants["Cart"].pending
         waiting = all(set(former) & set(pending.get(slot, ())) for slot in range(log.namespace.slots))
-        agree("SingleActivation", waiting, True)
+        require("SingleActivation", waiting, "a slot does not wait for the other cluster's leases")
         log.apply(RemoveTombstones("shop", former))
 
     def try_all_tokens(self, actor: str) -> None:

@@ -35,6 +35,12 @@ def agree(name: str, found: object, expected: object) -> None:
         raise PropertyViolation(name, f"the implementation has {found}, but the model expects {expected}")
 
 
+def require(name: str, holds: bool, otherwise: str) -> None:
+    """Report a violation of the property `name`, described by `otherwise`, unless a condition holds."""
+    if not holds:
+        raise PropertyViolation(name, otherwise)
+
+
 def times_of(settings: HandoffSettings) -> Times:
     """Convert handoff settings to the models' type."""
     return Times(

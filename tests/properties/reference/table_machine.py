@@ -38,7 +38,7 @@ from spec.model.deltas import PatchOfDiff, Table, TableMonotonic
 from spec.model.exclusive import Member, OneStore, Server
 from spec.model.slots import Balance, Hosts, MinimalMovement
 from spec.model.slots import Host as Candidate
-from tests.properties.reference.support import SideBySide, agree, agree_on_grants
+from tests.properties.reference.support import SideBySide, agree, agree_on_grants, require
 
 NAMESPACE = "shop"
 SLOT_BITS = 4
@@ -148,7 +148,7 @@ class TableMachine(SideBySide):
         if rejected:
             return
         version_changed = self.model.batch(joining, removals, {mark.name: as_candidate(mark) for mark in changed or ()})
-        agree("OneStore", OneStore(self.model), True)
+        require("OneStore", OneStore(self.model), "two members use different stores")
         self._check_assignment(before)
         agree("GenerationExact", version, self.model.version)
         if version_changed:
@@ -164,11 +164,11 @@ class TableMachine(SideBySide):
         for kind in self.model.kinds:
             present = self.model.hosts_of(kind)
             joined = present.keys() - (before[kind][1].keys() if kind in before else ())
-            agree("Balance", Balance(self._owners(kind), present, joined), True)
+            require("Balance", Balance(self._owners(kind), present, joined), "the slots are unbalanced")
         for kind, (then, hosts) in before.items():
             now = self.namespace.tables[kind]
             moves = MinimalMovement(then.owners, now.owners, hosts, self.model.hosts_of(kind))
-            agree("MinimalMovement", moves, True)
+            require("MinimalMovement", moves, "more slots moved than necessary")
             slots = zip(then.owners, now.owners, then.since, now.since, strict=True)
             renewed = [slot for slot, (old, new, since, later) in enumerate(slots) if old == new and since != later]
             agree("MinimalMovement", renewed, [])  # an unchanged owner must keep its grant
@@ -262,7 +262,11 @@ class TableMachine(SideBySide):
         """Restore the state from a snapshot."""
         content = snapshot.encode_state(self.state)
         restored = snapshot.decode_state(content)
-        agree("ReplicaAgreement", restored == self.state and snapshot.encode_state(restored) == content, True)
+        require(
+            "ReplicaAgreement",
+            restored == self.state and snapshot.encode_state(restored) == content,
+            "a snapshot does not restore its state",
+        )
         self.state = restored
 
     # -- deltas
@@ -317,7 +321,11 @@ class TableMachine(SideBySide):
             receiver.sent_version = 0  # it asks for a snapshot
             return
         found = facts_of_view(after)
-        agree("TableMonotonic", TableMonotonic(before, found) and found.version > before.version, True)
+        require(
+            "TableMonotonic",
+            TableMonotonic(before, found) and found.version > before.version,
+            "the table version did not rise",
+        )
         agree("TableAgreement", found, self.committed[after.version])
         receiver.view = after
 
@@ -340,7 +348,7 @@ class TableMachine(SideBySide):
                 receiver.view = empty_view(SLOT_BITS)  # restart a host whose table is corrupt
             for delta in self.feed.find_deltas(receiver.view.version, receiver.view.digest):
                 before, after = self.committed[delta.from_version], self.committed[delta.to_version]
-                agree("PatchOfDiff", PatchOfDiff(before, after), True)
+                require("PatchOfDiff", PatchOfDiff(before, after), "a delta does not produce the new table")
                 try:
                     receiver.view = tables.patch(receiver.view, delta)
                 except TableError as error:
