@@ -63,6 +63,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     workers = f"-n {jobs} --dist=worksteal"
     slow = sized("pytest -q -m slow", "tests/simulation/test_campaign.py", workers)
     properties = sized("pytest -q -m hypothesis", "tests/properties/reference/test_machines.py -k TestTables", workers)
+    cluster = sized(f"tests.properties cluster --jobs {jobs}", "", "--time 5m", "--time 20m")
     simulate = f"harness.simulation --jobs {jobs}"
     simulated = sized(f"{simulate} --seeds", "1-2", "1-1000", "1-5000")
     embedded = sized(f"{simulate} --embedded --seeds", "1-2", "1-400", "1-1600")
@@ -90,7 +91,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     ]
     return [
         Part("slow", "the tests that make test excludes", 17, [slow]),
-        Part("properties", "Hypothesis tests with new random examples", 3, [properties]),
+        Part("properties", "Hypothesis tests with new random examples", 8, [properties, cluster]),
         Part("simulated", "simulated clusters", 38, [simulated]),
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
