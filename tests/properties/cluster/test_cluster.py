@@ -45,19 +45,19 @@ def test_generated_examples_pass(seed: int, examples: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("bug", "step", "finding"),
+    ("bug", "steps", "finding"),
     [
         ("reads_ask_no_quorum", "partition('leader', 'replicas', 1200)", "a minority acknowledged"),
         ("reads_ask_no_quorum", "slow_link('last follower', 'replicas', 160, 3000)", "is not linearizable"),
-        ("grant_ignores_pending", "remove('first host', 1200)", "SingleActivation"),
+        ("grant_ignores_pending", "isolate('first host', 0); remove('first host', 1200)", "SingleActivation"),
         ("hosts_miss_slot_moves", "reweight('first host', 300, 0)", "host-1 holds version"),
         ("only_the_newest_watch_is_told", "wait(0)", "holds version"),
         ("rounds_skip_client_sidecars", "join('sidecar without actors', 0)", "sidecar-2"),
     ],
 )
-def test_seeded_bug_is_reported(bug: str, step: str, finding: str) -> None:
+def test_seeded_bug_is_reported(bug: str, steps: str, finding: str) -> None:
     with inject_bug(BUGS[bug]):
-        assert finding in str(replay([START, f"state.{step}"]))
+        assert finding in str(replay([START, *(f"state.{step}" for step in steps.split("; "))]))
 
 
 @pytest.mark.slow
