@@ -23,6 +23,7 @@ from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from callboard.cli.dependent import exit_with_parent
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS, inject_bug
+from harness.simulation.logs import capture_logs
 from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.cluster.shrink import shrink
 from tests.properties.reference import machines, test_drains, test_journal_changes, test_owned_keys, test_tls_files
@@ -38,7 +39,7 @@ MACHINES: dict[str, type[RuleBasedStateMachine]] = {
 """`make properties` leaves the machines that need fixtures, and the race machines, to pytest."""
 EXAMPLES = 50
 """Examples per batch. The time limit is checked between batches."""
-CLUSTER_EXAMPLES = 10
+CLUSTER_EXAMPLES = {MACHINES["cluster"]: 10, MACHINES["owned"]: 10}
 """After ten examples, Hypothesis mostly runs slight variations of earlier ones. Clusters are too slow for that."""
 
 
@@ -87,7 +88,7 @@ def run_batch(
     Counted.__name__ = machine.__name__
     limits = settings(
         machine.TestCase.settings,
-        max_examples=examples or (CLUSTER_EXAMPLES if machine is ClusterMachine else EXAMPLES),
+        max_examples=examples or CLUSTER_EXAMPLES.get(machine, EXAMPLES),
         deadline=None,
         database=None,
         derandomize=False,
@@ -101,7 +102,8 @@ def run_batch(
         invariants = {f"state.{each.function.__name__}()" for each in machine.setup_state().invariants}
         notes = vars(error).pop("__notes__", ())
         batch.steps = [line for line in notes if line.startswith(("state", "Draw")) and line not in invariants]
-        batch.failure = str(error) if isinstance(error, PropertyViolation) else traceback.format_exc()
+        frames = -1 if isinstance(error, AssertionError) else None
+        batch.failure = str(error) if isinstance(error, PropertyViolation) else traceback.format_exc(frames)
         if machine is ClusterMachine and isinstance(error, PropertyViolation):
             batch.steps[1:-1], violation = shrink(batch.steps[1:-1], error, say)
             batch.failure = str(violation)
@@ -111,7 +113,8 @@ def run_batch(
 
 def _run_task(task: tuple[str, int], bug: str | None) -> tuple[str, int, Batch]:
     name, seed = task
-    with inject_bug(BUGS[bug]) if bug else nullcontext():
+    # Warnings about the injected faults would bury the result.
+    with capture_logs(lambda *_: None, everything=False), inject_bug(BUGS[bug]) if bug else nullcontext():
         return name, seed, run_batch(MACHINES[name], seed, lambda text: click.echo(f"seed {seed}: {text}"))
 
 
