@@ -284,6 +284,16 @@ class FaultCluster:
 
         await wait_until(joined, what=f"members {', '.join(self.hosts)}")
 
+    async def wait_readmitted(self) -> None:
+        """Wait until no host is drained automatically. A drain outlasts its fault, and its end moves actors."""
+
+        async def readmitted() -> bool:
+            with suppress(StatusError):
+                return not any(each.drained_for for each in await (await self.group.leader()).members(NAMESPACE))
+            return False
+
+        await wait_until(readmitted, deadline_s=self.schedule.settle_s, what="the readmission of drained hosts")
+
     async def heal(self) -> None:
         """Restore all links, and resume or restart all processes."""
         for process in self.processes():

@@ -362,6 +362,8 @@ class _Run:
                 await cluster.group.wait_ready()
                 waits_for = "not all hosts were members"
                 await cluster.wait_members()
+                waits_for = "not all drained hosts were readmitted"
+                await cluster.wait_readmitted()
                 waits_for = "not all actors answered"
                 actors = await callers.settle()
         except TimeoutError as error:

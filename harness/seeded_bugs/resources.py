@@ -58,16 +58,16 @@ def shared_dial_is_not_shielded(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("SingleActivation")
-def delete_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None:
-    """A deletion that waited behind a slow save reaches the store after the host has lost the actor."""
-    delete, get_store = ActivationTransaction.delete, ActivationTransaction._get_store
+def save_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None:
+    """A task's save that waited behind a slow one reaches the store after the host has lost the actor."""
+    commit, get_store = ActivationTransaction.commit, ActivationTransaction._get_store
     checked: ContextVar[StateStore | None] = ContextVar("checked", default=None)
 
-    async def check_and_delete(self: ActivationTransaction) -> None:
+    async def check_and_commit(self: ActivationTransaction) -> None:
         checked.set(get_store(self))
-        await delete(self)
+        await commit(self)
 
-    patched.setattr(ActivationTransaction, "delete", check_and_delete)
+    patched.setattr(ActivationTransaction, "commit", check_and_commit)
     patched.setattr(ActivationTransaction, "_get_store", lambda self: checked.get() or get_store(self))
 
 

@@ -192,7 +192,7 @@ def unanswered_batches_are_retried(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(Batcher, "_run_batch", run_batch)
 
 
-@bug("FencingHasNoBypass")
+@bug("FencingHasNoBypass", needs=Scope.CLUSTER)
 def tokenless_writes_always_pass(patched: pytest.MonkeyPatch) -> None:
     """A store accepts a write without a fencing token, even in an exclusive namespace."""
     patched.setattr(MemoryStore, "_check_write", MemoryStore._check)

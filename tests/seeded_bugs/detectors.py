@@ -54,7 +54,7 @@ OWN_TESTS = {
     "rejected_watch_keeps_its_permit": "tests/properties/races/test_streams.py",
     "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
-    "delete_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
+    "save_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
     "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
     "tokenless_writes_always_pass": "tests/host/stores/test_policy_changes.py",
     "step_downs_do_not_back_off": "tests/server/test_step_down.py",

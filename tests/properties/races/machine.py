@@ -285,7 +285,6 @@ def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], Non
     Hypothesis generates a fifth as many as `scripts`, or twenty times as many with the `nightly` profile.
     """
 
-    @pytest.mark.slow
     @settings(
         max_examples=max(1, scripts * settings().max_examples // 250),
         report_multiple_bugs=False,
@@ -298,4 +297,5 @@ def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], Non
 
     for script in fixed_scripts(scripts):
         test = example(script)(test)
-    return test
+    marked: Callable[[], None] = pytest.mark.slow(test)
+    return marked

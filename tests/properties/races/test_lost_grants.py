@@ -157,14 +157,15 @@ def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> b
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_disruption_at_each_access(operation: str) -> None:
-    for caller, disruption in product(CALLERS, DISRUPTIONS):
+    callers = ("in_turn",) if operation == "delete" else CALLERS  # a task may not delete
+    for caller, disruption in product(callers, DISRUPTIONS):
         accesses = next(each for each in count() if not disrupt_at(each, caller, operation, disruption))
         assert accesses > 1, "the operation never reached the store"
 
 
-def test_finds_delete_checks_the_lease_before_the_lock() -> None:
+def test_finds_save_checks_the_lease_before_the_lock() -> None:
     with (
-        inject_bug(BUGS["delete_checks_the_lease_before_the_lock"]),
+        inject_bug(BUGS["save_checks_the_lease_before_the_lock"]),
         pytest.raises(AssertionError, match="commit begins without"),
     ):
-        test_disruption_at_each_access("delete")
+        test_disruption_at_each_access("save")

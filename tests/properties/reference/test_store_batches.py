@@ -175,9 +175,8 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
-    run_state_machine_as_test(
-        machine, settings=settings(max_examples=settings().max_examples // 2, stateful_step_count=8)
-    )
+    limits = settings(max_examples=settings().max_examples // 2, stateful_step_count=8)
+    run_state_machine_as_test(machine, settings=limits)  # type: ignore[arg-type]  # any factory works
 
 
 @pytest.mark.parametrize("kind", ["postgres"])
