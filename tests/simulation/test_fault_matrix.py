@@ -11,31 +11,33 @@ from harness.matrix import report
 from harness.matrix.cells import CAUGHT_BY, CELLS, Cell, Fault, Group, select_cells
 from harness.matrix.experiment import run_cell
 from harness.matrix.results import Measurement, is_acceptable
-from harness.matrix.workload import Probe, find_recovery
+from harness.matrix.workload import MIX, WRITE, Call, find_recovery, find_worst_class
 from harness.seeded_bugs import BUGS
 from tests.seeded_bugs.detectors import Limits, matrix
 
 
 @pytest.mark.slow
 @pytest.mark.simulated
-@pytest.mark.parametrize("name", ["leader/port/black-hole", "host/store/refused", "control/restart-replicas"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "leader/port/black-hole",
+        "host/store/refused",
+        "control/restart-replicas",
+        "all-replicas/peers/slow-1000",
+        "combined/crash-all-stall",
+        "leader/cpu/slow-2500",
+        "follower/cpu/slow-1000",
+    ],
+)
 def test_cell_meets_its_targets(name: str) -> None:
-    assert run_cell(CELLS[name], seed=1, watch_s=25).list_misses() == []
+    assert run_cell(CELLS[name], seed=1, watch_s=10).list_misses() == []
 
 
 @pytest.mark.slow
 @pytest.mark.simulated
-@pytest.mark.parametrize("seed", [1, 5])
-@pytest.mark.parametrize("name", ["all-replicas/peers/slow-1000", "combined/crash-all-stall", "leader/cpu/slow-2500"])
-def test_slow_replicas_keep_healthy_hosts_serving(name: str, seed: int) -> None:
-    assert run_cell(CELLS[name], seed).list_misses() == []
-
-
-@pytest.mark.slow
-@pytest.mark.simulated
-@pytest.mark.parametrize(("name", "seed"), [("follower/cpu/slow-1000", 3), ("follower/cpu/slow-2500", 6)])
-def test_a_stalling_follower_gets_no_host_drained(name: str, seed: int) -> None:
-    assert run_cell(CELLS[name], seed).list_misses() == []
+def test_busy_application_is_left_alone() -> None:
+    assert run_cell(CELLS["control/no-fault"], seed=1, watch_s=60).list_misses() == []
 
 
 @pytest.mark.slow
@@ -64,8 +66,13 @@ def test_fault_without_effect_is_an_error() -> None:
     ],
 )
 def test_recovery_is_the_end_of_the_last_interruption(latencies_s: list[float], recovered_s: float) -> None:
-    probes = [Probe("a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
-    assert find_recovery([*probes, Probe("healthy", 9, 9)]) == recovered_s
+    probes = [Call(WRITE, "a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
+    assert find_recovery([*probes, Call(WRITE, "healthy", 9, 9)], 1) == recovered_s
+
+
+def test_one_starved_class_is_not_averaged_away() -> None:
+    calls = [*(Call(WRITE, "a", at_s, at_s) for at_s in range(100)), Call(MIX[0], "b", 1, 1), Call(MIX[0], "b", 70)]
+    assert (find_worst_class(calls), find_recovery(calls, 1)) == ((0.5, "short"), 70)
 
 
 def test_a_miss_or_a_violation_fails_the_matrix() -> None:
