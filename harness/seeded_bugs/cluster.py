@@ -14,14 +14,13 @@ from callboard.core.dapr.events import Round
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.state import snapshot
 from callboard.core.state.slot_records import HostNamespace
-from harness.seeded_bugs.engine import LOST
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
 
 
-@bug(*LOST, needs=Scope.CLUSTER)
+@bug("LeaderCompleteness", "LinearizableMembership", "DurableMembership", needs=Scope.CLUSTER)
 def handover_skips_log_check(patched: pytest.MonkeyPatch) -> None:
     """During a leadership handover, a follower votes without comparing logs."""
     original = GuardedRaft._on_request_vote
