@@ -30,6 +30,7 @@ README = ROOT / "spec" / "README.md"
 PROPERTIES = ROOT / "spec" / "properties.toml"
 BEGIN, END = "<!-- properties: made by python -m spec.catalogue --write -->", "<!-- end of properties -->"
 HYPOTHESIS_PATHS = (
+    "tests/properties/cluster/*.py",
     "tests/properties/reference/*.py",
     "tests/core/*.py",
     "tests/core/dapr/*.py",

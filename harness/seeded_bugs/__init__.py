@@ -18,6 +18,7 @@
     resources   permits, shared dials and reused ids
     local       disks, log pipes and lifetime limits
     repetition  a second change, fault, turn or namespace
+    cluster     membership and convergence bugs that the cluster state machine must find
 
 Bugs are monkeypatches, so callboard needs no hooks for them. `python -m tests.seeded_bugs` runs the detectors on each,
 `python -m harness.simulation --bug NAME` simulates one, and `pytest -m control` injects some into real processes.
@@ -29,6 +30,7 @@ from harness.seeded_bugs import (
     actors,
     barrier,
     client,
+    cluster,
     connection,
     drains,
     engine,
@@ -68,6 +70,7 @@ PARTS = (
     resources,
     local,
     repetition,
+    cluster,
 )
 BUGS: dict[str, Bug] = {bug.name: bug for part in PARTS for bug in part.BUGS}
 assert len(BUGS) == sum(len(part.BUGS) for part in PARTS), "two bugs have one name"
