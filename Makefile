@@ -1,7 +1,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 
-.PHONY: help demo serve bench model-check prove explore faults compare fault-matrix test test-slow lint verify docs setup
+.PHONY: help demo serve bench model-check prove explore properties faults compare fault-matrix test test-slow lint verify docs setup
 
 define HELP
 Run the placement service (durations: two cores, after setup)
@@ -13,8 +13,9 @@ Check the specification
   make prove          6 min  safety proofs for any number of hosts
   make explore      minutes  build a page to step through counterexamples
 Break a cluster
-  make faults         1 min  a live run: ONLY=list; a campaign: TIME=10m JOBS=2
-  make compare        5 min  duplicate owners and downtime of each policy
+  make properties     2 min  Hypothesis state machines: TIME=20m BUG=name JOBS=1
+  make faults          90 s  a live run: ONLY=list; a campaign: TIME=10m JOBS=2
+  make compare        6 min  duplicate owners and downtime of each policy
   make fault-matrix  19 min  gray failures on virtual time: ONLY=list SEEDS=1-5
 Develop (CONTRIBUTING.md has more commands)
   make test           4 min  lint, fast tests, tla/check and a live fault run
@@ -66,6 +67,15 @@ prove: setup-proofs
 
 explore: setup-model
 	@$(PYTHON) -m harness.modelcheck.explore
+
+properties: setup-pytest
+	@$(PYTHON) -m tests.properties $(ONLY) $(addprefix --time ,$(TIME)) $(addprefix --bug ,$(BUG)) \
+	$(addprefix --seed ,$(SEED)) $(addprefix --jobs ,$(JOBS))
+ifeq ($(ONLY)$(BUG),)
+	@echo; echo 'The machines for turns, store batches and races:'
+	@$(PYTHON) -m pytest -q -n $(or $(JOBS),auto) -k "(hypothesis or are_atomic or are_serializable) and not postgres" \
+	tests/properties/reference/test_{atomic_turns,store_batches}.py tests/properties/races
+endif
 
 LIVE := $(PYTHON) -m pytest tests/faults/test_live.py $(if $(DIR),--fault-dir $(DIR))
 # Campaigns run under pytest-xdist. Each run takes about a minute, so workers take one at a time.
