@@ -6,6 +6,8 @@ import asyncio
 
 import pytest
 
+from callboard.cli.doctor.replica_rules import _check_reported_problems
+from callboard.cli.doctor.reports import DiagnosticReport, HostReport
 from callboard.host import Actor, ActorKey, MemoryStore, OwnedKey, ReminderSettings, method, owned, persistent
 from callboard.host.runtime.owned.crashes import CrashBackoff
 from callboard.protos.generated import admin_pb2
@@ -105,3 +107,15 @@ async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
         await cluster.client.actor(Job, "a").plan()
         await cluster.advance(125_000)
         assert not (await replica.admin.handoff(admin_pb2.HandoffRequest())).problems
+
+
+async def test_doctor_does_not_wait_for_a_renewal() -> None:
+    @owned("Feed", keys=["news"])
+    async def follow(_key: OwnedKey) -> None:
+        raise ValueError
+
+    async with ActorTestCluster([follow], hosts=1) as cluster:
+        await cluster.advance(10_000)
+        health = cluster.hosts["host-1"]._health.report()
+    report = DiagnosticReport([], hosts=[HostReport("test", "host-1", "", is_member=True, health=health)])
+    assert ["news" in each.what for each in _check_reported_problems(report)] == [True]

@@ -42,13 +42,16 @@ def _choose_machine(bug: str) -> str:
 
 
 @click.command(help=__doc__)
-@click.argument("names", nargs=-1, type=click.Choice(list(MACHINES)))
+@click.argument("names", nargs=-1, type=click.Choice(["list", *MACHINES]), metavar="[list|MACHINE]...")
 @click.option("--time", "time_ms", type=DurationMs(), help="Keep searching for this long.  [default: 5m with --bug]")
 @click.option("--bug", metavar="NAME", help="Inject this seeded bug.")
 @click.option("--seed", type=int, default=lambda: random.randrange(10**6), help="The first seed.  [default: random]")
 @click.option("--jobs", type=click.IntRange(1), default=os.cpu_count(), help="Processes.  [default: one per core]")
 def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: int, jobs: int) -> None:
     """Stop at the first counterexample."""
+    if "list" in names:
+        click.echo("\n".join(MACHINES))
+        return
     if bug:
         chosen = _choose_machine(bug)
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Callable
 
 from callboard.core.state.slot_records import HostFault
 from callboard.host.client.pool import ConnectionPool
@@ -34,6 +35,7 @@ class Health:
         membership: Membership,
         stats: Stats,
         pool: ConnectionPool,
+        describe_problems: Callable[[], list[str]],
     ) -> None:
         self._namespace = namespace
         self._endpoint = endpoint
@@ -42,6 +44,7 @@ class Health:
         self._membership = membership
         self._stats = stats
         self._pool = pool
+        self._describe_problems = describe_problems
         self._samples = deque([(clock.now_ms(), 0, Counter[str]())], maxlen=RECENT_MS // SAMPLE_MS)
         """Timestamps with the cumulative counts of turns and failed calls."""
         self.stalls = Stalls()
@@ -108,4 +111,5 @@ class Health:
             store_error=runner.store_error or store_error,
             store_taken=stats.store_taken and bool(store_error) and not runner.store_error,
             unreached=self._pool.list_unreachable(),
+            problems=self._describe_problems(),
         )

@@ -180,6 +180,7 @@ class Host:
             membership=self.membership,
             stats=self.runtime.stats,
             pool=self.client.pool,
+            describe_problems=self.runtime.describe_problems,
         )
         self._service = ActorService(
             namespace=namespace,

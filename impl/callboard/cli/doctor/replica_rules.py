@@ -11,7 +11,7 @@ from itertools import chain
 
 from attrs import frozen
 
-from callboard.cli.doctor.host_rules import RENEW, check_hosts, describe_rejections
+from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
     DiagnosticReport,
@@ -25,7 +25,14 @@ from callboard.cli.doctor.reports import (
     format_namespace_flag,
     format_remove_command,
 )
-from callboard.cli.printing import format_age, format_duration, format_names, format_times, format_timestamp
+from callboard.cli.printing import (
+    escape_unprintable,
+    format_age,
+    format_duration,
+    format_names,
+    format_times,
+    format_timestamp,
+)
 from callboard.core.fitness import Condition
 from callboard.core.state.slot_records import EARLIER_HOSTS
 from callboard.core.state.versions import Policy
@@ -514,8 +521,14 @@ def _check_rejected_callers(found: DiagnosticReport) -> Iterator[Finding]:
 
 
 def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
-    """Yield the problems that hosts have reported to the leader."""
-    for problem in found.handoff.problems if found.handoff is not None else ():
+    """Yield the problems that hosts have reported to the leader or, before their next renewal, to this command."""
+    direct = [
+        escape_unprintable(f"host {host.name} of namespace {host.namespace}: {problem:.500}")
+        for host in found.hosts
+        if host.health is not None
+        for problem in host.health.problems
+    ]
+    for problem in (found.handoff.problems if found.handoff is not None else ()) or direct[:FINDINGS_MAX]:
         yield Finding(
             f"{problem[0].upper()}{problem[1:]}.",
             "Look for the cause in the log of that host or, after a crash, of the lost hosts.",

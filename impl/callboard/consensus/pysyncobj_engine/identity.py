@@ -135,7 +135,7 @@ def decode(data: bytes) -> RaftIdentity:
     if identity.version != FORMAT_VERSION:
         raise EngineStartError(
             f"the data directory has format {identity.version}; this version of callboard reads {FORMAT_VERSION}. "
-            "Run the version that wrote it, or move it away to start a new cluster"
+            "Run the version that wrote it, take a backup, and restore that into an empty directory"
         )
     return identity
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from callboard.host.runtime.stalls import BLOCKING_MS, get_loop_stalls, monitor_stalls
 from callboard.util.threads import start_daemon
 
-INTERVAL_S = BLOCKING_MS / 2000
+INTERVAL_S = 0.1
 
 
 class _Watchdog:
@@ -48,8 +48,8 @@ class _Watchdog:
 
     def _report(self, since_s: float) -> None:
         code, self._suspect, blocked_ms = self._code, None, round(1000 * (self._loop.time() - since_s))
-        if code and blocked_ms >= BLOCKING_MS:
-            get_loop_stalls().warn_of_blocking("code outside of turns", code, code=code, ms=blocked_ms)
+        if code and blocked_ms >= BLOCKING_MS - 1000 * INTERVAL_S:  # the first look came up to one interval late
+            get_loop_stalls().warn_of_blocking("code outside of turns", code, code=code, at_least_ms=blocked_ms)
 
 
 def _find_blocking_code(thread: int) -> str:

@@ -111,6 +111,7 @@ class HostHealth(_message.Message):
     UNREACHED_FIELD_NUMBER: _builtins.int
     STORE_TAKEN_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     name: _builtins.str
     wall_ms: _builtins.int
@@ -141,6 +142,10 @@ class HostHealth(_message.Message):
     def unreached(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """errors by name of unreachable host"""
 
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """reminders and owned keys that keep failing"""
+
     def __init__(
         self,
         *,
@@ -157,10 +162,11 @@ class HostHealth(_message.Message):
         unreached: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         store_taken: _builtins.bool = ...,
         cluster_id: _builtins.str = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "cluster_id", b"cluster_id", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_problems", b"certificate_problems", "cluster_id", b"cluster_id", "failed", b"failed", "has_lease", b"has_lease", "name", b"name", "namespace", b"namespace", "no_contact", b"no_contact", "problems", b"problems", "stalls", b"stalls", "store_error", b"store_error", "store_taken", b"store_taken", "turns", b"turns", "unreached", b"unreached", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
