@@ -22,7 +22,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.metrics import HostNamespaceCollector
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
-from callboard.testing.virtual_time import Processor, current_process
+from callboard.testing.virtual_time import Processor, compute, current_process
 from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.matrix.workload import Application, keep_busy
@@ -232,6 +232,20 @@ async def test_blocking_calls_drain_nobody(pause_s: float, caplog: pytest.LogCap
             await asyncio.sleep(random.uniform(0, pause_s))
         assert not get_namespace(cluster).drains
     assert "a turn held the event loop" in caplog.text
+
+
+async def test_loop_of_blocking_calls_drains_nobody() -> None:
+    class Mailer(Actor):
+        @method
+        async def send_all(self) -> None:
+            for _ in range(40):
+                compute(700)
+                await asyncio.sleep(0)
+
+    async with ActorTestCluster([Mailer], hosts=3) as cluster:
+        cluster.processes[cluster.owner(Mailer, "a")].processor = Processor(0)
+        await cluster.client.actor(Mailer, "a", timeout_ms=60_000).send_all()
+        assert not get_namespace(cluster).drains
 
 
 @pytest.mark.parametrize("hosts", [2, 3])

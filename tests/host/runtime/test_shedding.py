@@ -19,7 +19,7 @@ from callboard.host.common.errors import NotServedError
 from callboard.host.runtime import shedding
 from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
-from callboard.testing.virtual_time import compute
+from callboard.testing.virtual_time import Processor, compute
 from harness.benchmarks.overload.generator import Phase, compute_p99, offer_load
 from harness.seeded_bugs import BUGS, inject_bug
 
@@ -118,9 +118,9 @@ class Worker(Actor):
         self.count += writes
 
     @method
-    async def calculate_in_steps(self, steps: int) -> None:
+    async def calculate_in_steps(self, steps: int, work_ms: int = WORK_MS) -> None:
         for _ in range(steps):
-            compute(WORK_MS)
+            compute(work_ms)
             await asyncio.sleep(0)
 
     @method
@@ -625,3 +625,38 @@ async def test_retries_stay_within_their_budget_and_still_succeed(monkeypatch: p
         await cluster.kill("host-1")
         await asyncio.gather(*(cluster.client.actor(Worker, str(number)).read() for number in range(50)))
         assert 0 < cluster.client.stats.retried <= 50 + 5 * 10
+
+
+class SlowStarter(Actor):
+    async def on_activate(self) -> None:
+        compute(WORK_MS)
+
+    @method
+    async def read(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize(("kind", "name"), [(SlowStarter, "read"), (Worker, "calculate_later")])
+async def test_first_burst_keeps_the_lease(kind: type[Actor], name: str) -> None:
+    async with ActorTestCluster([kind]) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        await asyncio.gather(*(getattr(cluster.client.actor(kind, str(n)), name)() for n in range(6 * CAPACITY)))
+        assert not cluster.hosts["host-1"].runtime.stats.deactivations
+
+
+async def test_cooperative_job_starves_nobody() -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        job = cluster.client.actor(Worker, "job", timeout_ms=60_000).calculate_in_steps(1000, 20)
+        await asyncio.gather(job, *(cluster.client.actor(Worker, str(n), timeout_ms=3000).read() for n in range(200)))
+
+
+async def test_row_that_is_always_locked_sheds_nobody() -> None:
+    async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
+        write = cluster.client.actor(Worker, "locked").write
+        for _ in range(7):
+            await write()
+        locked = asyncio.ensure_future(write())
+        await asyncio.sleep(0.2)
+        await asyncio.gather(
+            locked, *(cluster.client.actor(Worker, str(n), timeout_ms=3000).write() for n in range(20))
+        )

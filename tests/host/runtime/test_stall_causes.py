@@ -37,7 +37,9 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:
-        await monitor_stalls(work(), turn, now_ms, system.clock, waits=lambda _: None, ran=lambda *_: None)
+        await monitor_stalls(
+            work(), turn, now_ms, system.clock, waits=lambda _: None, ran=lambda *_: None, get_rest=lambda: None
+        )
     else:
         await work()
     detector.record_tick(now_ms, "host")

@@ -271,8 +271,8 @@ class TurnExecutor:
         """Activate the actor if necessary, and run `body`."""
         ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
         if not activation.activated:
-            if ticket and not turn.over and activation.attribute is not None:
-                await self._admit_load(activation, ticket, began_ms)
+            if ticket and not turn.over:
+                await self._admit_activation(activation, ticket, began_ms)
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
             if ticket and ticket.expires_ms <= began_ms and not self._shedder.queue.lanes:
@@ -307,12 +307,16 @@ class TurnExecutor:
             raise failed
 
     def _monitor(self, work: Awaitable[None], turn: Turn, now_ms: int) -> Awaitable[None]:
-        return monitor_stalls(work, turn, now_ms, self._clock, waits=self._arm_deadline, ran=self._shedder.record_step)
+        ran, get_rest = self._shedder.record_step, self._shedder.queue.get_rest
+        return monitor_stalls(work, turn, now_ms, self._clock, waits=self._arm_deadline, ran=ran, get_rest=get_rest)
 
-    async def _admit_load(self, activation: Activation, ticket: Ticket, now_ms: int) -> None:
+    async def _admit_activation(self, activation: Activation, ticket: Ticket, now_ms: int) -> None:
+        store = None if activation.attribute is None else self._shedder.loads
+        if store is None and type(activation.actor).on_activate is Actor.on_activate:
+            return
         try:
-            if not self._shedder.queue.try_acquire(ticket, self._shedder.loads, now_ms):
-                await self._shedder.wait(ticket, self._shedder.loads)
+            if not self._shedder.queue.try_acquire(ticket, store, now_ms):
+                await self._shedder.wait(ticket, store)
         except (BusyError, asyncio.CancelledError):
             if not activation.activated and not activation.waiting:  # interleaving calls may wait for the activation
                 self.begin_closing(activation, DeactivationReason.IDLE)

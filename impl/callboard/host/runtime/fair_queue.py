@@ -3,9 +3,9 @@
 A turn begins once the event loop, its store window and its caller's reply buffer all have room. The flow that has used
 the least CPU time goes first, with its oldest call (start-time fair queuing; Goyal et al., 1996). The loop has room
 until turns have computed for `SLICE_MS`. It then serves its sockets and timers for one iteration, or for `REST_SHARE`
-of a long turn. What turns compute after an `await` cannot be held back, so each start is followed by a pause as long as
-its flow's turns have just computed there on average. No turn holds a place while it waits for another, so nested calls
-cannot deadlock here.
+of a long turn. Running turns rest in the same way after `PAUSE_MS_MAX`. They can no longer be rejected, so each start
+is followed by a pause as long as its flow's turns have just computed after an `await` on average. No turn holds a place
+while it waits for another, so nested calls cannot deadlock here.
 """
 
 from __future__ import annotations
@@ -43,9 +43,10 @@ class Lane:
     """The calls of one flow that wait for the same resources. It has not been empty since `since_ms`."""
 
     since_ms: int
+    cpu_ms: int
+    """How long the host's turns had computed by then."""
     tickets: OrderedDict[Ticket, None] = Factory(OrderedDict)
-    bottleneck: str = "cpu"
-    """The reason for rejections: "store" once the lane has found its store window full."""
+    has_met_full_store: bool = False
 
 
 class FairQueue:
@@ -60,6 +61,8 @@ class FairQueue:
         self._paused_until_ms = -math.inf
         self._wakeup: asyncio.Handle | None = None
         self._is_due = False
+        self._rest: asyncio.Event | None = None
+        self._cpu_ms = 0
 
     def try_acquire(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> bool:
         """Admit the turn if it need not wait."""
@@ -72,11 +75,15 @@ class FairQueue:
     async def acquire(self, ticket: Ticket, store: StoreWindow | None, unread: Permits | None = None) -> bool:
         """Wait until the turn is admitted. Returns False if its ticket expires first."""
         loop, flow, now_ms = asyncio.get_running_loop(), ticket.flow, self._clock.now_ms()
-        lane = self.lanes.get((flow, store, unread)) or self.lanes.setdefault((flow, store, unread), Lane(now_ms))
+        lane = self.lanes.get((flow, store, unread)) or self.lanes.setdefault(
+            (flow, store, unread), Lane(now_ms, self._cpu_ms)
+        )
         if not lane.tickets:
             self._served_ms.setdefault(flow, self._virtual_ms)
             self._wake_soon()
         lane.tickets[ticket] = None
+        if ticket.waiter is not None and ticket.issued_ms <= next(iter(lane.tickets)).issued_ms:
+            lane.tickets.move_to_end(ticket, last=False)  # it has already queued once, for its activation
         expires_ms = max(ticket.expires_ms, now_ms + SLICE_MS)  # it may be late through no fault of this queue
         timer = loop.call_later((expires_ms - now_ms) / 1000, _wake_turn, ticket, False)
         try:
@@ -94,6 +101,8 @@ class FairQueue:
             timer.cancel()
             del lane.tickets[ticket]
         self._started += 1
+        if is_first:  # such a turn must not limit the others to one start for each of its steps, either
+            self._slice_ms = 0
         self._virtual_ms = max(self._virtual_ms, self._served_ms[flow])  # a flow cannot save up its share
         self._served_ms[flow] = self._virtual_ms + 1  # turns that are too short to measure count too
         if store is not None:
@@ -108,8 +117,12 @@ class FairQueue:
     def record_step(self, ticket: Ticket | None, cpu_ms: int, resumed: bool) -> None:
         """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
         self._slice_ms += cpu_ms
+        self._cpu_ms += cpu_ms
         if self._slice_ms >= SLICE_MS:
             self._wake_soon()
+        if resumed and self._slice_ms >= PAUSE_MS_MAX and self._rest is None:
+            self._rest = asyncio.Event()
+            asyncio.get_running_loop().call_later(_compute_rest_ms(self._slice_ms) / 1000, self._end_rest, self._rest)
         if ticket is None:
             return
         if ticket.flow in self._served_ms:
@@ -117,8 +130,22 @@ class FairQueue:
         if resumed:
             ticket.resumed_cpu_ms += cpu_ms
             ticket.flow.paced_until_ms = self._clock.now_ms() + PACE_MS
-        elif rest_ms := min(int(cpu_ms * REST_SHARE), PAUSE_MS_MAX):
+        elif rest_ms := _compute_rest_ms(cpu_ms):
             self._paused_until_ms = max(self._paused_until_ms, self._clock.now_ms() + rest_ms)
+
+    def get_rest(self) -> asyncio.Event | None:
+        """Return what a running turn must wait for before its next step, if anything."""
+        return self._rest
+
+    def _end_rest(self, rest: asyncio.Event) -> None:
+        self._rest = None
+        rest.set()
+
+    def find_bottleneck(self, lane: Lane, now_ms: int) -> str:
+        """Return the reason for a lane's rejections. Turns that keep the CPU busy also delay the store's replies."""
+        return (
+            "store" if lane.has_met_full_store and 2 * (self._cpu_ms - lane.cpu_ms) < now_ms - lane.since_ms else "cpu"
+        )
 
     def record_turn(self, ticket: Ticket) -> None:
         """Record that a turn has run, which may have made room for another."""
@@ -170,7 +197,11 @@ class FairQueue:
                 yield enumerate(reversed(lane.tickets) if is_probe else lane.tickets, self._served_ms[flow])
             else:
                 full.add(store)  # flows with longer timeouts have larger windows, and would take every free place
-                lane.bottleneck = "store"
+                lane.has_met_full_store = True
+
+
+def _compute_rest_ms(cpu_ms: int) -> int:
+    return min(int(cpu_ms * REST_SHARE), PAUSE_MS_MAX)
 
 
 def _has_room(ticket: Ticket, store: StoreWindow | None, unread: Permits | None, now_ms: int) -> bool:

@@ -81,7 +81,7 @@ class LoadShedder:
                 is_long = len(lane.tickets) + (activation.stats.waiting if activation else 0) >= QUEUED_MAX
                 if (delay_ms > TARGET_MS and now_ms < flow.overloaded_until_ms) or (is_long and delay_ms > QUEUED_MS):
                     flow.overloaded_until_ms = now_ms + CALM_MS
-                    return lane.bottleneck
+                    return self.queue.find_bottleneck(lane, now_ms)
         return None
 
     def issue_ticket(self, call: Invocation) -> Ticket:
@@ -118,7 +118,7 @@ class LoadShedder:
             now_ms, lane = self._clock.now_ms(), self.queue.lanes[ticket.flow, store, None]
             if now_ms - lane.since_ms > ticket.timeout_ms / 2:
                 ticket.flow.overloaded_until_ms = now_ms + CALM_MS
-            raise self.reject(lane.bottleneck)
+            raise self.reject(self.queue.find_bottleneck(lane, now_ms))
         # A caller that reads slowly gets a lane of its own, so that it does not hold up the others of its flow.
         unread = ticket.unread_bytes
         if unread is not None and unread.overdrawn and not await self.queue.acquire(ticket, store, unread):

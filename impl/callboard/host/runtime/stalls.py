@@ -154,6 +154,7 @@ def monitor_stalls(
     *,
     waits: Callable[[Turn], None],
     ran: Callable[[Turn, int, bool], None],
+    get_rest: Callable[[], asyncio.Event | None],
 ) -> Generator[Any, Any, None]:
     """Await a turn's work, and log any step that holds the event loop for BLOCKING_MS or longer.
 
@@ -164,6 +165,7 @@ def monitor_stalls(
         clock: Times each step.
         waits: Called whenever the work suspends.
         ran: Called with each step's duration in milliseconds, if nonzero, and whether the work had suspended before.
+        get_rest: Returns an event that the work must wait for before it resumes, if any.
 
     Yields:
         The futures that `work` waits for.
@@ -188,6 +190,8 @@ def monitor_stalls(
         waits(turn)
         try:
             thrown = yield waits_for  # asyncio sends None
+            while rest := get_rest():
+                yield from rest.wait().__await__()
         except BaseException as error:  # noqa: BLE001  # forward everything, including cancellation
             thrown = error
         now_ms, resumed = clock.now_ms(), True

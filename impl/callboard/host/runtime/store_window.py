@@ -55,7 +55,9 @@ class StoreWindow:
     def needs_probe(self, ticket: Ticket, now_ms: int) -> bool:
         """Return whether the accesses in flight are so old that they may all be waiting for locked rows."""
         # At a fixed interval, a store that is merely distant would never be left with a lone access.
-        due_ms = self._began_ms + self._gap_ms + self._compute_target_ms(ticket.timeout_ms)
+        # The target may itself be the time of a lock, which must not outlast the calls that wait.
+        patience_ms = min(self._compute_target_ms(ticket.timeout_ms), (1 - WAIT_SHARE) * ticket.timeout_ms)
+        due_ms = self._began_ms + self._gap_ms + patience_ms
         return bool(self._in_flight) and not self._reserved and now_ms > due_ms
 
     def reserve(self, ticket: Ticket, now_ms: int) -> None:
