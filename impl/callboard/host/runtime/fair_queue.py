@@ -82,7 +82,7 @@ class FairQueue:
             self._served_ms.setdefault(flow, self._virtual_ms)
             self._wake_soon()
         lane.tickets[ticket] = None
-        if ticket.waiter is not None and ticket.issued_ms <= next(iter(lane.tickets)).issued_ms:
+        if ticket.waiter is not None and ticket.issued_ms < next(iter(lane.tickets)).issued_ms:
             lane.tickets.move_to_end(ticket, last=False)  # it has already queued once, for its activation
         expires_ms = max(ticket.expires_ms, now_ms + SLICE_MS)  # it may be late through no fault of this queue
         timer = loop.call_later((expires_ms - now_ms) / 1000, _wake_turn, ticket, False)
