@@ -107,6 +107,23 @@ def test_marker_in_torn_frame_is_not_a_frame() -> None:
     assert Journal.open(SimDisk({JOURNAL_FILE: torn}), "d1").last_index == 4
 
 
+def test_short_tail_is_torn_only_if_unwritten() -> None:
+    data, _ = write_large_frames()
+    assert Journal.open(SimDisk({JOURNAL_FILE: data + bytes(7)}), "d1").last_index == 5
+    with pytest.raises(JournalCorrupt, match="no frame starts there"):
+        Journal.open(SimDisk({JOURNAL_FILE: data + b"garbage"}), "d1")
+
+
+def test_missing_committed_entry_is_corruption() -> None:
+    disk = SimDisk()
+    journal = Journal.create(disk, "d1")
+    journal.add(b"command", 2, 1)
+    journal.setRaftCommitIndex(3)
+    journal.sync()
+    with pytest.raises(JournalCorrupt, match="ends before its commit index 3"):
+        Journal.open(disk, "d1")
+
+
 def test_every_flipped_bit_is_detected() -> None:
     disk, _ = written()
     data = disk.read(JOURNAL_FILE)
