@@ -8,8 +8,8 @@ A call has one of three outcomes:
     not run   it was not executed and may be retried automatically
     unknown   it may have run, so only the caller may retry it
 
-Not modelled: interleaving methods, streamed results and retained actors. Turns in lost slots are cancelled after the
-drain time.
+Not modelled: interleaving methods, streamed results, retained actors and load shedding. Turns in lost slots are
+cancelled after the drain time.
 """
 
 from __future__ import annotations

@@ -179,8 +179,14 @@ async def test_unhealthy_host_alerts() -> None:
                     await cluster.client.actor(Lamp, "a").switch(
                         works=kind != "raises", blocks_ms=2000 * (kind == "blocks")
                     )
-                # `compute` blocks the whole simulation, so the replicas stall too.
-                found.append({name: it for name, it in metrics(cluster).items() if "replica_unfit" not in name})
+                # `compute` blocks the whole simulation, so the replicas stall too, and all leases lapse.
+                found.append(
+                    {
+                        name: it
+                        for name, it in metrics(cluster).items()
+                        if "_unfit" not in name and "_faulty" not in name
+                    }
+                )
         await cluster.until(lambda: not any(each.fitness.state.problems for each in cluster.replicas.values()))
         for name in cluster.hosts:
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True))

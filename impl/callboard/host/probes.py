@@ -94,7 +94,8 @@ class Prober:
     async def _probe_store(self) -> bool:
         if self._store_ping is not None and not self._store_ping.done():
             return self._report_store(has_passed=False)  # the last ping is still overdue
-        ping = self._store_ping = asyncio.ensure_future(self._ping_store())
+        self._store_ping = asyncio.ensure_future(self._ping_store())
+        ping = self._store_ping
         # A late timer counts as one step, so that the store is not blamed for the lag of this event loop.
         for _ in range(STEPS_PER_PERIOD):
             await asyncio.wait((ping,), timeout=self._period_s / STEPS_PER_PERIOD)

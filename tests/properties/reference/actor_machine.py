@@ -11,6 +11,7 @@ from collections.abc import Callable
 from fractions import Fraction
 from typing import ClassVar
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
@@ -62,6 +63,8 @@ class ActorMachine(SideBySide):
 
     def __init__(self) -> None:
         super().__init__()
+        self.patches = pytest.MonkeyPatch()
+        self.patches.setattr("callboard.host.common.tickets.WAIT_SHARE", 1)  # the model has no load shedding
         self.loop = VirtualLoop()
         self.ran: set[int] = set()
         self.inside: dict[str, list[int]] = {}
@@ -230,6 +233,7 @@ class ActorMachine(SideBySide):
         try:
             super().teardown()
         finally:
+            self.patches.undo()
             self.loop.run_until_complete(self._end())
             self.loop.close()
 

@@ -10,8 +10,8 @@ An unknown field is dropped if a validator would overwrite a known field with it
 from __future__ import annotations
 
 import inspect
-from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, MutableSequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import cache, lru_cache
@@ -138,7 +138,7 @@ class RetainedFields(UnknownFields):
         self._top, self.nodes = [], {}
         self._addresses: dict[Hashable, list[int]] = {}
         """The keys of `nodes` by the turn that received the objects."""
-        self._leftovers: deque[int] = deque()
+        self._leftovers: list[int] = []
         """The other keys of `nodes`, oldest first."""
 
     def __bool__(self) -> bool:
@@ -152,12 +152,12 @@ class RetainedFields(UnknownFields):
         """Track the objects that a save removed from the state, because a turn may put them back."""
         self._add((node for node in before.nodes.values() if not (after and after.continues(node))), self._leftovers)
 
-    def _add(self, nodes: Iterable[_Node], addresses: MutableSequence[int]) -> None:
+    def _add(self, nodes: Iterable[_Node], addresses: list[int]) -> None:
         for node in nodes:
             if id(node.value) in self.nodes or not (node.unknown or node.children):
                 continue
             if len(self.nodes) >= RETAINED_MAX and self._leftovers:  # a streaming turn may never end
-                _warn_of_drop(self.nodes.pop(self._leftovers.popleft()), _TURN_ENDED)
+                _warn_of_drop(self.nodes.pop(self._leftovers.pop(0)), _TURN_ENDED)
             if len(self.nodes) < RETAINED_MAX:
                 self.nodes[id(node.value)] = node
                 addresses.append(id(node.value))

@@ -24,7 +24,7 @@ from callboard.server.leader_address import resolve_own_address
 from callboard.server.requests import decode_message
 from callboard.server.settings import ServerSettings
 from callboard.system import System
-from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, StreamCall
+from callboard.transport import OK, Code, ServerCall, Service, Status, StatusError, StreamCall, read_first_message
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.util.futures import TimeLimit
@@ -192,8 +192,10 @@ class PortProber:
             self._answering.discard(task)
 
     async def _answer(self, call: ServerCall) -> Status:
-        while (payload := await call.read()) is not None:
+        payload = await read_first_message(call)
+        while payload is not None:
             await call.write(self._handle_probe(decode_message(relays_pb2.ProbeRequest, payload)).SerializeToString())
+            payload = await call.read()
         return OK
 
     def _handle_probe(self, request: relays_pb2.ProbeRequest) -> relays_pb2.ProbeReply:
