@@ -187,6 +187,7 @@ async def test_unhealthy_host_alerts() -> None:
                         if "_unfit" not in name and "_faulty" not in name
                     }
                 )
+        await cluster.advance(5000)  # the hosts renew on time again
         await cluster.until(lambda: not any(each.fitness.state.problems for each in cluster.replicas.values()))
         for name in cluster.hosts:
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True))

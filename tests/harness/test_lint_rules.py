@@ -14,8 +14,8 @@ import pytest
 from attrs import frozen
 
 PACKAGE = Path(__file__).resolve().parents[2] / "impl" / "callboard"
-IMMEDIATE_RETRIES = {"_deliver_in_turn", "_drain"}
-"""These need no pause: the cause of their error is over, an activation that has ended or a batch that has failed."""
+IMMEDIATE_RETRIES = {"_deliver_in_turn", "_drain", "ping"}
+"""These need no pause: they follow an activation that has ended, a batch that has failed, or a timeout."""
 BEGINS = re.compile(r"\b(ensure_future|create_task|call_later|call_at)$")
 
 

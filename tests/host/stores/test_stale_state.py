@@ -170,11 +170,11 @@ async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCa
             return "done"
 
     async with ActorTestCluster(actors=[Busy]) as cluster:
-        assert await cluster.client.actor(Busy, "a").crunch(999) == "done"
+        assert await cluster.client.actor(Busy, "a").crunch(499) == "done"
         assert caplog.records == []
-        assert await cluster.client.actor(Busy, "b").crunch(1_000) == "done"
+        assert await cluster.client.actor(Busy, "b").crunch(500) == "done"
         text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
-        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=1000"]
+        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=500"]
 
 
 def logged(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:

@@ -263,7 +263,7 @@ class DrainPolicy:
         if fault is HostFault.LEASE and now_ms < self._resumed_ms + SETTLE_PERIODS * self.period_ms:
             return False  # the leader's stall delayed every lease, but only some hosts have reported that yet
         evidence = self._evidence[name]
-        # A host that has fallen silent may have the fault too.
+        # A host that has fallen silent, or has let its lease lapse, may have the fault too.
         interval_ms = max(self.period_ms, renew_every_ms(self.namespace.policy, self.namespace.settings))
         is_current = now_ms - evidence.renewed_ms < 2 * interval_ms
-        return is_current and now_ms >= evidence.settled_ms and fault not in evidence.recent
+        return is_current and now_ms >= evidence.settled_ms and evidence.recent.isdisjoint({fault, HostFault.LEASE})
