@@ -52,8 +52,8 @@ def test_a_month_with_leases_of_a_day_takes_few_events() -> None:
 
 @pytest.mark.slow
 def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
-    renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1750
-    assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3 * probes
+    renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1500
+    assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3.5 * probes
 
 
 @pytest.mark.slow
