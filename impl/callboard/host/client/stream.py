@@ -515,7 +515,7 @@ class ServerCallStream:
         if self._unsent_bytes > UNREAD_BYTES_MAX and reply.ByteSize() > UNREAD_BYTES_MAX // CALLS_MAX:
             text = (
                 f"the result of {request.actor_type}.{request.method} was discarded: this caller has yet to read "
-                f"{self._unsent_bytes} bytes of replies; make fewer such calls at once, or stream their results"
+                f"{self._unsent_bytes} bytes of replies; reduce concurrency, or stream large results"
             )
             reply = InvokeReply(failure=Failure(kind=Failure.UNKNOWN_OUTCOME, text=text))
         reply.number = number
