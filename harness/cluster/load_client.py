@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 from callboard.transport import Code, StatusError
-from callboard.transport.grpc_transport import GrpcChannel, GrpcServer
+from callboard.transport.grpc_transport import GrpcChannel, GrpcTransport
 from callboard.util.addresses import parse_host_port
 
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -134,15 +134,13 @@ class LoadCall(asyncio.Protocol):
             self._transport.abort()
 
 
-class LoadTransport:
+class LoadTransport(GrpcTransport):
     """A gRPC transport that uses `LoadCall` for client streams."""
-
-    bind = GrpcServer
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
 
-    def dial(self, address: str, **options: Any) -> GrpcChannel:
+    def dial(self, address: str, **options: Any) -> GrpcChannel:  # type: ignore[override]
         """See `Transport`."""
         channel = GrpcChannel(address, **options)
         channel.stream = lambda method: LoadCall(address, method, self._counts)  # type: ignore[method-assign]

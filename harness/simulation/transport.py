@@ -115,6 +115,10 @@ class PerturbedTransport:
         """See `Transport`."""
         return _Channel(self, address, self._transport.dial(address, **options))
 
+    def prefetch(self, address: str) -> None:
+        """See `Transport`."""
+        self._transport.prefetch(address)
+
 
 @define(eq=False)
 class _Channel:

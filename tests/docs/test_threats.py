@@ -266,7 +266,7 @@ EVERYBODY = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity, Si
 
 @pytest.fixture
 def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
-    found, dial = Impostors(), GrpcChannel._dial_securely
+    found, dial = Impostors(), GrpcChannel._connect
 
     async def noted(channel: GrpcChannel, certificates: Certificates) -> grpc.aio.Channel:
         try:
@@ -276,7 +276,7 @@ def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
                 found.rejections.append(channel._address)
             raise
 
-    monkeypatch.setattr(GrpcChannel, "_dial_securely", noted)
+    monkeypatch.setattr(GrpcChannel, "_connect", noted)
     return found
 
 

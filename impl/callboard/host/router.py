@@ -134,6 +134,7 @@ class TableWatch:
             self._timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _watch(self) -> None:
+        self._prefetch()
         failures, address = 0, self._replicas.next()
         while True:
             heard = self.watched
@@ -156,6 +157,11 @@ class TableWatch:
                 self._warn_of_no_contact()
             await asyncio.sleep(0.05 if address in self._replicas.former else min(0.05 * 2 ** min(failures, 5), 1.0))
             address = await self._probe(candidates) or self._replicas.next(avoid=address)
+
+    def _prefetch(self) -> None:
+        """Resolve the names of all replicas, so that a failover is not the first lookup of one."""
+        for address in self._replicas.addresses:
+            self._system.transport.prefetch(address)
 
     async def _probe(self, addresses: Sequence[str]) -> str | None:
         """Return the first replica to confirm a quorum, or None. Round-robin could pick another frozen replica."""

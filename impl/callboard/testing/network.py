@@ -175,6 +175,9 @@ class _Transport:
     ) -> Channel:
         return _Channel(self, address, message_bytes, expects)
 
+    def prefetch(self, address: str) -> None:
+        """Do nothing: this network has no DNS."""
+
 
 class _Server:
     """See `Server`."""

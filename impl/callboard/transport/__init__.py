@@ -210,7 +210,7 @@ class ServerLimits:
     Attributes:
         message_bytes: Maximum size of a received message.
         connections: Maximum concurrent connections. TLS allows a quarter as many, since each needs more descriptors.
-        keepalive_ms: Idle time before the server pings a client.
+        keepalive_ms: Idle time before the server pings a client. With None, gRPC pings only to keep NATs open.
         keepalive_timeout_ms: How long to wait for the ping reply before closing the connection.
     """
 
@@ -345,3 +345,6 @@ class Transport(Protocol):
             certificates: Enables TLS.
             expects: The identity that the server's certificate must have.
         """
+
+    def prefetch(self, address: str) -> None:
+        """Resolve a host:port in the background, so that a later `dial` succeeds even if DNS is down by then."""

@@ -8,7 +8,7 @@ import os
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
 import grpc
@@ -29,21 +29,19 @@ from callboard.transport import (
     UnaryMethod,
     read_first_message,
 )
+from callboard.transport.dialer import KEEPALIVE_S, prefetch, resolve
 from callboard.transport.identity import (
     ANY_REPLICA,
     CertificateError,
     Identity,
     ServingIdentity,
-    SidecarIdentity,
     UnreadableCertificateError,
-    check,
-    peer_identity,
 )
 from callboard.transport.listener import AddressNotYetError, check_can_bind
 from callboard.transport.tls import CertificateReloader, Certificates
 from callboard.transport.tls_terminator import TlsTerminator
-from callboard.transport.tunnels import Tunnels
-from callboard.util.addresses import join_host_port, parse_host_port, parse_host_ports
+from callboard.transport.tunnels import ClientRejectedError, Tunnels
+from callboard.util.addresses import is_ip_address, join_host_port, parse_host_port, parse_host_ports
 from callboard.util.forks import mark_grpc_used
 from callboard.util.futures import TimeLimit, await_shielded
 from callboard.util.permits import Permits
@@ -67,31 +65,23 @@ CONNECT_MS = 1_000
 NO_CONNECTION = "timed out connecting to the server"
 REASON_KEY, ADDRESSES_KEY = "callboard-reason", "callboard-addresses-bin"
 """Trailing metadata for `Status.reason` and the comma-separated `Status.addresses`."""
-NEVER_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed")
-"""gRPC error messages that guarantee the request was never sent."""
-_LAST_ATTEMPT = re.compile(
-    rf"{NEVER_CONNECTED[0]}; last error: \w+: (ipv[46]:\S+ )?(Failed to connect to remote host: )?"
-)
+NEVER_CONNECTED = "failed to connect to all addresses"
+"""The gRPC error message that guarantees that the request was never sent."""
+_LAST_ATTEMPT = re.compile(rf"{NEVER_CONNECTED}; last error: \w+: (ipv[46]:\S+ )?(Failed to connect to remote host: )?")
 """The boilerplate that gRPC puts before the cause of a connection failure."""
 _REASONS = {
     r"Failed parsing HTTP/2 .*http1\.x server.*": (
         "this port belongs to a web server; if it is callboard's console, use the gRPC port (50005 by default)"
     ),
-    r"Cannot check peer: missing selected ALPN.*": (
-        "this port belongs to another TLS service; if it is callboard's console, use the replica's --port"
-    ),
     r"Failed parsing HTTP/2 .*": "this port belongs to another program",
-    rf"{NEVER_CONNECTED[0]}; .*Socket closed": (
+    rf"{NEVER_CONNECTED}; .*Socket closed": (
         "the server requires a client certificate, is down behind a proxy, or is another program"
     ),
-    r"Tls handshake failed .*CERTIFICATE_VERIFY_FAILED.*": "the server's certificate changed while connecting",
-    r"Unwrap failed \(TSI_DATA_CORRUPTED\)": "the server rejected our certificate; see its log",
+    rf"{NEVER_CONNECTED}; .*unix:.*": "the server closed the connection",
 }
 """Readable replacements for gRPC's connection errors."""
-_CLIENT_REJECTED = re.compile(
-    rf"{NEVER_CONNECTED[0]}; .*(Socket closed|certificate)|Unwrap failed \(TSI_DATA_CORRUPTED\)"
-)
-"""gRPC's errors when a server rejects the client's certificate. The library has no code for that."""
+_CLIENT_REJECTED = re.compile(rf"{NEVER_CONNECTED}; .*ipv[46]:.*Socket closed")
+"""gRPC's error when a server requires TLS. The library has no code for that."""
 METHOD_CANCELLED = Status(Code.CANCELLED, "the method was cancelled")
 """Sent when a handler is cancelled, since gRPC would otherwise leave the client's call hanging."""
 CONNECTED = frozenset({grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.CONNECTING})
@@ -190,17 +180,20 @@ def _server_options(limits: ServerLimits) -> Options:
     ]
     if limits.connections is not None:
         options.append(("grpc.max_allowed_incoming_connections", limits.connections))
-    if limits.keepalive_ms is not None:
-        options += [
-            ("grpc.keepalive_time_ms", limits.keepalive_ms),
-            ("grpc.keepalive_timeout_ms", limits.keepalive_timeout_ms),
-            # This timeout detects a frozen client, whose kernel still acknowledges TCP segments.
-            ("grpc.http2.ping_timeout_ms", limits.keepalive_timeout_ms),
-            ("grpc.keepalive_permit_without_calls", 1),
-            ("grpc.http2.max_pings_without_data", 0),
-            ("grpc.http2.min_ping_interval_without_data_ms", 1000),
-        ]
-    return options
+    return options + _keepalive_options(limits.keepalive_ms or 1000 * KEEPALIVE_S, limits.keepalive_timeout_ms)
+
+
+def _keepalive_options(idle_ms: int, timeout_ms: int) -> Options:
+    """Return the options for HTTP/2 pings. Unlike TCP keepalives, they also pass through proxies."""
+    return [
+        ("grpc.keepalive_time_ms", idle_ms),
+        ("grpc.keepalive_timeout_ms", timeout_ms),
+        # This timeout detects a frozen peer, whose kernel still acknowledges TCP segments.
+        ("grpc.http2.ping_timeout_ms", timeout_ms),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
+        ("grpc.http2.min_ping_interval_without_data_ms", 1000),
+    ]
 
 
 def _build_handlers(service: Service, begin: Callable[[Context], _ServerCall]) -> grpc.GenericRpcHandler:
@@ -328,11 +321,11 @@ class _Connection:
     def can_serve(self, certificates: Certificates | None) -> bool:
         """Return whether this connection can carry another call with these certificates.
 
-        A lost TLS connection is never redialed, because a different server may now have the address.
+        A lost connection is never redialed: the name may have another address now, and the address another server.
         """
         if self.streams.exhausted or self.certificates is not certificates:
             return False
-        if certificates is None or not self.dialled.done():
+        if not self.dialled.done():
             return True
         if self.dialled.exception() is not None:
             return False
@@ -364,9 +357,8 @@ class GrpcChannel:
             ("grpc.max_receive_message_length", message_bytes),
             ("grpc.initial_reconnect_backoff_ms", 100),
             ("grpc.max_reconnect_backoff_ms", 1000),
+            *_keepalive_options(1000 * KEEPALIVE_S, 1000 * KEEPALIVE_S),
         ]
-        if certificates is not None:
-            self._options.append(("grpc.ssl_target_name_override", expects.names[-1]))
         self._tunnels = Tunnels()
         self._open: list[_Connection] = []
         self._closing: set[asyncio.Future[Any]] = set()
@@ -443,26 +435,27 @@ class GrpcChannel:
         return connection
 
     def _dial(self, certificates: Certificates | None) -> asyncio.Future[grpc.aio.Channel]:
-        if certificates is not None:
-            dialling = asyncio.ensure_future(self._dial_securely(certificates))
-            dialling.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
-            return dialling
-        dialled: asyncio.Future[grpc.aio.Channel] = asyncio.get_running_loop().create_future()
-        dialled.set_result(grpc.aio.insecure_channel(self._address, self._options))
-        return dialled
+        is_direct = self._address.startswith("unix:") or is_ip_address(self._address.rpartition(":")[0])
+        if certificates is None and is_direct:
+            dialled: asyncio.Future[grpc.aio.Channel] = asyncio.get_running_loop().create_future()
+            dialled.set_result(grpc.aio.insecure_channel(self._address, self._options))
+            return dialled
+        dialling = asyncio.ensure_future(self._connect(certificates))
+        dialling.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
+        return dialling
 
-    async def _dial_securely(self, certificates: Certificates) -> grpc.aio.Channel:
-        """Return a TLS channel after verifying the server's identity.
-
-        gRPC checks only one name in the server's certificate and does not expose the rest. So Python's ssl connects
-        first to check the whole certificate, and the gRPC channel is then pinned to it.
+    async def _connect(self, certificates: Certificates | None) -> grpc.aio.Channel:
+        """Return a channel to the addresses of the server's name or, with TLS, to a tunnel to the verified server.
 
         Raises:
             StatusError: The server is unreachable or failed verification.
         """
         failure = None
         try:
-            return await self._open_verified_channel(certificates)
+            async with TimeLimit(HANDSHAKE_MS / 1000):
+                target = await self._find_target(certificates)
+        except ClientRejectedError as error:
+            reason, failure = str(error), ConnectFailure.CLIENT_CERTIFICATE
         except CertificateError as error:
             reason = f"its certificate {error}"
             unreadable = isinstance(error, UnreadableCertificateError)
@@ -475,33 +468,25 @@ class GrpcChannel:
             if "CERTIFICATE" in (error.reason or ""):  # an OpenSSL code, such as SSLV3_ALERT_BAD_CERTIFICATE
                 failure = ConnectFailure.CLIENT_CERTIFICATE
         except TimeoutError:
-            reason, failure = "the TLS handshake timed out", ConnectFailure.HANDSHAKE_TIMEOUT
+            reason = "the TLS handshake timed out" if certificates else "the name lookup timed out"
+            failure = ConnectFailure.HANDSHAKE_TIMEOUT
         except OSError as error:
             reason = os.strerror(error.errno) if error.errno and error.errno > 0 else str(error)
-            reason = reason or "the connection ended during the TLS handshake"  # asyncio's error has no text
         except ValueError as error:  # malformed address
             reason = str(error)
+        else:
+            channel = grpc.aio.insecure_channel(target, self._options)
+            channel.get_state(try_to_connect=True)
+            return channel
         raise StatusError(Code.UNAVAILABLE, reason, sent=False, failure=failure)
 
-    async def _open_verified_channel(self, certificates: Certificates) -> grpc.aio.Channel:
-        """Verify the server's certificate and return a channel pinned to it."""
+    async def _find_target(self, certificates: Certificates | None) -> str:
         host, port = parse_host_port(self._address)
-        async with TimeLimit(HANDSHAKE_MS / 1000):
-            reader, writer = await asyncio.open_connection(host, port, ssl=certificates.client, server_hostname="")
-        with ExitStack() as opened:
-            opened.callback(writer.close)
-            connection, expected = writer.get_extra_info("ssl_object"), certificates.expected_identity(self._expects)
-            check(peer_identity(connection), expected)
-            if isinstance(expected, SidecarIdentity):  # gRPC cannot verify a certificate from Sentry
-                opened.pop_all()
-                return grpc.aio.insecure_channel(self._tunnels.open(reader, writer), self._options)
-            shown = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True)).encode()
-            credentials = grpc.ssl_channel_credentials(
-                shown, certificates.key or None, certificates.certificate or None
-            )
-            return grpc.aio.secure_channel(
-                join_host_port(*writer.get_extra_info("peername")[:2]), credentials, self._options
-            )
+        if certificates is not None:
+            expected = certificates.expected_identity(self._expects)
+            return await self._tunnels.open(host, port, certificates.client, expected)
+        # gRPC races the addresses itself. A target has one family, so IPv4 addresses are mapped into IPv6.
+        return "ipv6:" + ",".join(f"[{'' if ':' in each else '::ffff:'}{each}]:{port}" for each in await resolve(host))
 
     def release(self, connection: _Connection) -> None:
         """Release a stream reserved by `take`.
@@ -551,7 +536,7 @@ class _StreamCall:
         self._connection: _Connection | None = channel.take()
         self._method = method
         self._call: grpc.aio.StreamStreamCall[Any, Any] | None = None
-        if self._connection.certificates is None:
+        if self._connection.dialled.done():
             self._begin(self._connection.dialled.result())
 
     def _begin(self, grpc_channel: grpc.aio.Channel) -> grpc.aio.StreamStreamCall[Any, Any]:
@@ -657,7 +642,7 @@ def _decode_reason(error: grpc.aio.AioRpcError) -> tuple[Reason | None, tuple[st
 
 def _to_status_error(error: grpc.aio.AioRpcError) -> StatusError:
     text = error.details() or ""
-    never_sent = error.code() is grpc.StatusCode.UNAVAILABLE and any(words in text for words in NEVER_CONNECTED)
+    never_sent = error.code() is grpc.StatusCode.UNAVAILABLE and NEVER_CONNECTED in text
     failure = ConnectFailure.CLIENT_CERTIFICATE if _CLIENT_REJECTED.search(text) else None
     for pattern, meaning in _REASONS.items():
         text = re.sub(pattern, meaning, text)
@@ -670,3 +655,7 @@ class GrpcTransport:
 
     bind = GrpcServer
     dial = GrpcChannel
+
+    def prefetch(self, address: str) -> None:
+        """See `Transport.prefetch`."""
+        prefetch(parse_host_port(address)[0])

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from attrs import frozen
 
+from callboard.util.addresses import is_unspecified
 from callboard.util.log_throttle import NotYetError
 
 logger = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
 
     Args:
         flag: The option to name in error messages.
-        host: A name or IP address, or empty for all interfaces.
+        host: A name or IP address. Empty, 0.0.0.0 and :: all mean every interface and both families, as in gRPC.
         port: The port, or 0 for any free port.
 
     Raises:
@@ -69,7 +70,9 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
         AddressError: Binding failed permanently.
     """
     try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = socket.getaddrinfo(
+            None if not host or is_unspecified(host) else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
     except socket.gaierror as error:
         raise AddressNotYetError(f"{flag}: cannot resolve address {host!r}: {error.strerror}") from None
     except UnicodeError:
@@ -85,8 +88,7 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
-                # `::` includes IPv4, as in gRPC's servers. An empty host gets a second socket for IPv4 instead.
-                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)  # IPv4 has its own socket
             # With port 0, reuse the port chosen for the first address.
             listener.bind((address[0], port or bound[0].getsockname()[1], *address[2:]))
         except OSError as error:

@@ -280,7 +280,8 @@ def _read(files: AnyTlsFiles) -> Certificates:
     asks, requires = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
-    requires.set_alpn_protocols(["h2"])  # required by gRPC clients; peer links do not use ALPN
+    for context in (requires, client):
+        context.set_alpn_protocols(["h2"])  # required by gRPC; peer links ignore it
     asks.num_tickets = requires.num_tickets = 0  # a resumed session does not expose the certificate chain
     for context in (asks, requires, client):
         context.sslobject_class = _Connection

@@ -16,13 +16,13 @@ import ssl
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import cast
 from urllib.parse import quote
 
 from callboard.transport import Code, Rejected, Service, StatusError
 from callboard.transport.identity import ANONYMOUS, UNKNOWN_ROLE, CertificateError, Claim, Identity, read_claim
 from callboard.transport.listener import AddressError, Listener, get_peer_ip
 from callboard.transport.tls import CertificateReloader, Certificates, PrivateDirectory
+from callboard.transport.tunnels import RECORD_BYTES_MAX, GrpcSide, Side
 from callboard.util.log_throttle import RejectionThrottle
 
 logger = logging.getLogger(__name__)
@@ -164,7 +164,7 @@ class TlsTerminator:
         client.ended.add_done_callback(lambda _: self._forget(name))
         try:
             inner = _connect_unix(self._directory / name, self._directory / "grpc")
-            await asyncio.get_running_loop().connect_accepted_socket(partial(_ServerSide, client, inner), inner)
+            await asyncio.get_running_loop().connect_accepted_socket(partial(GrpcSide, client, inner), inner)
         except OSError as error:
             client.transport.abort()
             self._report(
@@ -202,59 +202,7 @@ def _connect_unix(own: Path, other: Path) -> socket.socket:
     return connection
 
 
-class _Side(asyncio.Protocol):
-    """One half of a proxied connection, which forwards received data to the other half."""
-
-    transport: asyncio.Transport
-
-    def __init__(self, other: _Side) -> None:
-        self._other = other
-
-    def send(self, data: bytes) -> None:
-        """Write data that the other side received."""
-        if not self.transport.is_closing():
-            self.transport.write(data)
-
-    def data_received(self, data: bytes) -> None:
-        self._other.send(data)
-
-    def pause_writing(self) -> None:
-        if not self._other.transport.is_closing():
-            self._other.transport.pause_reading()
-
-    def resume_writing(self) -> None:
-        if not self._other.transport.is_closing():
-            self._other.transport.resume_reading()
-
-    def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002 - the other side only sees an end
-        self._other.end()
-
-    def end(self) -> None:
-        """Close this side after the other side has closed."""
-        self.transport.close()
-
-
-class _ServerSide(_Side):
-    """The connection to the gRPC server."""
-
-    def __init__(self, client: _ClientSide, connection: socket.socket) -> None:
-        super().__init__(client)
-        self._client = client
-        self._connection = connection
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
-        self._client.begin(self)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        if error is not None:  # asyncio stops reading after a write error, so drain the remaining responses
-            with suppress(OSError):
-                while data := self._connection.recv(UNREAD_BYTES_MAX):
-                    self._client.send(data)
-        super().connection_lost(error)
-
-
-class _ClientSide(_Side):
+class _ClientSide(Side):
     """The TLS connection to a client."""
 
     def __init__(self, terminator: TlsTerminator, certificates: Certificates) -> None:
@@ -273,12 +221,12 @@ class _ClientSide(_Side):
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
+        super().connection_made(transport)
         self.transport.set_write_buffer_limits(UNREAD_BYTES_MAX)
 
-    def begin(self, server: _ServerSide) -> None:
+    def begin(self, server: Side) -> None:
         """Start forwarding once the gRPC server is connected."""
-        self._other = server
+        super().begin(server)
         if self.transport.is_closing():
             server.transport.close()
         else:
@@ -332,8 +280,7 @@ class _ClientSide(_Side):
         """Decrypt and forward all complete records."""
         received = []
         try:
-            # 16 KiB is the maximum TLS record size.
-            while data := self._tls.read(16 * 1024):
+            while data := self._tls.read(RECORD_BYTES_MAX):
                 received.append(data)
             self.transport.abort()  # the client sent close_notify and has stopped reading
         except ssl.SSLWantReadError:

@@ -256,3 +256,7 @@ class HeldTransport:
         stream = channel.stream
         channel.stream = lambda method: _HeldCall(self._gate, self._node, stream(method))
         return channel
+
+    def prefetch(self, address: str) -> None:
+        """See `Transport`."""
+        self._transport.prefetch(address)

@@ -192,7 +192,7 @@ async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_pa
     async with await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=context) as server:
         port = server.sockets[0].getsockname()[1]
         settings = SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system")
-        assert "did not issue a certificate: UNAVAILABLE" in await rejection(settings)
+        assert "did not issue a certificate: this port belongs to another TLS service" in await rejection(settings)
 
 
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
@@ -231,7 +231,7 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
     own = CertificateReloader(ca.write(tmp_path / "a", PLACEMENT))
     sidecar = CertificateReloader(ca.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
     async with served(FOR_REPLICAS, certificates=own) as server:
-        address = tunnels.open(*await asyncio.open_connection("127.0.0.1", server.port, ssl=sidecar.client))
+        address = await tunnels.open("127.0.0.1", server.port, sidecar.client, own.identity())
         channel = GrpcTransport().dial(address, message_bytes=1000)
         with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*required role: replica"):
             await channel.unary("/S/Who", b"", timeout_ms=60_000)

@@ -23,6 +23,7 @@ from callboard.cli.doctor.reports import DiagnosticReport, Finding, HostReport, 
 from callboard.cli.query import Call, UnknownError, make_unary_call, open_channel, query_options, retry_connect
 from callboard.protos.generated import actors_pb2, admin_pb2
 from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, StatusError
+from callboard.transport.dialer import open_connection, resolve
 from callboard.transport.identity import (
     ANY_REPLICA,
     CertificateError,
@@ -165,7 +166,8 @@ async def _resolve(address: str) -> set[object]:
     """Return the socket addresses of host:port, or the text itself if it does not resolve."""
     try:
         async with TimeLimit(CONNECT_TIMEOUT_S):
-            return {each[4] for each in await asyncio.get_running_loop().getaddrinfo(*parse_host_port(address))}
+            host, port = parse_host_port(address)
+            return {(each, port) for each in await resolve(host)}
     except (OSError, ValueError):
         return {address}
 
@@ -322,7 +324,7 @@ async def _fetch_certificate(host: str, port: int, options: dict[str, Any]) -> b
     if options["tls_cert_file"] is not None:  # otherwise the server would log and count a rejected caller
         context.load_cert_chain(options["tls_cert_file"], options["tls_key_file"])
     async with TimeLimit(CONNECT_TIMEOUT_S):
-        _, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=host)
+        _, writer = await open_connection(host, port, ssl=context, server_hostname=host)
     try:
         shown: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         return shown
@@ -418,7 +420,7 @@ async def _probe_connection(address: str) -> OSError | None:
     """Open and close a TCP connection, which servers do not log. Return the error, if any."""
     try:
         async with TimeLimit(CONNECT_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(*parse_host_port(address))
+            _, writer = await open_connection(*parse_host_port(address))
     except OSError as error:
         return error
     except ValueError as error:  # malformed address

@@ -13,6 +13,7 @@ from attrs import field, frozen
 from callboard.consensus.disk import Disk
 from callboard.consensus.pysyncobj_engine.identity import Directory, open_real_directory
 from callboard.consensus.pysyncobj_engine.tracing import TraceSink
+from callboard.transport.dialer import open_connection
 from callboard.transport.listener import Listener
 
 OpenDirectory: TypeAlias = Callable[[Path, str, tuple[str, ...]], tuple[Directory, Disk, Callable[[], None]]]
@@ -27,7 +28,7 @@ class Environment:
     random: random.Random = field(factory=random.SystemRandom)
     """Chooses election timeouts."""
     open_directory: OpenDirectory = open_real_directory
-    connect: Connect = asyncio.open_connection
+    connect: Connect = open_connection
     listener: Callable[..., Any] = Listener
     """A factory with the same signature as `Listener`."""
     trace: TraceSink | None = None

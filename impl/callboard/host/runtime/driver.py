@@ -185,6 +185,7 @@ class HostRunner:
 
     async def start(self) -> None:
         """Connect and join. Raises HostRefusedError if rejected, or if another process takes the name meanwhile."""
+        self._prefetch()
         self.handle(Tick())
         await self._wait_until(lambda: self._has_joined or self._is_over())
         if not self._has_joined and self.connection.over is not None:
@@ -241,6 +242,11 @@ class HostRunner:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _prefetch(self) -> None:
+        """Resolve the names of all replicas, so that a failover is not the first lookup of one."""
+        for address in self.connection.replicas.addresses:
+            self._system.transport.prefetch(address)
 
     def _is_over(self) -> bool:
         return self.connection.over is not None

@@ -49,7 +49,7 @@ from callboard.host.stores.base import (
     render_sql,
 )
 from callboard.host.stores.batching import Batcher, RolledBackError
-from callboard.host.stores.postgres_pool import PostgresPool
+from callboard.host.stores.postgres_pool import PostgresPool, open_session
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
 
@@ -341,14 +341,12 @@ class PostgresStore(StateStore):
 
     async def _create_pool(self, **options: Any) -> tuple[PostgresPool, bool]:
         """Return a new pool, and whether its sessions lack _MARK."""
-        import asyncpg
-
         seconds = self._timeout_ms / 1000
 
         async def connect() -> Any:
             try:
                 # After a failover the address may still lead to a standby. The pool would keep such a connection.
-                return await asyncpg.connect(self._dsn, timeout=seconds, target_session_attrs="read-write", **options)
+                return await open_session(self._dsn, seconds, target_session_attrs="read-write", **options)
             except TimeoutError as error:
                 raise TimeoutError(self._describe_connect_error(error)) from None
 
@@ -413,7 +411,7 @@ class PostgresStore(StateStore):
         seconds = self._timeout_ms / 1000
         try:
             with suppress(asyncpg.PostgresError):  # "too many connections" still proves that the link works
-                connection = await asyncpg.connect(self._dsn, timeout=seconds)
+                connection = await open_session(self._dsn, seconds)
                 await connection.close(timeout=seconds)
         except (OSError, asyncpg.InterfaceError) as error:
             raise StoreUnavailableError(f"store {self.name}: {self._describe_connect_error(error)}") from None

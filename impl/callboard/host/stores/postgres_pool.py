@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import cache
 from typing import Any
 
 from callboard.host.common.logs import get_logger
+from callboard.transport.dialer import connect
 from callboard.util.log_throttle import LogThrottle
 from callboard.util.permits import Permits
 
@@ -20,6 +22,53 @@ GROW_AGAIN_S = 1.0
 """How long the pool stays at its size after the server has refused a connection."""
 IDLE_S = 300.0
 """Connections that were not needed for this long are closed, to leave room for other clients."""
+
+
+class _DialingLoop:
+    """The running event loop, but with callboard's dialer.
+
+    asyncpg has no hook for dialing, and passing it an IP address would break `sslmode=verify-full` and .pgpass.
+    """
+
+    def __init__(self, patience_s: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._patience_s = patience_s
+        self.call_later = self._loop.call_later  # every statement uses it
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    async def create_connection(self, protocol: Any, host: str, port: int, *, ssl: Any = None) -> Any:
+        connection = await connect(host, port, self._patience_s)
+        return await self._loop.create_connection(
+            protocol, sock=connection, ssl=ssl, server_hostname=host if ssl else None
+        )
+
+
+@cache
+def _define_connection_class() -> type:
+    import asyncpg
+
+    class Connection(asyncpg.Connection):  # type: ignore[misc]
+        """Uses the real event loop, by which asyncio looks up the current task."""
+
+        __slots__ = ()
+
+        def __init__(self, protocol: Any, transport: Any, _loop: _DialingLoop, *more: Any) -> None:
+            super().__init__(protocol, transport, asyncio.get_running_loop(), *more)
+
+    return Connection
+
+
+async def open_session(dsn: str, timeout_s: float, **options: Any) -> Any:
+    """Like `asyncpg.connect`, but through `callboard.transport.dialer`."""
+    import asyncpg
+
+    # A failover may move the name while the former primary still runs, so a stale answer is the last resort.
+    loop = _DialingLoop(patience_s=timeout_s / 2)
+    return await asyncpg.connect(
+        dsn, timeout=timeout_s, loop=loop, connection_class=_define_connection_class(), **options
+    )
 
 
 class PostgresPool:

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
 from callboard.transport import StatusError, Transport
-from callboard.transport.identity import PLACEMENT, CertificateError, SidecarIdentity, check, peer_identity
+from callboard.transport.identity import PLACEMENT, CertificateError, SidecarIdentity
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles, PrivateDirectory, TlsFiles
 from callboard.transport.tunnels import Tunnels
 from callboard.util.addresses import join_host_port
@@ -164,7 +164,7 @@ class SentryIdentity:
         )
         tunnels = Tunnels()
         try:
-            channel = self.transport.dial(tunnels.open(*await self._connect()), message_bytes=1 << 20)
+            channel = self.transport.dial(await self._connect(tunnels), message_bytes=1 << 20)
             try:
                 return await channel.unary(
                     "/dapr.proto.sentry.v1.CA/SignCertificate", message.SerializeToString(), timeout_ms=REPLY_MS
@@ -174,18 +174,15 @@ class SentryIdentity:
         finally:
             await tunnels.close()
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Open a TLS connection to Sentry and verify its identity."""
-        context = CertificateReloader(ClientTlsFiles(self.settings.anchors)).current().client
-        context.set_alpn_protocols(["h2"])
-        async with TimeLimit(REPLY_MS / 1000):
-            reader, writer = await asyncio.open_connection(self.settings.host, self.settings.port, ssl=context)
+    async def _connect(self, tunnels: Tunnels) -> str:
+        """Open a tunnel to Sentry, verify its identity, and return the address to dial."""
+        settings = self.settings
+        context = CertificateReloader(ClientTlsFiles(settings.anchors)).current().client
         try:
-            check(peer_identity(writer.get_extra_info("ssl_object")), self.settings.identity("dapr-sentry"))
+            async with TimeLimit(REPLY_MS / 1000):
+                return await tunnels.open(settings.host, settings.port, context, settings.identity("dapr-sentry"))
         except CertificateError as error:
-            writer.close()
             raise CertificateError(f"its certificate {error}") from None
-        return reader, writer
 
 
 def _build_certificate_request() -> tuple[bytes, bytes]:
