@@ -16,8 +16,7 @@ from callboard.host.common.invocation import Invocation
 from callboard.host.membership import Membership
 from callboard.host.router import TableWatch
 from callboard.host.service import ActorService
-from callboard.transport import grpc_transport
-from callboard.transport.grpc_transport import GrpcChannel
+from callboard.transport import tunnels
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
@@ -84,14 +83,7 @@ def routers_keep_their_first_table(patched: pytest.MonkeyPatch) -> None:
 @bug()
 def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
     """Clients verify a certificate against the server's address instead of its identity."""
-    original = GrpcChannel.__init__
-    patched.setattr(grpc_transport, "check", lambda _identity, _expected: None)
-
-    def init(self: GrpcChannel, *arguments: Any, **named: Any) -> None:
-        original(self, *arguments, **named)
-        self._options = [each for each in self._options if each[0] != "grpc.ssl_target_name_override"]
-
-    patched.setattr(GrpcChannel, "__init__", init)
+    patched.setattr(tunnels, "check", lambda _identity, _expected: None)
 
 
 @bug("CallsStayInCluster", origin="callboard: production's writes went to staging", needs=Scope.CLUSTER)

@@ -13,7 +13,17 @@ from typing import Any
 
 import pytest
 
-from callboard.transport import OK, ServerCall, Service, Status, StatusError, dialer, grpc_transport, tls_terminator
+from callboard.transport import (
+    OK,
+    ServerCall,
+    Service,
+    Status,
+    StatusError,
+    dialer,
+    grpc_transport,
+    tls_terminator,
+    tunnels,
+)
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.listener import bind
@@ -167,6 +177,19 @@ async def test_one_connection_per_dial(certificates: CertificateReloader | None)
         await call_once(f"127.0.0.1:{await relay.start()}", certificates)
         assert len(relay._tasks) == 1
         await relay.close()
+
+
+async def test_tunnels_share_one_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    own = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity("r")))
+    monkeypatch.setattr(tunnels._SocketDirectory, "_current", None)
+    async with served(ECHO, certificates=own) as server:
+        users = [tunnels.Tunnels(), tunnels.Tunnels()]
+        addresses = [await each.open("127.0.0.1", server.port, own.current().client, own.identity()) for each in users]
+        [directory] = {Path(each.removeprefix("unix:")).parent for each in addresses}
+        for each in users:
+            assert directory.exists()
+            await each.close()
+    assert not directory.exists()
 
 
 @pytest.mark.slow

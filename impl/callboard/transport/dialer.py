@@ -70,7 +70,7 @@ def _look_up(host: str) -> tuple[_Name, Future[OSError | None]]:
             lookup.set_result(None)
 
     with _lock:
-        name = _names[host] = _names.pop(host, None) or _Name()
+        name = _names[host] = _names.pop(host, _Name())
         if len(_names) > NAMES_MAX:
             del _names[next(iter(_names))]
         if name.lookup is not None and not name.lookup.done():
