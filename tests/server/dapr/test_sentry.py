@@ -237,7 +237,7 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
             await channel.unary("/S/Who", b"", timeout_ms=60_000)
         await channel.close()
         await tunnels.close()
-    assert not Path(address.removeprefix("unix:")).exists()
+    assert not await asyncio.to_thread(Path(address.removeprefix("unix:")).exists)
 
 
 async def test_a_sentry_certificate_is_valid_but_grants_no_operator_access(tmp_path: Path) -> None:
