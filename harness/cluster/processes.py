@@ -377,12 +377,15 @@ class ServerProcess(Process):
         async with aiohttp.ClientSession(timeout=timeout) as session, session.get(url, ssl=tls or True) as response:
             return response.status, await response.text()
 
-    async def ready(self, tls: ssl.SSLContext | None = None) -> bool:
-        """Return whether /readyz succeeds. Raises ProcessError if the process has exited."""
+    async def ready(self, tls: ssl.SSLContext | None = None, *, awaits_peers: bool = True) -> bool:
+        """Return whether /readyz succeeds. Raises ProcessError if the process has exited.
+
+        Without `awaits_peers`, it is enough that the replica serves, although a peer has not reached it yet.
+        """
         _ = self.pid
         with suppress(aiohttp.ClientError, TimeoutError):
-            status, _text = await self.http_get("/readyz", tls)
-            return status == 200
+            status, text = await self.http_get("/readyz", tls)
+            return status == 200 or (not awaits_peers and "waiting to be reached" in text)
         return False
 
     async def metrics(self) -> dict[tuple[str, str], float]:
@@ -505,10 +508,10 @@ class Cluster:
                 server.start()
 
     async def wait_ready(self) -> float:
-        """Wait until all started replicas are ready, and return the seconds taken. Raises ProcessError if one exits."""
+        """Wait until all started replicas serve, and return the seconds taken. Raises ProcessError if one exits."""
 
         async def all_ready() -> bool:
-            return all([await server.ready() for server in self.servers if server.wanted])
+            return all([await server.ready(awaits_peers=False) for server in self.servers if server.wanted])
 
         with self._attach_logs():
             return await wait_until(all_ready, what="replicas are ready")

@@ -254,7 +254,7 @@ class FaultCluster:
             return process.members() <= {line["host"] for line in tables}
         if isinstance(process, EtcdMember):
             return await asyncio.to_thread(self._etcd.is_healthy, self._etcd.members.index(process))
-        return await self.replicas[process.name].ready()
+        return await self.replicas[process.name].ready(awaits_peers=False)
 
     async def wait_members(self) -> None:
         """Wait until the members are exactly the running hosts.

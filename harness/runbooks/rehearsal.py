@@ -271,6 +271,7 @@ class Rehearsal(Tour):
         await server.stop()
         server.start()
         await self.cluster.wait_ready()
+        await wait_until(server.ready, what=f"{server.name} is ready")
 
     async def _restart_replicas(self, **environment: str) -> None:
         for server in self.cluster.servers:

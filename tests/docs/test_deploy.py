@@ -148,6 +148,7 @@ async def start_replicas(
     names under which replicas dial each other. They take the first twelve ports: consensus, gRPC, health, metrics."""
     ports, processes = started
     dialled = {f"{name}:8201": f"127.0.0.1:{ports[at]}" for at, name in enumerate(containers)}
+    dialled |= {f"{name}:50005": f"127.0.0.1:{ports[3 + at]}" for at, name in enumerate(containers)}
     for at, (name, (arguments, variables, places)) in enumerate(containers.items()):
         here = {"0.0.0.0:8201": dialled[f"{name}:8201"], "0.0.0.0": "127.0.0.1", **dialled, **places}
         flags = [f"--data-dir={directory}/data{at}", f"--advertise-address=127.0.0.1:{ports[3 + at]}"]
@@ -189,9 +190,10 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
 
     spec, program = found["Deployment", "shop"]["spec"]["template"]["spec"], tmp_path / "host.py"
     places = pod(spec, "shop-x7", ca, tmp_path) | addresses | {"/app/host.py": str(program)}
-    places |= {":7301": f":{ports[12]}", ":9464": f":{ports[13]}"}
+    places |= {"0.0.0.0": "127.0.0.1", ":7301": f":{ports[12]}", ":9464": f":{ports[13]}"}
     program.write_text(placed((KUBERNETES / "host.py").read_text(), places))
-    own = {"POD_NAME": "shop-x7", "POD_IP": "127.0.0.1", "DATABASE_URL": database_server.new_database()}
+    own = {each["name"]: each["value"] for each in spec["containers"][0]["env"]}
+    own["DATABASE_URL"] = database_server.new_database()
     processes.append(container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
     processes[-1].start()
     await replies(ports[13], "/healthz", kubelet)
@@ -224,7 +226,8 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     job.start()
     assert await job.wait_exit() == 0, job.log_tail()
     (backup,) = tmp_path.glob("*.backup")  # noqa: ASYNC240
-    assert list(decode_state(backup.read_bytes()).host_namespaces["shop"].members) == ["shop-x7"]
+    (member,) = decode_state(backup.read_bytes()).host_namespaces["shop"].members
+    assert member.startswith("shop-x7/")
 
     async def has_no_lease() -> bool:
         return await probed(ports[13], "/readyz", kubelet) == 503

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from attrs import evolve
@@ -240,7 +240,7 @@ async def test_a_stream_cannot_act_for_another_host_while_no_leader_is_known() -
         await asyncio.Event().wait()
         raise AssertionError
 
-    runner = HostStream(cast("ServerCall", call), waiting_max=1, contact=LeaderContact(), changes=ChangeNotifier())
+    runner = HostStream(cast("ServerCall", call), 1, LeaderContact(), ChangeNotifier(), directory=Mock())
     hello = host_pb2.Hello(namespace="n", name="h")
     status = await runner.serve(hello, check=lambda _: None, attach=nobody_leads, large_messages=asyncio.Lock())
     assert status == Status(Code.INVALID_ARGUMENT, "host name changed from h to h2 on one stream")

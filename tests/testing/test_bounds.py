@@ -7,7 +7,7 @@ import json
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -246,7 +246,7 @@ async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
     blocked = SimpleNamespace(write=lambda _: asyncio.Future())
     sidecar, host = (
         SidecarStream(1, report_of()),
-        HostStream(cast("ServerCall", blocked), 3, LeaderContact(), ChangeNotifier()),
+        HostStream(cast("ServerCall", blocked), 3, LeaderContact(), ChangeNotifier(), directory=Mock()),
     )
     streams: list[tuple[int, Callable[[], None], asyncio.Future[Status]]] = [
         (WAITING_ORDERS_MAX, lambda: sidecar.send(OutgoingOrder(Phase.LOCK, 1, b"")), sidecar.status),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime as dt
 import ipaddress
-import json
 import os
 import re
 import secrets
@@ -30,6 +29,7 @@ from callboard.transport.identity import (
     ReplicaIdentity,
     read_certificate,
 )
+from callboard.util.addresses import TLS_VARIABLES
 
 CA_DAYS = 3650
 KEY_USAGES = (
@@ -251,17 +251,14 @@ def _write(stem: Path, certificate: x509.Certificate, key: ec.EllipticCurvePriva
 
 
 def _format_usage(directory: Path, owner: Owner) -> str:
-    """Return the command or the Python code that uses the owner's files."""
+    """Return the command or the environment variables that use the owner's files."""
     stem = _build_stem(directory, owner)
     files = [f"{directory / 'ca'}.pem", f"{stem}.pem", f"{stem}.key"]
     end = x509.load_pem_x509_certificate(Path(files[1]).read_bytes()).not_valid_after_utc
     lines = [f"{owner}, until {end:%Y-%m-%d}:"]
-    if isinstance(owner, HostIdentity | ClientIdentity):
-        program = "Router(...,"
-        if isinstance(owner, HostIdentity):
-            program = f"Host(..., name={json.dumps(owner.name)},"
-        lines.append(f"    {program} namespace={json.dumps(owner.namespace)}, tls=HostTls(")
-        return "\n".join((*lines, *(f"        {json.dumps(file)}," for file in files), "    ))"))
+    if isinstance(owner, HostIdentity | ClientIdentity):  # a fixed `name=` would make workers evict each other
+        lines += (f"    export {name}={shlex.quote(file)}" for name, file in zip(TLS_VARIABLES, files, strict=True))
+        return "\n".join(lines)
     command = "callboard status"
     if isinstance(owner, ReplicaIdentity):
         command = f"callboard serve --id {shlex.quote(*owner.ids)} --tls-enabled"

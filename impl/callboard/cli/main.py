@@ -84,7 +84,8 @@ def main() -> None:
     """A placement service for virtual actors.
 
     Every option can be set through the environment as CALLBOARD_<COMMAND>_<OPTION>. Commands that connect to replicas
-    also read CALLBOARD_ADDRESS, CALLBOARD_TLS_CA_FILE, CALLBOARD_TLS_CERT_FILE and CALLBOARD_TLS_KEY_FILE.
+    also read CALLBOARD_ADDRESS, CALLBOARD_NAMESPACE, CALLBOARD_TLS_CA_FILE, CALLBOARD_TLS_CERT_FILE and
+    CALLBOARD_TLS_KEY_FILE.
 
     Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome (no replica responded, or no quorum confirmed
     the response).

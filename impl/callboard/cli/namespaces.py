@@ -31,8 +31,16 @@ from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, 
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Reason
+from callboard.util.addresses import NAMESPACE_VARIABLE
 
-_NAMESPACE = click.option("--namespace", default="default", show_default=True, type=Name(), help="Namespace to act on.")
+_NAMESPACE = click.option(
+    "--namespace",
+    default="default",
+    envvar=NAMESPACE_VARIABLE,
+    show_default=True,
+    type=Name(),
+    help="Namespace to act on.",
+)
 _REQUEST_ID = click.option(
     "--request-id", help="Idempotency key for retrying a change whose outcome is unknown.  [default: a new id]"
 )

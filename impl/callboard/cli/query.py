@@ -37,7 +37,7 @@ from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, Reason,
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles, check_certificate_dates
-from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice
+from callboard.util.addresses import NAMESPACE_VARIABLE, REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice
 from callboard.util.futures import TimeLimit
 
 _WAIT = DurationMs("1ms", "1h")
@@ -475,6 +475,7 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
     return {
         "namespace": member.namespace,
         "host": member.name,
+        "address": member.host.address,
         "incarnation": str(member.incarnation),
         "pid": str(member.host.process_id or ""),
         "joined": format_age(member.joined_ago_s) if member.HasField("joined_ago_s") else "",
@@ -489,7 +490,14 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
-@click.option("--namespace", default="default", show_default=True, type=Name(), help="The actor's namespace.")
+@click.option(
+    "--namespace",
+    default="default",
+    envvar=NAMESPACE_VARIABLE,
+    show_default=True,
+    type=Name(),
+    help="The actor's namespace.",
+)
 @query_options
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
     """Show which host owns the actor or key ID of type TYPE."""

@@ -4,7 +4,7 @@ class Cart(Actor):
     @method
     async def add(self, sku: str, quantity: int = 1) -> int: ...
 
-async with Host(listen="127.0.0.1:7301", actors=[Cart]) as host:
+async with Host(actors=[Cart]) as host:
     count = await host.client.actor(Cart, "alice").add("sku-1", quantity=2)
 
 The top-level modules are the process-level parts: `Host`, `Router`, their settings, membership, RPC server and

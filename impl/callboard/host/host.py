@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import sys
 from collections.abc import Awaitable, Coroutine, Sequence
@@ -34,7 +35,16 @@ from callboard.host.runtime.driver import HostRefusedError, HostRunner
 from callboard.host.runtime.runtime import Runtime
 from callboard.host.runtime.watchdog import unwatch_loop, watch_loop
 from callboard.host.service import ActorService
-from callboard.host.settings import Endpoint, HostSettings, HostTls, check_namespace, parse_cluster, read_workload
+from callboard.host.settings import (
+    Endpoint,
+    HostSettings,
+    HostTls,
+    choose_namespace,
+    choose_tls,
+    find_route,
+    parse_cluster,
+    read_workload,
+)
 from callboard.host.stores.base import StateStore, check_store
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.host.sync import HostInThread, SyncRouter
@@ -45,7 +55,7 @@ from callboard.system import System, SystemClock
 from callboard.transport.identity import HostIdentity
 from callboard.transport.listener import AddressError
 from callboard.transport.tls import CertificateReloader, TlsFileError, log_problems
-from callboard.util.addresses import parse_host_port
+from callboard.util.addresses import LOOPBACK, parse_host_port
 from callboard.util.log_throttle import LogThrottle, NotYetError
 from callboard.util.signals import cancel_on_signals, on_signal
 from callboard.util.switch_interval import switch_interval
@@ -75,20 +85,22 @@ class Host:
     rejoin sends SIGTERM to its own process, unless the program is awaiting `stopped` or `serve_until_signal`.
 
     Example:
-        async with Host(listen="127.0.0.1:7301", actors=[Cart]) as host:
+        async with Host(actors=[Cart]) as host:
             count = await host.client.actor(Cart, "alice").add("sku-1", quantity=2)
 
     Args:
-        listen: The HOST:PORT on which to accept calls. Port 0 selects a free port.
-        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        listen: The HOST:PORT on which to accept calls; port 0 selects a free one. Defaults to $CALLBOARD_LISTEN, or a
+            free port on the local address of the route to the replicas. Beyond loopback, that default needs TLS.
+        cluster: Comma-separated replica addresses; one is enough. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
         actors: The actor classes and `owned` functions to run.
         name: A name that is unique in the namespace. Defaults to HOSTNAME-PORT or, with `tls`, to
             WORKLOAD/HOSTNAME-PORT, where WORKLOAD is the name in the certificate.
-        namespace: The namespace to join.
+        namespace: The namespace to join. Defaults to $CALLBOARD_NAMESPACE, the certificate's, or "default".
         policy: The placement policy, which must match the namespace's.
         store: The state store. Defaults to the SQLite file `callboard-state.db` in the working directory.
-        advertise: The HOST:PORT that other processes dial. Defaults to `listen`.
-        tls: Certificate files for mutual TLS.
+        advertise: The HOST:PORT that other processes dial. Defaults to `listen`; for 0.0.0.0, to the local
+            address of the route to the replicas.
+        tls: Certificate files for mutual TLS. Defaults to $CALLBOARD_TLS_CA_FILE, _CERT_FILE and _KEY_FILE.
         settings: Weight, labels, timeouts and limits.
         system: Replaces the clock, transport and randomness in tests.
 
@@ -106,11 +118,11 @@ class Host:
     def __init__(
         self,
         *,
-        listen: str,
+        listen: str | None = None,
         cluster: str | None = None,
         actors: Sequence[type[Actor]],
         name: str | None = None,
-        namespace: str = "default",
+        namespace: str | None = None,
         policy: Policy = Policy.EXCLUSIVE,
         store: StateStore | None = None,
         advertise: str | None = None,
@@ -123,12 +135,15 @@ class Host:
         self.settings = settings or HostSettings()
         self._system = system or System()
         self._is_simulated = system is not None
-        self.namespace = check_namespace(namespace)
+        environment = {} if self._is_simulated else os.environ  # a test must not pick up production's settings
+        tls = choose_tls(tls, environment)
+        self.namespace = namespace = choose_namespace(namespace, tls, environment)
         try:
             self.policy = convert.parse_policy(policy)
         except ValueError as error:
             raise SettingError(str(error)) from None
-        self._endpoint = Endpoint(listen, advertise, name, read_workload(tls) if tls and name is None else "")
+        workload = read_workload(tls) if tls and name is None else ""
+        self._endpoint = Endpoint(listen, advertise, name, workload, environment)
         self.store: StateStore = store if store is not None else SqliteStore(Path("callboard-state.db"))
         check_store(self.store)
         self._cluster = parse_cluster(cluster)
@@ -210,7 +225,7 @@ class Host:
 
     @property
     def address(self) -> str:
-        """HOST:PORT at which others dial this host. With port 0, `start` sets the real port."""
+        """HOST:PORT at which others dial this host. It is final once `start` has returned."""
         return self._endpoint.address
 
     # -- life cycle --------------------------------------------------------------------------------------
@@ -240,7 +255,7 @@ class Host:
         In a notebook, start a new host after redefining an actor class. The previous host then leaves.
 
         Example:
-            with Host(listen="127.0.0.1:0", actors=[Cart]).in_thread() as router:
+            with Host(actors=[Cart]).in_thread() as router:
                 count = router.run(router.actor(Cart, "alice").add("sku-1"))
 
         Returns:
@@ -258,6 +273,7 @@ class Host:
             HostStoppedError: The `callboard run` process that started this program was killed.
             StoreUnavailableError: The state store is unusable.
             OSError: The address cannot be bound.
+            ValueError: The replicas are remote, and the host has a loopback address, or neither TLS nor `listen`.
             RuntimeError: An earlier call already opened the store. A host cannot be restarted.
         """
         if self._began:
@@ -268,6 +284,9 @@ class Host:
         self._open_stores.append(self.store)  # before opening, so that no other host closes it meanwhile
         try:
             with self.membership.expect_join():
+                if self._endpoint.needs_route:
+                    local = LOOPBACK if self._is_simulated else await find_route(self._cluster)
+                    self._endpoint.set_route(local, has_tls=self._tls is not None)
                 store_id = await self._open_store()
         except BaseException:
             self._open_stores.remove(self.store)

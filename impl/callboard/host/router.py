@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Sequence
 from typing import Self
 
@@ -17,7 +18,7 @@ from callboard.host.client.settings import CallSettings
 from callboard.host.common.errors import NotServedError
 from callboard.host.common.logs import MismatchLog, get_logger
 from callboard.host.common.quorum_probe import find_replica
-from callboard.host.settings import HostTls, check_certificate, check_namespace, parse_cluster
+from callboard.host.settings import HostTls, check_certificate, choose_namespace, choose_tls, parse_cluster
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
@@ -195,6 +196,7 @@ class TableWatch:
         request = host_pb2.WatchRequest(
             namespace=self.namespace,
             cluster_id=self.cluster_id,
+            addresses_given=self._replicas.given_count,
             protocol_version=convert.PROTOCOL_VERSION,
             have_version=view.version if view is not None else 0,
             have_digest=view.digest if view is not None else b"",
@@ -213,6 +215,8 @@ class TableWatch:
                         await call.read()
                     return
                 self._leave_ms = update.leave_ms
+                if update.HasField("replicas") and self._replicas.learn(convert.decode_replicas(update.replicas)):
+                    self._prefetch()
                 if update.HasField("table"):
                     delta = convert.decode_delta(update.table)
                     if update.leader_known:
@@ -276,9 +280,9 @@ class Router:
             count = await router.client.actor(Cart, "alice").add("sku-1", quantity=2)
 
     Args:
-        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
-        namespace: The actors' namespace.
-        tls: Certificate files for mutual TLS.
+        cluster: Comma-separated replica addresses; one is enough. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        namespace: The actors' namespace. Defaults to $CALLBOARD_NAMESPACE, the certificate's, or "default".
+        tls: Certificate files for mutual TLS. Defaults to $CALLBOARD_TLS_CA_FILE, _CERT_FILE and _KEY_FILE.
         calls: Call timeouts and size limits.
         system: Replaces the clock, transport and randomness in tests.
 
@@ -290,20 +294,21 @@ class Router:
         self,
         *,
         cluster: str | None = None,
-        namespace: str = "default",
+        namespace: str | None = None,
         tls: HostTls | None = None,
         calls: CallSettings | None = None,
         system: System | None = None,
     ) -> None:
+        environment = os.environ if system is None else {}  # a test must not pick up production's settings
+        tls = choose_tls(tls, environment)
+        namespace = choose_namespace(namespace, tls, environment)
         certificates, system = CertificateReloader(tls) if tls is not None else None, system or System()
         if certificates is not None:
-            check_certificate(certificates, check_namespace(namespace))
+            check_certificate(certificates, namespace)
         if tls is not None:
             for problem in check_certificate_dates(tls.certificate, system.clock.wall_ms() / 1000)[1]:
                 log.warning("this router's certificate needs attention", file=str(tls.certificate), problem=problem)
-        self._watch = TableWatch(
-            check_namespace(namespace), parse_cluster(cluster), certificates, system, self._on_table_installed
-        )
+        self._watch = TableWatch(namespace, parse_cluster(cluster), certificates, system, self._on_table_installed)
         self.client = Client(namespace, self._watch, system, calls or CallSettings(), certificates)
 
     async def __aenter__(self) -> Self:

@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from attrs import field, frozen
 
 from callboard.core.state.slot_records import WEIGHT_DEFAULT, WEIGHT_MAX
 from callboard.host.client.settings import CallSettings
 from callboard.host.common.limits import RuntimeLimits
+from callboard.host.common.logs import get_logger
 from callboard.host.common.validation import SettingError, check_numbers, check_string_map, find_name_problem
+from callboard.transport.dialer import find_local_address, prefetch
 from callboard.transport.identity import ClientIdentity, HostIdentity, Identity
 from callboard.transport.tls import CertificateReloader, TlsFileError, TlsFiles
 from callboard.util.addresses import (
+    LISTEN_VARIABLE,
+    LOOPBACK,
+    NAMESPACE_VARIABLE,
     REPLICA_DEFAULT,
     REPLICAS_VARIABLE,
+    TLS_VARIABLES,
+    is_loopback,
     is_unspecified,
     join_host_port,
     parse_host_port,
     parse_host_ports,
 )
+from callboard.util.log_throttle import LogThrottle
 
+log = get_logger(__name__)
+
+ROUTE_RETRY_S = 1.0
 CALLERS = (HostIdentity, ClientIdentity)
 """Processes with certificates for these identities may call actors of their own namespace."""
 
@@ -50,6 +62,29 @@ def check_namespace(name: str) -> str:
     if "/" in _check_name("namespace", name) or " " in name:  # the same rule as in `callboard namespace create`
         raise SettingError(f"namespace: {name!r} has spaces or slashes")
     return name
+
+
+def choose_tls(tls: HostTls | None, environment: Mapping[str, str]) -> HostTls | None:
+    """Return `tls`, or else the files that the environment names. Raises SettingError if it names only some."""
+    files = [environment.get(name, "") for name in TLS_VARIABLES]
+    if tls is not None or not any(files):
+        return tls
+    if missing := [name for name, file in zip(TLS_VARIABLES, files, strict=True) if not file]:
+        raise SettingError(f"TLS is only partly configured: set {' and '.join(missing)} too")
+    return HostTls(*files)
+
+
+def choose_namespace(namespace: str | None, tls: TlsFiles | None, environment: Mapping[str, str]) -> str:
+    """Return `namespace`, or else the environment's, the certificate's or "default". Raises SettingError."""
+    if namespace is not None:
+        return check_namespace(namespace)
+    if named := environment.get(NAMESPACE_VARIABLE):
+        try:
+            return check_namespace(named)
+        except SettingError as error:
+            raise SettingError(f"{NAMESPACE_VARIABLE}: {error}") from None
+    identity = None if tls is None else CertificateReloader(tls).identity()
+    return identity.namespace if isinstance(identity, CALLERS) else "default"
 
 
 def _make_default_name(address: str, workload: str) -> str:
@@ -87,35 +122,93 @@ def may_call(identity: Identity | None, namespace: str) -> bool:
     return identity is None or (isinstance(identity, CALLERS) and identity.namespace == namespace)
 
 
-def _resolve_address(listen: str, advertise: str | None) -> str:
-    """Return the address that other hosts dial, or raise SettingError if it is unusable."""
-    for name, address, port_min in (("listen", listen, 0), ("advertise", advertise, 1)):  # 0: any free port
-        if address is None:
-            continue
-        try:
-            host, _ = parse_host_port(address, port_min=port_min)
-        except ValueError as error:
-            raise SettingError(f"{name}: {error}") from None
-        if is_unspecified(host) and address is (advertise or listen):
-            raise SettingError(f"{name}: other hosts cannot dial {address}; set `advertise` to a reachable address")
-    return advertise or listen
+def _parse_address(name: str, address: str, port_min: int) -> tuple[str, int]:
+    try:
+        return parse_host_port(address, port_min=port_min)
+    except ValueError as error:
+        raise SettingError(f"{name}: {error}") from None
+
+
+async def find_route(cluster: Sequence[str]) -> str:
+    """Return this machine's IP address on its route to the replicas, waiting until one of their names resolves.
+
+    The result is a loopback address only if no replica is reached through another.
+    """
+    replicas, throttle = [parse_host_port(each) for each in cluster], LogThrottle(after_s=0)
+    while True:
+        for host, _ in replicas:
+            prefetch(host)
+        problems = []
+        for host, port in replicas:
+            try:
+                if not is_loopback(local := await find_local_address(host, port)):
+                    return local
+            except OSError as error:
+                problems.append(f"{join_host_port(host, port)}: {error.strerror or error}")
+        if len(problems) < len(replicas):
+            return LOOPBACK
+        if throttle.record_failure(asyncio.get_running_loop().time()):
+            log.warning("cannot start until a replica's address resolves; retrying", reason="; ".join(problems))
+        await asyncio.sleep(ROUTE_RETRY_S)
 
 
 class Endpoint:
-    """A host's name and addresses. With port 0, the address and the default name are final only after `set_port`."""
+    """A host's name and addresses, which are final only after `set_route` and `set_port`."""
 
-    def __init__(self, listen: str, advertise: str | None, name: str | None, workload: str) -> None:
+    def __init__(
+        self, listen: str | None, advertise: str | None, name: str | None, workload: str, environment: Mapping[str, str]
+    ) -> None:
+        self._source = "listen"
+        """The setting that the advertised address comes from, for error messages."""
+        if listen is None and environment.get(LISTEN_VARIABLE):
+            self._source, listen = LISTEN_VARIABLE, environment[LISTEN_VARIABLE]
+        self._is_default = listen is None
+        self.listen = f"{LOOPBACK}:0" if listen is None else listen
+        self._host, _ = _parse_address(self._source, self.listen, port_min=0)
+        self._is_advertised = advertise is not None
+        if advertise is not None:
+            self._source, (self._host, _) = "advertise", _parse_address("advertise", advertise, port_min=1)
+            if is_unspecified(self._host):
+                raise SettingError(f"advertise: other hosts cannot dial {advertise}; set it to a reachable address")
+            if listen is None:
+                raise SettingError(f"advertise: {advertise} needs `listen`, or the host would pick another port")
+        self.address = advertise or self.listen
         self._workload = workload
-        self.listen = listen
-        self.address = _resolve_address(listen, advertise)
         self._named = name is not None
-        self.name = _make_default_name(listen, workload) if name is None else _check_name("name", name)
+        self.name = _make_default_name(self.listen, workload) if name is None else _check_name("name", name)
+
+    @property
+    def needs_route(self) -> bool:
+        """Whether the address, or its validity, depends on where the replicas are."""
+        return is_loopback(self._host) or is_unspecified(self._host)
+
+    def set_route(self, local: str, *, has_tls: bool) -> None:
+        """Choose or check the address, given the result of `find_route`.
+
+        Raises:
+            SettingError: The replicas are remote, and other machines could not call this host or anyone could.
+        """
+        if is_unspecified(self._host):
+            self._host = local
+        elif is_loopback(local):
+            return
+        elif not self._is_default:
+            raise SettingError(
+                f"{self._source}: other machines cannot dial {self.address}, and the replicas are reached from {local}: "
+                "use that address or, with TLS, omit the setting"
+            )
+        elif not has_tls:
+            raise SettingError(
+                f"the replicas are remote and TLS is not configured: set {', '.join(TLS_VARIABLES)}. To let anyone on "
+                f"the network call this host instead, pass listen={join_host_port(local, 0)!r} or set {LISTEN_VARIABLE}"
+            )
+        else:
+            self._host, self.listen = local, join_host_port(local, 0)
 
     def set_port(self, bound_port: int) -> None:
         """Record the port that the host has bound."""
-        host, port = parse_host_port(self.listen, port_min=0)
-        if port == 0 and self.address == self.listen:
-            self.address = join_host_port(host, bound_port)
+        if not self._is_advertised:
+            self.address = join_host_port(self._host, bound_port)
             if not self._named:
                 self.name = _make_default_name(self.address, self._workload)
 
@@ -126,6 +219,8 @@ class HostTls(TlsFiles):
 
     Create them with `callboard certificates`. A host certificate contains a namespace and a workload, and is valid for
     hosts named WORKLOAD or WORKLOAD/ANYTHING. A router uses a client certificate for its namespace.
+
+    Without it, hosts and routers read $CALLBOARD_TLS_CA_FILE, $CALLBOARD_TLS_CERT_FILE and $CALLBOARD_TLS_KEY_FILE.
 
     Attributes:
         ca: Path to the CA certificate.

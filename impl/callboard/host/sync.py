@@ -56,9 +56,9 @@ class SyncRouter:
             print(router.run(cart.add("tea")))
 
     Args:
-        cluster: Comma-separated addresses of all replicas. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
-        namespace: The actors' namespace.
-        tls: Certificate files for mutual TLS.
+        cluster: Comma-separated replica addresses; one is enough. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.
+        namespace: The actors' namespace. Defaults to $CALLBOARD_NAMESPACE, the certificate's, or "default".
+        tls: Certificate files for mutual TLS. Defaults to $CALLBOARD_TLS_CA_FILE, _CERT_FILE and _KEY_FILE.
         calls: Call timeouts and size limits.
     """
 
@@ -66,7 +66,7 @@ class SyncRouter:
         self,
         *,
         cluster: str | None = None,
-        namespace: str = "default",
+        namespace: str | None = None,
         tls: HostTls | None = None,
         calls: CallSettings | None = None,
     ) -> None:

@@ -61,7 +61,7 @@ from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, Host
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import host_pb2
-from callboard.util.addresses import parse_host_port
+from callboard.util.addresses import parse_host_port, parse_host_ports
 
 PROTOCOL_VERSION = 2
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024
@@ -517,6 +517,11 @@ def decode_leader_event(
         case "table_request":
             return TableRequested(stream_id, from_message(TableRequest, message.table_request))
     return None
+
+
+def decode_replicas(message: host_pb2.Replicas) -> tuple[str, ...]:
+    """Return the listed addresses, or raise ValueError if one is malformed."""
+    return parse_host_ports(",".join(message.addresses)) if message.addresses else ()
 
 
 def decode_host_event(connection: int, message: host_pb2.ServerMessage) -> MessageFromLeader | None:

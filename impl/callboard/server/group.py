@@ -6,10 +6,11 @@ from callboard.consensus.interface import Engine
 from callboard.core.hosts.replicas import find_cluster_mismatch
 from callboard.core.state.records import ReplicatedState
 from callboard.server.leader.epoch import restore_awaited
-from callboard.server.leader_address import resolve_leader_address
+from callboard.server.leader_address import resolve_leader_address, resolve_own_address
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.transport import Code, Reason, Status
+from callboard.util.addresses import is_loopback
 
 
 class GroupView:
@@ -22,6 +23,8 @@ class GroupView:
         self.replica_id = settings.replica_id
         self.port = settings.port
         """This replica's gRPC port. Updated after binding, because the setting may be 0."""
+        self.peer_addresses: dict[str, str] = {}
+        """The last known advertised address of each peer, from its probes."""
 
     @property
     def state(self) -> ReplicatedState:
@@ -34,6 +37,16 @@ class GroupView:
             self._settings.host_service.replicas
         ).keys()
         return frozenset(named.union(self._engine.status().peers_connected))
+
+    def list_addresses(self) -> tuple[str, ...]:
+        """Return the advertised gRPC addresses that this replica knows, including its own and those of lost peers."""
+        known = {**self.peer_addresses, self.replica_id: resolve_own_address(self._settings, self.port)}
+        return tuple(filter(None, map(known.get, sorted(self.replica_ids() | {self.replica_id}))))
+
+    def spans_machines(self) -> bool:
+        """Whether there are several replicas, and this one advertises an address beyond loopback."""
+        host = resolve_own_address(self._settings, self.port).rpartition(":")[0]
+        return bool(host) and not is_loopback(host) and len(self.replica_ids()) > 1
 
     def leader_address(self, leader: str) -> str | None:
         """Resolve the leader's gRPC address.

@@ -28,6 +28,8 @@ from callboard.util.futures import Latch, TimeLimit, fail, resolve
 
 ACCEPT_S = 10.0
 """How long a tunnel waits for its client."""
+PATH_BYTES_MAX = 107
+"""Linux's limit for the path of a Unix socket."""
 RECORD_BYTES_MAX = 16 * 1024
 """The maximum size of a TLS record."""
 
@@ -61,6 +63,8 @@ class Tunnels:
             opened.callback(server.transport.abort)
             await server.greeted
             path = _SocketDirectory.allocate(self._directories)
+            if len(bytes(path)) > PATH_BYTES_MAX:
+                raise OSError(f"the path of the directory for temporary files is too long: {path.parents[1]}")
             listener = opened.enter_context(socket.create_server(str(path), family=socket.AF_UNIX))
             opened.callback(path.unlink, missing_ok=True)
             listener.setblocking(False)

@@ -1,4 +1,4 @@
-"""Parsing and formatting of HOST:PORT addresses."""
+"""HOST:PORT addresses, and the environment variables that say how to reach a cluster."""
 
 from __future__ import annotations
 
@@ -8,6 +8,9 @@ from collections.abc import Iterable
 LOOPBACK = "127.0.0.1"
 REPLICAS_VARIABLE = "CALLBOARD_ADDRESS"
 """The environment variable with the default replica addresses for commands, hosts and routers."""
+NAMESPACE_VARIABLE = "CALLBOARD_NAMESPACE"
+LISTEN_VARIABLE = "CALLBOARD_LISTEN"
+TLS_VARIABLES = ("CALLBOARD_TLS_CA_FILE", "CALLBOARD_TLS_CERT_FILE", "CALLBOARD_TLS_KEY_FILE")
 REPLICA_DEFAULT = "127.0.0.1:50005"
 
 

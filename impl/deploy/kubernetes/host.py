@@ -1,9 +1,8 @@
-"""The example host for hosts.yaml. Its name, address and certificate come from its pod."""
+"""The example host for hosts.yaml. Its address, certificate and namespace come from its pod."""
 
 import os
-from pathlib import Path
 
-from callboard.host import Actor, Host, HostSettings, HostTls, PostgresStore, method, persistent, run
+from callboard.host import Actor, Host, HostSettings, PostgresStore, method, persistent, run
 
 
 class Counter(Actor):
@@ -20,17 +19,8 @@ class Counter(Actor):
 
 async def main() -> None:
     """Serve until SIGTERM, then hand the actors over to the other hosts."""
-    ip = os.environ["POD_IP"]
-    ip = f"[{ip}]" if ":" in ip else ip
-    async with Host(
-        listen=f"{ip}:7301",
-        name=os.environ["POD_NAME"],
-        namespace="shop",
-        actors=[Counter],
-        store=PostgresStore(os.environ["DATABASE_URL"]),
-        tls=HostTls(Path("/tls/ca.crt"), Path("/tls/tls.crt"), Path("/tls/tls.key")),
-        settings=HostSettings(metrics=f"{ip}:9464"),
-    ) as host:
+    store, settings = PostgresStore(os.environ["DATABASE_URL"]), HostSettings(metrics="0.0.0.0:9464")
+    async with Host(actors=[Counter], store=store, settings=settings) as host:
         await host.serve_until_signal()
 
 

@@ -29,10 +29,7 @@ spec:
           command: [callboard, run, --, python, /app/host.py] # reports host crashes to the cluster
           envFrom: [{configMapRef: {name: callboard}}, {secretRef: {name: shop-database}}]
           env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: POD_IP
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: CALLBOARD_LISTEN, value: "0.0.0.0:7301"} # a fixed port, for the network policy
           ports:
             - {name: calls, containerPort: 7301}
             - {name: metrics, containerPort: 9464}
@@ -57,7 +54,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: tls # identifies host POD_NAME in the callboard namespace shop
+        - name: tls # identifies the hosts of this pod in the callboard namespace shop
           csi:
             driver: csi.cert-manager.io
             readOnly: true

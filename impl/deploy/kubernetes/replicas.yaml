@@ -36,6 +36,7 @@ spec:
   # Bootstrap needs all replicas running before any is ready. Updates still replace one pod at a time, but may start
   # while another pod is down.
   podManagementPolicy: Parallel
+  minReadySeconds: 35 # /readyz waits for the peers' DNS caches; hosts may use others, which commonly keep 30 s
   selector:
     matchLabels: {group: callboard-a}
   template:

@@ -73,7 +73,6 @@ class Conversation(Actor):
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
     """Run a host in each worker, so that the workers share the conversations."""
     async with Host(
-        listen="127.0.0.1:0",  # any free port, which also gives each worker a unique host name
         namespace="conversations",  # separate from other applications and their stores
         actors=[Conversation],
         settings=HostSettings(leave_timeout_ms=ANSWER_MS),

@@ -173,7 +173,7 @@ def serve() -> None:
     """Serve the shop's actors until Ctrl-C."""
 
     async def serving() -> None:
-        async with Host(listen="127.0.0.1:0", actors=[Account, Stock, Order], store=SqliteStore(DATABASE)) as host:
+        async with Host(actors=[Account, Stock, Order], store=SqliteStore(DATABASE)) as host:
             click.echo(f"{host.name} serves the shop")
             await host.serve_until_signal()
 

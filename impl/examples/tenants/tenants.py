@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from callboard.host import Host, HostTls, OwnedKey, PostgresStore, owned
+from callboard.host import Host, OwnedKey, PostgresStore, owned
 
 log = logging.getLogger("tenants")
 
@@ -113,18 +113,9 @@ async def list_owners(_request: Request) -> Response:
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
     """Run a host in each worker. The pool outlives the host, whose functions use it until they return."""
-    tls = None
-    if "CALLBOARD_TLS_CA_FILE" in os.environ:
-        tls = HostTls(*(os.environ[f"CALLBOARD_TLS_{kind}_FILE"] for kind in ("CA", "CERT", "KEY")))
     async with asyncpg.create_pool(DATABASE_URL, min_size=1, max_size=4, server_settings=SESSION) as app.state.pool:
         await app.state.pool.execute(SCHEMA)
-        async with Host(
-            listen="127.0.0.1:0",
-            namespace="tenants",
-            actors=[serve_tenant, delete_old_jobs],
-            store=PostgresStore(DATABASE_URL),
-            tls=tls,
-        ):
+        async with Host(namespace="tenants", actors=[serve_tenant, delete_old_jobs], store=PostgresStore(DATABASE_URL)):
             yield
 
 

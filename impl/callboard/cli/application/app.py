@@ -1,6 +1,8 @@
 """A host that serves counter actors. Start it in as many terminals as you like."""
 
-from callboard.host import Actor, Host, method, persistent, run
+import os
+
+from callboard.host import Actor, Host, PostgresStore, method, persistent, run
 
 
 class Counter(Actor):
@@ -17,7 +19,8 @@ class Counter(Actor):
 
 async def main() -> None:
     """Serve counters until Ctrl-C, then hand them over to the other hosts."""
-    async with Host(listen="127.0.0.1:0", actors=[Counter]) as host:
+    url = os.environ.get("COUNTERS_DATABASE_URL")  # without it, the counts are in a local SQLite file
+    async with Host(actors=[Counter], store=PostgresStore(url) if url else None) as host:
         print(f"{host.name} serves counters until Ctrl-C", flush=True)
         await host.serve_until_signal()
 

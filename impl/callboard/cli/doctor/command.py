@@ -60,7 +60,7 @@ Reply = TypeVar("Reply", admin_pb2.HandoffReply, admin_pb2.ListMembersReply)
 def doctor(context: click.Context, /, retired: tuple[str, ...], output: str, **options: Any) -> None:
     """Diagnose cluster problems and suggest fixes.
 
-    Pass one or more replicas with --address. The others are tried on the same port of their --initial-cluster hosts.
+    Pass one or more replicas with --address. The others are tried at their advertised addresses.
     Each host is queried at its advertised address.
 
     Exit codes: 0 healthy, 1 serving with problems, 3 not serving or status unknown.
@@ -121,9 +121,15 @@ async def collect_report(options: dict[str, Any]) -> DiagnosticReport:
     reports = list(await asyncio.gather(*(_fetch_status(address, options) for address in options["addresses"])))
     asked = {report.address for report in reports}
     others = [address for address in _guess_other_addresses(reports) if address not in asked]
-    known = {report.reply.replica_id for report in reports if report.reply is not None}
-    more = await asyncio.gather(*(_fetch_status(address, options) for address in others))
-    reports += [each for each in more if each.reply is not None and each.reply.replica_id not in known]
+    clusters = {report.reply.cluster_id for report in reports if report.reply is not None}
+    given = list(reports)
+    for found_at in await asyncio.gather(*(_fetch_status(address, options) for address in others)):
+        if found_at.reply is not None and found_at.reply.cluster_id in {"", *clusters}:
+            same = [each for each in reports if each.reply and each.reply.replica_id == found_at.reply.replica_id]
+            if not same:
+                reports.append(found_at)
+            elif len(given) == 1 and same == given:  # behind a load balancer, each call may reach another replica
+                reports[0] = found_at
     found = DiagnosticReport(await _drop_silent_aliases(reports))
     if not found.replies:
         return found
@@ -192,10 +198,11 @@ def _correct_ages(listed: admin_pb2.ListMembersReply, reports: Sequence[ReplicaR
 
 
 def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
-    """Guess the addresses of replicas missing from --address, assuming that all use the same port."""
+    """Return the advertised addresses. For replicas that nobody has heard from, assume that all use the same port."""
     found: dict[str, None] = {}
     for report in reports:
         if report.reply is not None:
+            found |= dict.fromkeys(report.reply.replica_addresses)
             port = parse_host_port(report.address)[1]
             for peer in report.reply.health.peers:
                 found[join_host_port(parse_host_port(peer.address)[0], port)] = None

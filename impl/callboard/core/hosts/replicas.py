@@ -19,7 +19,7 @@ class ReplicaAddresses:
     replica from all moving to the same neighbor.
 
     A retired replica group redirects to its successor, whose addresses then take priority. The configured addresses
-    remain as a fallback.
+    remain as a fallback. If these are fewer than the replicas, the cluster lists the others: see `learn`.
     """
 
     def __init__(self, configured: Sequence[str], first: int, cluster_id: str = "") -> None:
@@ -28,6 +28,8 @@ class ReplicaAddresses:
         self._foreign: dict[str, str] = {}
         """The foreign cluster seen at each configured address since the expected cluster last responded."""
         self._configured = list(configured)
+        self._given = tuple(configured)
+        """The configured addresses, or those of the latest redirect."""
         self._first = first
         self.addresses = tuple(configured)
         """All known addresses, with the newest group's first."""
@@ -38,6 +40,23 @@ class ReplicaAddresses:
 
     def __len__(self) -> int:
         return len(self.addresses)
+
+    @property
+    def given_count(self) -> int:
+        """How many addresses of the current group this client was given, rather than has learned."""
+        return len(set(self._given))
+
+    def learn(self, advertised: Sequence[str]) -> bool:
+        """Replace the addresses that the cluster listed earlier, and return whether that changes anything.
+
+        The given addresses stay, because the advertised ones may be unreachable from here. Learned addresses never
+        count towards adopting another cluster.
+        """
+        before = self.addresses
+        learned = (each for each in advertised if each not in self.former)
+        others = dict.fromkeys(each for each in (*learned, *self._configured) if each not in self._given)
+        self.addresses = (*self._given, *others)
+        return self.addresses != before
 
     def next(self, avoid: str = "") -> str:
         """Return the address to dial now. Skips `avoid` unless it is the only one."""
@@ -60,7 +79,8 @@ class ReplicaAddresses:
                 self._foreign[address] = cluster_id
             if 2 * list(self._foreign.values()).count(cluster_id) <= len(set(self._configured)):
                 return False
-            self.addresses, self.former = tuple(self._configured), frozenset()
+            self.addresses = self._given = tuple(self._configured)
+            self.former = frozenset()
         self.cluster_id, self._foreign = cluster_id, {}
         return is_foreign
 
@@ -68,12 +88,13 @@ class ReplicaAddresses:
         """Follow a redirect, if `moved` has any addresses, and return whether they are new."""
         if not moved:
             return False
-        if self.addresses[: len(moved)] == moved:
+        if self._given[: len(moved)] == moved:
             # Finish the current pass over the new group first. A probe can lead to a retired replica at any point,
             # and restarting each time would dial only the first new replica, which may be unreachable.
             if self._next % len(self.addresses) >= len(moved):
                 self._next = 0 if self._step > 0 else len(moved) - 1
             return False
+        self._given = moved
         self.addresses = (*moved, *(each for each in self._configured if each not in moved))
         self.former = frozenset(self.addresses[len(moved) :])
         self._next = self._first % len(moved)

@@ -43,6 +43,7 @@ from callboard.core.hosts.host_events import (
     LeaveRequested,
     MessageToLeader,
     SendDeregistration,
+    SendHello,
     SendRenewal,
     Stopped,
     WelcomeReceived,
@@ -248,6 +249,10 @@ class HostRunner:
         for address in self.connection.replicas.addresses:
             self._system.transport.prefetch(address)
 
+    def _learn(self, advertised: Sequence[str]) -> None:
+        if self.connection.replicas.learn(advertised):
+            self._prefetch()
+
     def _is_over(self) -> bool:
         return self.connection.over is not None
 
@@ -334,6 +339,8 @@ class HostRunner:
             messages = [convert.encode_host_message(effect)]
             if isinstance(effect, SendDeregistration):
                 messages[0].deregistration.has_crashed = self._is_for_dead_host
+            elif isinstance(effect, SendHello):
+                messages[0].hello.addresses_given = self.connection.replicas.given_count
         try:
             self._outgoing.put_nowait(messages)
         except asyncio.QueueFull:
@@ -370,6 +377,8 @@ class HostRunner:
                 try:
                     message = _decode_message(payload)
                     event = convert.decode_host_event(dial.connection, message)
+                    if message.HasField("replicas"):
+                        self._learn(convert.decode_replicas(message.replicas))
                     if isinstance(event, WelcomeReceived):
                         check_ownership(event.welcome, self._system.clock.wall_ms())
                 except ValueError as error:

@@ -197,7 +197,7 @@ class PostgresStore(StateStore):
 
     Example:
         store = PostgresStore("postgresql://app@db.internal/shop")
-        async with Host(listen="10.0.0.5:7301", actors=[Cart], store=store) as host:
+        async with Host(actors=[Cart], store=store) as host:
             await host.serve_until_signal()
 
     Args:

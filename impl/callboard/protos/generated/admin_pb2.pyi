@@ -119,6 +119,7 @@ class StatusReply(_message.Message):
     NON_VOTING_FIELD_NUMBER: _builtins.int
     ENGINE_UNREACHABLE_FIELD_NUMBER: _builtins.int
     ENGINE_ALARMS_FIELD_NUMBER: _builtins.int
+    REPLICA_ADDRESSES_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     callboard_version: _builtins.str
     leader: _builtins.str
@@ -175,6 +176,10 @@ class StatusReply(_message.Message):
     def engine_alarms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """etcd's alarm types, such as NOSPACE"""
 
+    @_builtins.property
+    def replica_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the advertised addresses that this replica knows, including its own"""
+
     def __init__(
         self,
         *,
@@ -208,10 +213,11 @@ class StatusReply(_message.Message):
         non_voting: _builtins.bool = ...,
         engine_unreachable: _builtins.bool = ...,
         engine_alarms: _abc.Iterable[_builtins.str] | None = ...,
+        replica_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "identity", b"identity", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "identity", b"identity", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_addresses", b"replica_addresses", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

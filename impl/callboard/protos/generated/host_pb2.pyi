@@ -98,6 +98,7 @@ class ServerMessage(_message.Message):
     GRANTS_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """sent before rejecting or redirecting a hello with a different cluster ID"""
     @_builtins.property
@@ -110,6 +111,10 @@ class ServerMessage(_message.Message):
     def grants(self) -> Global___Grants: ...
     @_builtins.property
     def gone(self) -> Global___Gone: ...
+    @_builtins.property
+    def replicas(self) -> Global___Replicas:
+        """after the welcome, and whenever the addresses change"""
+
     def __init__(
         self,
         *,
@@ -119,16 +124,44 @@ class ServerMessage(_message.Message):
         grants: Global___Grants | None = ...,
         gone: Global___Gone | None = ...,
         cluster_id: _builtins.str = ...,
+        replicas: Global___Replicas | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "replicas", b"replicas", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "replicas", b"replicas", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone", "cluster_id"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone", "cluster_id", "replicas"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ServerMessage: _TypeAlias = ServerMessage  # noqa: Y015
+
+@_typing.final
+class Replicas(_message.Message):
+    """The advertised addresses of the replicas. They are sent only to clients that were given fewer addresses than there
+    are replicas: a complete list may lead through proxies, and is used as it is. Clients dial them in addition to their
+    own, until the next list or a change of cluster.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port"""
+
+    def __init__(
+        self,
+        *,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Replicas: _TypeAlias = Replicas  # noqa: Y015
 
 @_typing.final
 class HostDescription(_message.Message):
@@ -217,6 +250,7 @@ class Hello(_message.Message):
     HAVE_DIGEST_FIELD_NUMBER: _builtins.int
     STORE_FLOOR_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    ADDRESSES_GIVEN_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """2; servers reject unsupported versions"""
     namespace: _builtins.str
@@ -233,6 +267,8 @@ class Hello(_message.Message):
     have_digest: _builtins.bytes
     cluster_id: _builtins.str
     """replicas of other clusters end the stream with ABORTED; empty: not known yet"""
+    addresses_given: _builtins.int
+    """how many replica addresses the host was given; 0: it wants no Replicas"""
     @_builtins.property
     def host(self) -> Global___HostDescription: ...
     @_builtins.property
@@ -254,10 +290,11 @@ class Hello(_message.Message):
         have_digest: _builtins.bytes = ...,
         store_floor: Global___StoreOwnership | None = ...,
         cluster_id: _builtins.str = ...,
+        addresses_given: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "store_floor", b"store_floor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "connection", b"connection", "have_digest", b"have_digest", "have_version", b"have_version", "host", b"host", "incarnation", b"incarnation", "name", b"name", "namespace", b"namespace", "policy", b"policy", "process", b"process", "protocol_version", b"protocol_version", "store_floor", b"store_floor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_given", b"addresses_given", "cluster_id", b"cluster_id", "connection", b"connection", "have_digest", b"have_digest", "have_version", b"have_version", "host", b"host", "incarnation", b"incarnation", "name", b"name", "namespace", b"namespace", "policy", b"policy", "process", b"process", "protocol_version", b"protocol_version", "store_floor", b"store_floor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -975,11 +1012,14 @@ class WatchRequest(_message.Message):
     HAVE_VERSION_FIELD_NUMBER: _builtins.int
     HAVE_DIGEST_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    ADDRESSES_GIVEN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     protocol_version: _builtins.int
     have_version: _builtins.int
     have_digest: _builtins.bytes
     cluster_id: _builtins.str
+    """as in Hello"""
+    addresses_given: _builtins.int
     """as in Hello"""
     def __init__(
         self,
@@ -989,10 +1029,11 @@ class WatchRequest(_message.Message):
         have_version: _builtins.int = ...,
         have_digest: _builtins.bytes = ...,
         cluster_id: _builtins.str = ...,
+        addresses_given: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "have_digest", b"have_digest", "have_version", b"have_version", "namespace", b"namespace", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses_given", b"addresses_given", "cluster_id", b"cluster_id", "have_digest", b"have_digest", "have_version", b"have_version", "namespace", b"namespace", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1009,6 +1050,7 @@ class WatchUpdate(_message.Message):
     LEAVE_MS_FIELD_NUMBER: _builtins.int
     SILENCE_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
     policy: _builtins.str
     applied_index: _builtins.int
     """the serving replica's applied index"""
@@ -1024,6 +1066,8 @@ class WatchUpdate(_message.Message):
     def table(self) -> Global___TableDelta:
         """absent in a heartbeat"""
 
+    @_builtins.property
+    def replicas(self) -> Global___Replicas: ...
     def __init__(
         self,
         *,
@@ -1034,10 +1078,11 @@ class WatchUpdate(_message.Message):
         leave_ms: _builtins.int = ...,
         silence_ms: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
+        replicas: Global___Replicas | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["table", b"table"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["replicas", b"replicas", "table", b"table"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "leader_known", b"leader_known", "leave_ms", b"leave_ms", "policy", b"policy", "silence_ms", b"silence_ms", "table", b"table"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "leader_known", b"leader_known", "leave_ms", b"leave_ms", "policy", b"policy", "replicas", b"replicas", "silence_ms", b"silence_ms", "table", b"table"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

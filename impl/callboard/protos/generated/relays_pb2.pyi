@@ -28,6 +28,7 @@ class ProbeRequest(_message.Message):
     SENDER_ADDRESS_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
     VOUCH_MS_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     sender: _builtins.str
     sender_address: _builtins.str
@@ -35,6 +36,8 @@ class ProbeRequest(_message.Message):
     target: _builtins.str
     vouch_ms: _builtins.int
     """how long the target's port counts as reachable; 0 unless the previous probe was answered"""
+    applied_index: _builtins.int
+    """the sender's; a restarted target is not ready until it has caught up"""
     def __init__(
         self,
         *,
@@ -43,10 +46,11 @@ class ProbeRequest(_message.Message):
         sender_address: _builtins.str = ...,
         target: _builtins.str = ...,
         vouch_ms: _builtins.int = ...,
+        applied_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "sender", b"sender", "sender_address", b"sender_address", "target", b"target", "vouch_ms", b"vouch_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "cluster_id", b"cluster_id", "sender", b"sender", "sender_address", b"sender_address", "target", b"target", "vouch_ms", b"vouch_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

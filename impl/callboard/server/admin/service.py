@@ -124,6 +124,7 @@ class AdminService:
             callboard_version=VERSION,
             leader=leadership.leader or "",
             leader_address=service.address if service is not None and service.replica_id == leadership.leader else "",
+            replica_addresses=self._group.list_addresses(),
             last_backup_ms=state.last_backup_ms,
             term=leadership.term,
             elected=leadership.is_local,

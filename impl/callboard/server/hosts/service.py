@@ -16,6 +16,7 @@ from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.group import GroupView
 from callboard.server.hosts.admission import AdmissionQueue, QuorumProbes
+from callboard.server.hosts.directory import ReplicaDirectory
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.limits import parse_host_message
 from callboard.server.hosts.relay import PARTS_BYTES, Relay, serve_relay
@@ -31,6 +32,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Transport
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
 from callboard.transport.tls import CertificateReloader
+from callboard.util.addresses import is_loopback
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.permits import Permits
@@ -105,6 +107,7 @@ class HostService:
         Removed members are remembered too, because each futile redirect could cost a host its lease.
         """
         self._redirect_timer: asyncio.TimerHandle | None = None
+        self._directory = ReplicaDirectory(group)
         self.watches = Watches()
         self._watch_permits = Permits("watches", self._settings.streams_max)
 
@@ -125,7 +128,11 @@ class HostService:
         self._probes.close()
 
     def check_streams(self) -> None:
-        """Report streams that wait for a leader, and close some if there is no quorum. Call this once a second."""
+        """Report streams without a leader, close some if there is no quorum, and send new addresses. Call each second."""
+        if self._directory.refresh():
+            self.watches.wake()
+            for host_stream in self._host_streams:
+                host_stream.send_replicas()
         if self._unrouted:
             self._contact.record_failure(self._no_route)
         if self._host_streams and not self._group.reaches_quorum():
@@ -155,7 +162,9 @@ class HostService:
         if len(self._host_streams) >= self._settings.streams_max:
             text = f"this replica has reached its limit of {len(self._host_streams)} host streams"
             raise StatusError(Code.RESOURCE_EXHAUSTED, text)
-        host_stream = HostStream(call, self._settings.waiting_messages_max, self._contact, self._epochs.changes)
+        host_stream = HostStream(
+            call, self._settings.waiting_messages_max, self._contact, self._epochs.changes, self._directory
+        )
         self._host_streams[host_stream] = None
         try:
             hello = await self._read_first_hello(call)
@@ -198,11 +207,17 @@ class HostService:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
 
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
-        """Return an error status if the hello is malformed or does not match the caller's certificate."""
+        """Return an error status if the hello is malformed, or does not match the cluster or the caller's certificate."""
         try:
             convert.decode_hello(hello)
         except ValueError as error:
             return Status(Code.INVALID_ARGUMENT, str(error))
+        if is_loopback(hello.host.address.rpartition(":")[0]) and self._group.spans_machines():
+            return Status(
+                Code.FAILED_PRECONDITION,
+                f"the host advertises {hello.host.address}, which other machines cannot dial, and this cluster spans "
+                "machines: use no loopback address in CALLBOARD_ADDRESS, `listen` or `advertise`",
+            )
         if call.peer is None:
             return None
         try:
@@ -372,7 +387,7 @@ class HostService:
         with closing(watch), self._watch_permits.hold():
             while request.namespace in self._group.state.host_namespaces and self._check_available() is None:
                 for table in watch.changes() or [b""]:
-                    await call.write(table + self._encode_staleness(namespace))
+                    await call.write(table + self._encode_staleness(namespace, request))
                 await watch.wait(sign_of_life_s)
         return self._check_available() or Status(Code.NOT_FOUND, f"namespace {request.namespace} was deleted")
 
@@ -382,7 +397,7 @@ class HostService:
             return SHUTTING_DOWN
         return self._group.check_open()
 
-    def _encode_staleness(self, namespace: HostNamespace) -> bytes:
+    def _encode_staleness(self, namespace: HostNamespace, request: host_pb2.WatchRequest) -> bytes:
         """Encode every WatchUpdate field except the table."""
         update = host_pb2.WatchUpdate(
             cluster_id=namespace.cluster_id,
@@ -391,6 +406,7 @@ class HostService:
             leader_known=self._group.leader_id() is not None,
             leave_ms=namespace.settings.leave_ms,
             silence_ms=watch_timeout_ms(namespace.policy, namespace.settings),
+            replicas=self._directory.get(request.addresses_given),
         )
         return update.SerializeToString()
 

@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.server.failing_work import OUTAGE_S
+from callboard.server.hosts.directory import ReplicaDirectory
 from callboard.server.hosts.driver import LeaderRunner, is_repeatable
 from callboard.server.hosts.limits import WINDOW_BYTES, Window, parse_host_message
 from callboard.server.hosts.outbox import Outbox
@@ -191,7 +192,17 @@ class LeaderContact:
 class HostStream:
     """A host's Session stream, which stays open across leader changes."""
 
-    def __init__(self, call: ServerCall, waiting_max: int, contact: LeaderContact, changes: ChangeNotifier) -> None:
+    def __init__(
+        self,
+        call: ServerCall,
+        waiting_max: int,
+        contact: LeaderContact,
+        changes: ChangeNotifier,
+        directory: ReplicaDirectory,
+    ) -> None:
+        self._directory = directory
+        self._listed: host_pb2.Replicas | None = None
+        self._is_welcomed = False
         self._leader_changes = changes
         self._call = call
         self._contact = contact
@@ -285,14 +296,32 @@ class HostStream:
     def deliver(self, payload: bytes) -> None:
         """Queue a leader message for the host, closing the stream if the host reads too slowly."""
         self._contact.record_success()
+        is_welcome = False
         if payload[:1] in RELAY_READS:
             message = host_pb2.ServerMessage.FromString(payload)
             if message.HasField("welcome") and self._hello is not None:
                 self._hello.incarnation = message.welcome.incarnation
+                is_welcome = self._is_welcomed = True
             elif message.HasField("table"):
                 self._digests[message.table.to_version] = message.table.digest
                 while len(self._digests) > 64:
                     self._digests.pop(next(iter(self._digests)))
+        self._put(payload)
+        if is_welcome:
+            self.send_replicas()
+
+    def send_replicas(self) -> None:
+        """Send the replicas' addresses if the host needs them and they have changed.
+
+        A host gets none before its welcome: it gives up only once every address that it knows has rejected it.
+        """
+        if self._is_welcomed and self._hello is not None:
+            listed = self._directory.get(self._hello.addresses_given)
+            if listed is not None and listed is not self._listed:
+                self._listed = listed
+                self._put(host_pb2.ServerMessage(replicas=listed).SerializeToString())
+
+    def _put(self, payload: bytes) -> None:
         try:
             self._outbox.put(payload)
         except asyncio.QueueFull:

@@ -39,6 +39,8 @@ ALIVE_S = 1.0
 """How long a reply counts as proof that a peer is alive. Shorter than the validity of the peer's last probe."""
 REDIAL_S = 5.0
 """gRPC keeps a silently dropped connection for as long as the kernel does."""
+AWAIT_PEERS_S = 60.0
+"""How long a new process stays unready for a peer that may be down. Longer than common DNS caches."""
 
 
 @define
@@ -83,6 +85,9 @@ class PortProber:
         self._is_fit = is_fit
         self._peers: dict[str, _Peer] = {}
         self._peer_expiry_s = 0.0
+        self._age_s = 0.0
+        self._first_probes: dict[str, int] = {}
+        """For each peer that has reached this process, its applied index at that time."""
         self.unreachable = False
         """True from when no connected peer vouches for this replica's port until one does."""
 
@@ -95,6 +100,19 @@ class PortProber:
         for task in self._answering:
             task.cancel()
 
+    def explain_not_ready(self) -> str | None:
+        """Return why it is not safe yet to restart another replica after this one, or None.
+
+        Following a leader is not enough. Behind a DNS cache, the other follower may still dial this replica's former
+        address, and the two could not elect a leader. A probe shows that a peer has both a link and the new address.
+        """
+        if self._age_s >= AWAIT_PEERS_S:
+            return None
+        if awaited := sorted(self._group.replica_ids() - {self._group.replica_id, *self._first_probes}):
+            return f"waiting to be reached by {', '.join(awaited)}, for at most {AWAIT_PEERS_S:g} s"
+        is_behind = self._group.state.applied_index < max(self._first_probes.values(), default=0)
+        return "catching up with the log" if is_behind else None
+
     def is_leader_fit(self) -> bool:
         """Whether another replica leads and reported no problem in its last reply."""
         leader = self._peers.get(self._group.leader_id() or "")
@@ -106,6 +124,7 @@ class PortProber:
 
     def advance(self, elapsed_s: float, status: EngineStatus, tasks: asyncio.TaskGroup) -> None:
         """Age the probe results, update `unreachable`, and keep one probe task per connected peer."""
+        self._age_s += elapsed_s
         connected, self._peer_expiry_s = status.peers_connected, status.peer_expiry_s
         for name in [each for each in self._peers if each not in connected]:
             self._peers.pop(name).task.cancel()
@@ -117,6 +136,8 @@ class PortProber:
             if announced is not None and announced.replica_id == self._group.leader_id() == self._group.replica_id:
                 peer.expect_probes()
             peer.age(elapsed_s)
+            if peer.address:
+                self._group.peer_addresses[name] = peer.address
         peers = self._peers.values()
         grace_s = 0 if any(peer.silent_s <= ALIVE_S for peer in peers) else self._peer_expiry_s
         if all(peer.vouches_s is not None and peer.vouches_s <= -grace_s for peer in peers):
@@ -168,6 +189,7 @@ class PortProber:
             sender_address=resolve_own_address(self._settings, self._group.port),
             target=name,
             vouch_ms=vouch_ms,
+            applied_index=self._group.state.applied_index,
         )
         await call.write(request.SerializeToString())
         if (payload := await call.read()) is None:
@@ -205,6 +227,7 @@ class PortProber:
             raise StatusError(Code.UNAVAILABLE, f"this is replica {self._group.replica_id}, not {request.target}")
         if sender := self._peers.get(request.sender):
             sender.address = request.sender_address
+            self._first_probes.setdefault(request.sender, request.applied_index)
             if request.vouch_ms:
                 sender.vouches_s, self.unreachable = request.vouch_ms / 1000, False
         reply = relays_pb2.ProbeReply(fit=self._is_fit())

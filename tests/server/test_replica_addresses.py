@@ -1,0 +1,95 @@
+"""Tests that one address is enough, and that a replica is ready only once its peers know its address."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+
+import pytest
+
+from callboard.core.hosts.replicas import ReplicaAddresses
+from callboard.host import Host, Router
+from callboard.host.runtime.driver import HostRefusedError
+from callboard.server.leader.port_probes import AWAIT_PEERS_S
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import NAMESPACE, REPLICA_PORT
+from tests.support.cart import Cart
+
+REPLICAS = ("replica-1", "replica-2", "replica-3")
+ADDRESSES = tuple(f"{name}:{REPLICA_PORT}" for name in REPLICAS)
+
+
+def test_learned_addresses_replace_each_other() -> None:
+    replicas = ReplicaAddresses(["balancer"], 0)
+    assert replicas.learn(["a", "b"])
+    assert not replicas.learn(["a", "b"])
+    assert replicas.learn(["a", "c"])
+    assert {replicas.next() for _ in range(3)} == {"balancer", "a", "c"}
+
+
+def test_learned_addresses_adopt_no_cluster() -> None:
+    replicas = ReplicaAddresses(["a"], 0, cluster_id="old")
+    replicas.learn(["a", "b", "c"])
+    assert not any(replicas.record_cluster(each, "new") for each in "bc")
+    assert replicas.record_cluster("a", "new")
+    assert replicas.addresses == ("a",)
+
+
+def test_redirect_drops_learned_addresses() -> None:
+    replicas = ReplicaAddresses(["a"], 0)
+    replicas.learn(["a", "b", "c"])
+    assert replicas.follow(("x",))
+    assert replicas.addresses == ("x", "a")
+    replicas.learn(["x", "y", "z"])
+    assert not replicas.follow(("x",))
+    assert (replicas.addresses, replicas.former) == (("x", "y", "z", "a"), {"a"})
+
+
+@pytest.mark.parametrize("seed", REPLICAS[:2])
+async def test_clients_outlive_their_only_address(seed: str) -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster, AsyncExitStack() as stack:
+        cluster._cluster = f"{seed}:{REPLICA_PORT}"
+        await cluster.add_host("late")
+        host = cluster.hosts["late"]
+        router = Router(cluster=cluster._cluster, namespace=NAMESPACE, system=cluster._make_system("outside"))
+        await cluster.run(stack.enter_async_context(router))
+        await cluster.advance(5000)
+        incarnation = host.incarnation
+        await cluster.kill(seed)
+        await cluster.advance(20_000)
+        assert (host.incarnation, host.membership.get_contact()[0]) == (incarnation, True)
+        assert router.watched is not None
+        assert router.watched.replica in set(ADDRESSES) - {cluster._cluster}
+        await cluster.run(stack.aclose())
+
+
+async def test_complete_list_is_used_as_it_is() -> None:
+    """Its addresses may be proxies."""
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        given = (ADDRESSES[0], "proxy-2:1", "proxy-3:1")
+        cluster._cluster = ",".join(given)
+        await cluster.add_host("late")
+        await cluster.advance(5000)
+        assert cluster.hosts["late"].runner.connection.replicas.addresses == given
+
+
+async def test_loopback_host_is_rejected() -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        system = cluster._make_system("beside")
+        host = Host(actors=[Cart], cluster=ADDRESSES[0], namespace=NAMESPACE, store=cluster.store, system=system)
+        with pytest.raises(HostRefusedError, match=r"advertises 127\.0\.0\.1:\d+, which other machines cannot dial"):
+            await cluster.run(host.start())
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_readiness_waits_for_peers(*, returns: bool) -> None:
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        await cluster.kill("replica-2")
+        await cluster.kill("replica-3")
+        await cluster.start_replica("replica-2")
+        await cluster.advance(10_000)
+        replica = cluster.replicas["replica-2"]
+        assert replica.explain_not_ready() == "waiting to be reached by replica-3, for at most 60 s"
+        if returns:
+            await cluster.start_replica("replica-3")
+        await cluster.advance(5000 if returns else round(1000 * AWAIT_PEERS_S))
+        assert replica.explain_not_ready() is None
