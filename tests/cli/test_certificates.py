@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 from cryptography import x509
 
 from callboard.cli.main import main
-from callboard.host import Host, HostTls, MemoryStore, Router
+from callboard.host import Host, MemoryStore, Router
 from callboard.transport.identity import (
     ClientIdentity,
     HostIdentity,
@@ -48,14 +49,9 @@ def words(output: str, owner: str) -> list[str]:
     return shlex.split(use(output, owner).replace("\\\n", ""))
 
 
-def arguments(output: str, owner: str) -> dict[str, Any]:
-    """The arguments of the host or router."""
-
-    def given(_others: object, **named: object) -> dict[str, object]:
-        return named
-
-    found: dict[str, Any] = eval(use(output, owner).strip(), {"Host": given, "Router": given, "HostTls": HostTls})  # noqa: S307
-    return found
+def read_exports(output: str, owner: str) -> dict[str, str]:
+    """The environment of the host or router."""
+    return dict(each.split("=") for each in words(output, owner) if each != "export")
 
 
 @pytest.fixture
@@ -74,13 +70,15 @@ async def test_all_processes_accept_the_certificates_as_they_are_printed(server:
     assert (program, serve) == ("callboard", "serve")
     server.command += flags
     server.start()
-    of_host, of_router = arguments(output, "host shop/h1.example:7301"), arguments(output, "client shop/web")
-    host = Host(listen="127.0.0.1:0", cluster=server.address, actors=[Cart], store=MemoryStore(), **of_host)
-    async with asyncio.timeout(DEADLINE_S), host, Router(cluster=server.address, **of_router) as router:
+    with patch.dict(os.environ, read_exports(output, "host shop/h1.example:7301")):
+        host, worker = (Host(cluster=server.address, actors=[Cart], store=store) for store in [MemoryStore()] * 2)
+    with patch.dict(os.environ, read_exports(output, "client shop/web")):
+        router = Router(cluster=server.address)
+    async with asyncio.timeout(DEADLINE_S), host, worker, router:
         assert await host.client.actor(Cart, "a").add() == 1
         assert await router.client.actor(Cart, "a").add() == 2
         _, status, *flags = words(output, "operator Ada L")
-        for line in ((status,), ("cordon", "h1.example:7301", "--namespace", "shop")):
+        for line in ((status,), ("cordon", host.name, "--namespace", "shop")):
             done = await run_command(*line, f"--address={server.address}", *flags)
             assert done.returncode == 0, done.stderr
 

@@ -103,4 +103,4 @@ async def test_workers_share_one_environment(tmp_path: Path, monkeypatch: pytest
         async with first, second, Router() as router:
             await router.ready(60_000)
             assert replica.state.host_namespaces["shop"].members.keys() == {first.name, second.name}
-            assert first.address in str(await callboard(replica, "members", "--output=json"))
+            assert first.address in (await callboard(replica, "members")).output

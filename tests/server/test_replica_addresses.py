@@ -9,6 +9,7 @@ import pytest
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.host import Host, Router
 from callboard.host.runtime.driver import HostRefusedError
+from callboard.server.group import GroupView
 from callboard.server.leader.port_probes import AWAIT_PEERS_S
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE, REPLICA_PORT
@@ -45,9 +46,9 @@ def test_redirect_drops_learned_addresses() -> None:
 
 
 @pytest.mark.parametrize("seed", REPLICAS[:2])
-async def test_clients_outlive_their_only_address(seed: str) -> None:
+async def test_clients_outlive_their_only_address(seed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster, AsyncExitStack() as stack:
-        cluster._cluster = f"{seed}:{REPLICA_PORT}"
+        monkeypatch.setattr(ActorTestCluster, "_cluster", f"{seed}:{REPLICA_PORT}")
         await cluster.add_host("late")
         host = cluster.hosts["late"]
         router = Router(cluster=cluster._cluster, namespace=NAMESPACE, system=cluster._make_system("outside"))
@@ -62,11 +63,11 @@ async def test_clients_outlive_their_only_address(seed: str) -> None:
         await cluster.run(stack.aclose())
 
 
-async def test_complete_list_is_used_as_it_is() -> None:
+async def test_complete_list_is_used_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its addresses may be proxies."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         given = (ADDRESSES[0], "proxy-2:1", "proxy-3:1")
-        cluster._cluster = ",".join(given)
+        monkeypatch.setattr(ActorTestCluster, "_cluster", ",".join(given))
         await cluster.add_host("late")
         await cluster.advance(5000)
         assert cluster.hosts["late"].runner.connection.replicas.addresses == given
@@ -81,7 +82,8 @@ async def test_loopback_host_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("returns", [True, False])
-async def test_readiness_waits_for_peers(*, returns: bool) -> None:
+async def test_readiness_waits_for_peers(monkeypatch: pytest.MonkeyPatch, *, returns: bool) -> None:
+    monkeypatch.setattr(GroupView, "replica_ids", lambda _: frozenset(REPLICAS))  # as with --initial-cluster
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         await cluster.kill("replica-2")
         await cluster.kill("replica-3")

@@ -194,8 +194,8 @@ class Endpoint:
             return
         elif not self._is_default:
             raise SettingError(
-                f"{self._source}: other machines cannot dial {self.address}, and the replicas are reached from {local}: "
-                "use that address or, with TLS, omit the setting"
+                f"{self._source}: other machines cannot dial {self.address}, and the replicas are reached from "
+                f"{local}: use that address or, with TLS, omit the setting"
             )
         elif not has_tls:
             raise SettingError(

@@ -240,8 +240,6 @@ async def test_classes_of_one_name_can_live_side_by_side() -> None:
 @pytest.mark.parametrize(
     ("listen", "advertise", "text"),
     [
-        ("0.0.0.0:7301", None, "listen: other hosts cannot dial 0.0.0.0:7301; set `advertise` to a reachable address"),
-        ("[::]:7301", None, "listen: other hosts cannot dial"),
         ("10.0.0.1:7301", "0.0.0.0:7301", "advertise: other hosts cannot dial 0.0.0.0:7301"),
         ("0.0.0.0:7301", "10.0.0.1:0", "advertise: '10.0.0.1:0' is not host:port with a port from 1"),
         ("0.0.0.0:7301", "10.0.0.1", "advertise: '10.0.0.1' is not host:port"),
@@ -313,12 +311,12 @@ def test_a_host_may_listen_on_all_addresses_if_it_names_one() -> None:
 
 def test_a_program_whose_host_cannot_start_exits_with_a_one_line_error() -> None:
     async def main() -> None:
-        async with Host(listen="0.0.0.0:7301", cluster="127.0.0.1:1", actors=[Account]):
+        async with Host(listen="7301", cluster="127.0.0.1:1", actors=[Account]):
             raise NotImplementedError
 
     with pytest.raises(SystemExit) as ended:
         run(main())
-    assert ended.value.code == "listen: other hosts cannot dial 0.0.0.0:7301; set `advertise` to a reachable address"
+    assert ended.value.code == "listen: '7301' is not host:port with a port from 0 to 65535"
 
 
 def test_annotations_that_no_call_needs_may_have_names_that_only_type_checkers_know() -> None:

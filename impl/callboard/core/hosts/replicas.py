@@ -47,10 +47,13 @@ class ReplicaAddresses:
         return len(set(self._given))
 
     def learn(self, advertised: Sequence[str]) -> bool:
-        """Replace the addresses that the cluster listed earlier, and return whether that changes anything.
+        """Replace the addresses that the cluster listed earlier.
 
         The given addresses stay, because the advertised ones may be unreachable from here. Learned addresses never
         count towards adopting another cluster.
+
+        Returns:
+            Whether the addresses have changed.
         """
         before = self.addresses
         learned = (each for each in advertised if each not in self.former)

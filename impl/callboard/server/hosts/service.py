@@ -128,7 +128,7 @@ class HostService:
         self._probes.close()
 
     def check_streams(self) -> None:
-        """Report streams without a leader, close some if there is no quorum, and send new addresses. Call each second."""
+        """Report streams without a leader, close some without a quorum, and send new addresses. Call each second."""
         if self._directory.refresh():
             self.watches.wake()
             for host_stream in self._host_streams:
@@ -207,7 +207,7 @@ class HostService:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
 
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
-        """Return an error status if the hello is malformed, or does not match the cluster or the caller's certificate."""
+        """Return an error status if the hello is malformed, or does not fit the cluster or the certificate."""
         try:
             convert.decode_hello(hello)
         except ValueError as error:
