@@ -11,9 +11,11 @@ from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.core.dapr.barrier import BarrierNamespace
 from callboard.core.dapr.events import Round
+from callboard.core.hosts.known_hosts import KnownHost, Liveness
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.state import snapshot
 from callboard.core.state.slot_records import HostNamespace
+from callboard.host.runtime import driver
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
@@ -43,6 +45,27 @@ def snapshots_omit_leaving_hosts(patched: pytest.MonkeyPatch) -> None:
         return original(evolve(namespace, members=staying))
 
     patched.setattr(snapshot, "to_stored", to_stored)
+
+
+@bug("GoneImpliesLeaseExpired", "SingleActivation", needs=Scope.CLUSTER)
+def leader_waits_for_the_earlier_lease(patched: pytest.MonkeyPatch) -> None:
+    """After the lease has grown, the leader keeps the timeouts with which its epoch began."""
+    original = Liveness.follow
+
+    def follow(self: Liveness, namespace: HostNamespace, now_ms: int) -> list[KnownHost]:
+        return original(self, evolve(namespace, settings=self.namespace.settings), now_ms)
+
+    patched.setattr(Liveness, "follow", follow)
+
+
+@bug("GoneImpliesLeaseExpired", needs=Scope.CLUSTER)
+def longer_lease_is_not_recorded(patched: pytest.MonkeyPatch) -> None:
+    """Hosts use a longer lease without writing it to the state store."""
+
+    async def record_lease(*_: object) -> bool:
+        return True
+
+    patched.setattr(driver, "record_lease", record_lease)
 
 
 @bug("Convergence", needs=Scope.CLUSTER)

@@ -21,6 +21,7 @@ from callboard.core.state.commands import (
     CommitBatch,
     CommitHostBatch,
     CompleteRestore,
+    ConfigureNamespace,
     ConfirmClear,
     ConfirmEpoch,
     CreateHostNamespace,
@@ -140,6 +141,8 @@ def operators() -> list[Command | Request]:
         *(keeps("h4", "file", "other", 7 << 32, 9000), keeps("h5", "file", "third", 9 << 32, 1), TakeStore("carts")),
         *(keeps("h6", "file", "third", 9 << 32, 1), keeps("h7", "file", "third", -1), TakeStore("nowhere")),
         keeps("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
+        *(ConfigureNamespace("carts", lease_ms) for lease_ms in (12_000, 12_000, 6000, 1 << 40, 0)),
+        ConfigureNamespace("nowhere", 12_000),
         *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), asks("one", removal)),
     ]
 

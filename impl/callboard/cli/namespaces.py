@@ -27,6 +27,7 @@ from callboard.cli.query import (
     require_one_cluster,
 )
 from callboard.cli.types import DurationMs, Label, Name
+from callboard.core.durations import format_duration_ms
 from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
@@ -96,9 +97,10 @@ def namespace() -> None:
 @_REQUEST_ID
 @query_options
 def create(name: str, policy: str, slot_bits: int | None, request_id: str | None, output: str, **options: Any) -> None:
-    """Create namespace NAME. Its settings cannot be changed later.
+    """Create namespace NAME.
 
-    Timing and clock drift options default to the leader's `callboard serve` settings.
+    Timing and clock drift options default to the leader's `callboard serve` settings. Of these settings, only the
+    lease can change later: see `callboard namespace set`.
     \f
 
     Raises:
@@ -116,6 +118,36 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
     )
     reply = _change("CreateNamespace", request, options)
     done = f"namespace {name} has policy {policy}"
+    _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
+
+
+@namespace.command("set")
+@click.argument("name", type=Name())
+@click.option(
+    "--lease",
+    "lease_ms",
+    type=DurationMs("1ms"),
+    help="Lengthen the lease, and with it the failure timeout. It cannot be shortened again.",
+)
+@_REQUEST_ID
+@query_options
+def configure(name: str, lease_ms: int | None, request_id: str | None, output: str, **options: Any) -> None:
+    """Change settings of namespace NAME while its hosts serve.
+
+    With a longer lease, more hosts can reconnect in time after a replica crashes, but the actors of a crashed host wait
+    longer. Each host adopts the lease once it has recorded it in the state store.
+    \f
+
+    Raises:
+        click.UsageError: No setting is given.
+    """
+    if lease_ms is None:
+        raise click.UsageError("specify a setting to change, such as --lease 12s")
+    request = admin_pb2.ConfigureNamespaceRequest(
+        namespace=name, lease_ms=lease_ms, request_id=_ensure_request_id(request_id)
+    )
+    reply = _change("ConfigureNamespace", request, options)
+    done = f"namespace {name} has a lease of {format_duration_ms(lease_ms)}"
     _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
 
 

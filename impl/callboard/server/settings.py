@@ -32,7 +32,7 @@ class HostServiceSettings:
     slot_bits: int = field(default=SLOT_BITS_DEFAULT, validator=[ge(SLOT_BITS_MIN), le(SLOT_BITS_MAX)])
     """Implicitly created namespaces have 2^slot_bits slots per actor type."""
     handoff: HandoffSettings = Factory(HandoffSettings)
-    """Default timing for new namespaces. It cannot change after creation."""
+    """Default timing for new namespaces."""
     auto_drain: bool = True
     """Whether this replica, while it leads, drains hosts that cannot serve. If not, it readmits them all."""
     for_development: bool = False

@@ -24,6 +24,15 @@ def check_one_owner(cluster: Cluster) -> None:
         raise PropertyViolation("SingleActivation", f"{ids} actor ids had two owners for {duration_s:.1f} s")
 
 
+def check_store_covers_leases(cluster: Cluster) -> None:
+    """Raise PropertyViolation if a cluster that took over the store now would not wait for some host's lease."""
+    recorded_ms = cluster.read_ownership().lease_ms
+    for host in cluster.world.living_hosts():
+        if host.incarnation and host.protocol and (used_ms := host.protocol.settings.lease_ms) > recorded_ms:
+            text = f"{host.name} uses a lease of {used_ms} ms, but the store records {recorded_ms} ms"
+            raise PropertyViolation("GoneImpliesLeaseExpired", text)
+
+
 def check_membership_is_cp(cluster: Cluster) -> None:
     """Raise PropertyViolation if a minority acknowledged a request, or members or marks were not linearizable."""
     history = cluster.world.recorder.history()
@@ -43,7 +52,8 @@ def check_convergence(cluster: Cluster, *, lasting: bool = False) -> None:
         PropertyViolation: There is still a disagreement after `CONVERGENCE_S`.
     """
     world = cluster.world
-    hold_s = world.plan.handoff.failure_timeout_ms / 1000 if lasting else 0
+    namespace = world.namespace()
+    hold_s = namespace.settings.failure_timeout_ms / 1000 if namespace and lasting else 0
     begun_s = disagreed_s = world.now_s()
     while world.now_s() <= disagreed_s + hold_s:
         cluster.wait(1000 * SAMPLE_PERIOD_S)
@@ -76,6 +86,7 @@ def _list_disagreements(cluster: Cluster) -> list[str]:
 def count_exercised(cluster: Cluster) -> dict[str, int]:
     """Return what happened in a finished run. A count of zero exposes a check that could not have failed."""
     world, history = cluster.world, cluster.world.recorder.history()
+    namespace = world.namespace()
     membership, minority = check_membership(history, SEARCH_S), check_minority(history).stats
     return {
         f"{world.plan.policy} runs": 1,
@@ -84,6 +95,7 @@ def count_exercised(cluster: Cluster) -> dict[str, int]:
         "requests to a minority": minority["reads"] + minority["writes"],
         "leader changes": world.checker.state.epoch - 1,
         "snapshots installed": world.rare[DiskGoal.SNAPSHOT],
+        "longer leases": namespace is not None and namespace.settings != world.plan.handoff,
         "host tables": len(world.committed_s),
         "barrier tables": len(world.checker.members),
         "undecided histories": membership.verdict is Verdict.UNKNOWN,

@@ -82,6 +82,11 @@ class ClusterMachine(RuleBasedStateMachine):
     def drain(self, host: str, then_ms: int) -> None:
         self.cluster.run(self.cluster.mark(host, "draining", True), then_ms)
 
+    @rule(lease_ms=st.sampled_from([5000, 3000]), then_ms=delays)
+    def lengthen_lease(self, lease_ms: int, then_ms: int) -> None:
+        """The lease starts at 2 s. A request to shorten it, or under `eventual`, is rejected."""
+        self.cluster.run(self.cluster.lengthen_lease(lease_ms), then_ms)
+
     @rule(at=replicas, then_ms=delays)
     def read(self, at: str, then_ms: int) -> None:
         """Concurrent linearizable reads at one replica, each sent as soon as the leader has answered a write."""
@@ -134,9 +139,11 @@ class ClusterMachine(RuleBasedStateMachine):
     def one_owner(self) -> None:
         if self.cluster.world.plan.policy is Policy.EXCLUSIVE:
             checks.check_one_owner(self.cluster)
+            checks.check_store_covers_leases(self.cluster)
 
     def check_end(self) -> None:
         """Heal. Placement must converge, follow further changes and stay converged. Membership must have been CP."""
+        self.one_owner()  # replays skip invariants, and a joining host would repair the store's record
         self.cluster.end_faults()
         # Check before the joins too: a new table would repair a client that missed the previous one.
         checks.check_convergence(self.cluster)

@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.core.hosts.host_events import HeldGrant
-from callboard.core.state.slot_records import slot_of
+from callboard.core.state.slot_records import StoreOwnership, slot_of
 from callboard.core.state.versions import Policy
 from callboard.testing.virtual_time import Process, advance
 from harness.checkers.placement import PLACEMENT
@@ -185,6 +185,10 @@ class Cluster:
         self.run(Operator(self.world, self.world.random("operator")).read_all())
         self._finish_steps()
 
+    def read_ownership(self) -> StoreOwnership:
+        """Return the state store's ownership record, without letting time pass."""
+        return self.world.store._ownerships.get(NAMESPACE, StoreOwnership())
+
     # Roles
 
     def _find(self, role: str) -> list[Process]:
@@ -249,6 +253,9 @@ class Cluster:
     async def mark(self, host: str, what: str, value: int) -> None:
         for each in self._find(host):
             await Operator(self.world, self.world.random("operator")).mark(each.name, what, value)
+
+    async def lengthen_lease(self, lease_ms: int) -> None:
+        await change(self.world, "ConfigureNamespace", lease_ms=lease_ms)
 
     async def read(self, at: str) -> None:
         (leader,), (replica,) = self._find("leader"), self._find(at)

@@ -36,6 +36,17 @@ def test_partitioned_leader_catches_up(state: ClusterMachine) -> None:
     assert all(state.exercised[each] for each in ("requests to a minority", "leader changes", "snapshots installed"))
 
 
+@pytest.mark.slow
+def test_next_leader_waits_for_a_longer_lease(state: ClusterMachine) -> None:
+    state.start("exclusive", replicas=3, seed=0)
+    state.lengthen_lease(5000, then_ms=1200)
+    state.isolate("first host", then_ms=0)
+    state.remove("first host", then_ms=300)
+    state.hand_over("first follower", then_ms=7000)
+    state.teardown()
+    assert all(state.exercised[each] for each in ("longer leases", "leader changes"))
+
+
 @pytest.mark.parametrize(("seed", "examples"), [(0, 3), pytest.param(1, 10, marks=pytest.mark.slow)])
 def test_generated_examples_pass(seed: int, examples: int) -> None:
     batch = run_batch(ClusterMachine, seed, print, examples)
@@ -50,6 +61,12 @@ def test_generated_examples_pass(seed: int, examples: int) -> None:
         ("reads_ask_no_quorum", "partition('leader', 'replicas', 1200)", "a minority acknowledged"),
         ("reads_ask_no_quorum", "slow_link('last follower', 'replicas', 160, 3000)", "is not linearizable"),
         ("grant_ignores_pending", "isolate('first host', 0); remove('first host', 1200)", "SingleActivation"),
+        (
+            "leader_waits_for_the_earlier_lease",
+            "lengthen_lease(5000, 1200); isolate('first host', 3000)",
+            "host-1 is declared gone",
+        ),
+        ("longer_lease_is_not_recorded", "lengthen_lease(3000, 1200)", "but the store records 2000 ms"),
         ("hosts_miss_slot_moves", "reweight('first host', 300, 0)", "host-1 holds version"),
         ("only_the_newest_watch_is_told", "wait(0)", "holds version"),
         ("rounds_skip_client_sidecars", "join('sidecar without actors', 0)", "sidecar-2"),

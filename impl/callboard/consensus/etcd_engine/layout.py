@@ -92,7 +92,7 @@ class Manifest:
     sha256: bytes
 
 
-FORMAT = 4
+FORMAT = 5
 """The layout version. Replicas reject a prefix with any other version."""
 
 

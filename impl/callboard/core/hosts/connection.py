@@ -23,6 +23,7 @@ from callboard.core.hosts.host_events import (
     GoneReceived,
     HostEffect,
     HostEvent,
+    LeaseRecorded,
     LeaveRequested,
     MessageFromLeader,
     MessageToLeader,
@@ -239,7 +240,7 @@ class Connection:
         if stream is not None and stream.unanswered_ms is not None and was_stalled(self._due_ms, now_ms):
             self._restart_wait(stream, now_ms)
         match event:
-            case Tick() | Drained() | DrainsPaused() | TurnsLeft() | Evicted():
+            case Tick() | Drained() | DrainsPaused() | TurnsLeft() | Evicted() | LeaseRecorded():
                 self._forward_to_host(event, now_ms)
             case LeaveRequested():
                 self.is_stopping = True

@@ -38,6 +38,7 @@ from callboard.core.hosts.host_events import (
     HeldGrant,
     HostEffect,
     HostEvent,
+    LeaseRecorded,
     LeaveRequested,
     MessageFromLeader,
     NotAdmitted,
@@ -160,7 +161,9 @@ class HostProtocol:
     incarnation: int = field(init=False, default=NO_INCARNATION)
     phase: HostPhase = field(init=False, default=HostPhase.JOINING)
     settings: HandoffSettings = field(init=False, factory=HandoffSettings)
-    """The namespace's settings, from the first welcome."""
+    """The namespace's settings, from the first welcome or the last one whose longer lease is in use."""
+    longer_lease: Welcome | None = field(init=False, default=None)
+    """A welcome with a longer lease, which the driver has yet to write to the state store."""
     view: TableView | None = field(init=False, default=None)
     """The installed table."""
     epoch: int = field(init=False, default=0)
@@ -354,6 +357,8 @@ class HostProtocol:
             case Evicted(reason):
                 self._end_grants()
                 self._leave(Stopped(reason, returns=True), now_ms)
+            case LeaseRecorded(welcome):
+                self._adopt_lease(welcome)
             case Connected():
                 self._on_connected(event, now_ms)
             case _ if event.connection != self._connection:
@@ -428,6 +433,18 @@ class HostProtocol:
             self._welcomed, self._hello_due_ms = True, NEVER_MS
             self._renewals.base_number = 0
             self._renew_soon(now_ms)
+            if welcome.store_floor is None:
+                self._adopt_lease(welcome)
+            elif welcome.settings.lease_ms > (self.longer_lease or self).settings.lease_ms:
+                # Not used yet: a cluster that takes over the store waits only for the lease that it finds there.
+                self.longer_lease = welcome
+
+    def _adopt_lease(self, welcome: Welcome) -> None:
+        """Apply the welcome's lease to future replies, if it is longer."""
+        if welcome.settings.lease_ms > self.settings.lease_ms:
+            self.settings = welcome.settings
+        if self.longer_lease is welcome:
+            self.longer_lease = None
 
     # ---- tables and grants
 

@@ -148,9 +148,25 @@ class Evicted:
     reason: str
 
 
+@frozen
+class LeaseRecorded:
+    """The state store's ownership record now covers the lease of `welcome`, which was `HostProtocol.longer_lease`."""
+
+    welcome: Welcome
+
+
 MessageFromLeader = WelcomeReceived | TableReceived | ReplyReceived | GrantsReceived | GoneReceived
 HostEvent = (
-    Connected | Disconnected | MessageFromLeader | Drained | DrainsPaused | TurnsLeft | LeaveRequested | Evicted | Tick
+    Connected
+    | Disconnected
+    | MessageFromLeader
+    | Drained
+    | DrainsPaused
+    | TurnsLeft
+    | LeaveRequested
+    | Evicted
+    | LeaseRecorded
+    | Tick
 )
 
 

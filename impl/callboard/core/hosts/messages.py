@@ -222,7 +222,8 @@ class Welcome:
     """Confirms that the host is a member as `incarnation`. Tables follow.
 
     Before acting on its first welcome, the host writes the ownership record `store_floor` to its state store, unless it
-    is already there.
+    is already there. The leader repeats the welcome when the lease grows. The host uses the longer lease only after it
+    has written that record too.
     """
 
     incarnation: int

@@ -84,7 +84,7 @@ class CreateHostNamespace:
 
     Attributes:
         slot_bits: Each actor type has 2^slot_bits slots.
-        settings: Timing settings, which cannot be changed later.
+        settings: Timing settings. See `ConfigureNamespace` for those that can change later.
         restored_store_id: The state store recorded in the backup being restored.
         may_take_store: See `HostNamespace`.
     """
@@ -95,6 +95,18 @@ class CreateHostNamespace:
     settings: HandoffSettings = Factory(HandoffSettings)
     restored_store_id: str = ""
     may_take_store: bool = False
+
+
+@frozen
+class ConfigureNamespace:
+    """Change the settings of a host namespace while it serves.
+
+    Attributes:
+        lease_ms: The new lease, or 0 to keep it. It can only grow, because hosts may still hold the current one.
+    """
+
+    namespace: str
+    lease_ms: int = 0
 
 
 @frozen
@@ -305,6 +317,7 @@ Command = (
     | RecordBackup
     | RaiseFeatureLevel
     | CreateHostNamespace
+    | ConfigureNamespace
     | CommitHostBatch
     | ConfirmClear
     | RemoveTombstones

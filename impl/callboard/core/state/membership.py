@@ -32,6 +32,7 @@ from callboard.core.state.commands import (
     CommitBatch,
     CommitHostBatch,
     CompleteRestore,
+    ConfigureNamespace,
     ConfirmClear,
     ConfirmEpoch,
     CreateHostNamespace,
@@ -187,6 +188,8 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
             return _raise_feature_level(state, command)
         case CommitHostBatch() | ConfirmClear() | RemoveTombstones() | RaiseFences() | TakeStore() as command:
             return _apply_host_command(state, command)
+        case ConfigureNamespace() as command:
+            return slot_membership.configure(state, command)
         case ConfirmEpoch() as command:
             return state, _reject_epoch(state, command.epoch) or CommandResult(ResultCode.OK, state.epoch)
         case AnnounceService() as command:

@@ -11,8 +11,10 @@ from typing import TypeVar
 
 from attrs import evolve
 
+from callboard.core.durations import format_duration_ms
 from callboard.core.state.commands import (
     CommitHostBatch,
+    ConfigureNamespace,
     ConfirmClear,
     CreateHostNamespace,
     FenceSpan,
@@ -96,6 +98,31 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
     host_namespaces = dict(sorted({**state.host_namespaces, command.namespace: namespace}.items()))
     state = evolve(state, host_namespaces=host_namespaces, next_incarnation=incarnation)
     return state, CommandResult(ResultCode.OK, namespace.version.wire)
+
+
+def configure(state: ReplicatedState, command: ConfigureNamespace) -> tuple[ReplicatedState, CommandResult]:
+    """Change a host namespace's settings (LongerLeases in tla/). Its version stays the same."""
+    name = command.namespace
+    if name not in state.host_namespaces:
+        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no host namespace {name}")
+    before = after = state.host_namespaces[name]
+    if command.lease_ms:
+        if problem := _find_lease_problem(before, command.lease_ms):
+            return state, CommandResult(ResultCode.INVALID, detail=f"namespace {name}: {problem}")
+        after = evolve(after, settings=after.settings.lengthen(command.lease_ms))
+    if after == before:
+        return state, CommandResult(ResultCode.UNCHANGED, before.version.wire)
+    state = evolve(state, host_namespaces={**state.host_namespaces, name: after})
+    return state, CommandResult(ResultCode.OK, after.version.wire)
+
+
+def _find_lease_problem(namespace: HostNamespace, lease_ms: int) -> str | None:
+    if namespace.policy is not Policy.EXCLUSIVE:
+        return f"policy {namespace.policy} has no lease"
+    if lease_ms < namespace.settings.lease_ms:
+        asked, present = format_duration_ms(lease_ms), format_duration_ms(namespace.settings.lease_ms)
+        return f"lease {asked} is below the current {present}; a shorter lease needs a new namespace"
+    return namespace.settings.lengthen(lease_ms).find_problem()
 
 
 def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:

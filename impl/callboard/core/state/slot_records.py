@@ -11,7 +11,7 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from attrs import Factory, field, frozen
+from attrs import Factory, evolve, field, frozen
 from attrs.validators import ge, le
 
 from callboard.core.state.versions import Policy, Version
@@ -270,7 +270,7 @@ class SlotGrants:
 
 @frozen
 class HandoffSettings:
-    """A namespace's timing settings, fixed at creation.
+    """A namespace's timing settings. Only `lengthen` changes them after creation.
 
     They are replicated because a new leader must wait out the leases that its predecessor granted.
 
@@ -308,6 +308,11 @@ class HandoffSettings:
         """
         fast, slow = PARTS_PER_MILLION + self.rate_error_ppm, PARTS_PER_MILLION - self.rate_error_ppm
         return -(-max(self.lease_ms, lease_ms) * fast // slow) + 1
+
+    def lengthen(self, lease_ms: int) -> HandoffSettings:
+        """Return these settings with a longer lease. The failure timeout grows as much as the lease wait does."""
+        longer_ms = self.wait_ms(lease_ms) - self.wait_ms()
+        return evolve(self, lease_ms=lease_ms, failure_timeout_ms=self.failure_timeout_ms + longer_ms)
 
     def find_problem(self, policy: Policy = Policy.EXCLUSIVE) -> str | None:
         """Return an error that shows the arithmetic if the settings are inconsistent, otherwise None."""

@@ -17,6 +17,7 @@ No stored value can block a takeover: `generation_after` always finds a generati
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 
 from attrs import evolve
@@ -48,6 +49,11 @@ FAILOVER_STEPS = range(1 << 10, 1 << 14)
 FAILOVER = " before failover "
 """After a database failover, the store appends this and a failover ID to each ownership record's owner. It then rejects
 all fencing tokens until a host writes a new record."""
+_LONGER_LEASE = re.compile(r" lease (\d+)", re.ASCII)
+"""Follows the owner token once the lease has grown. A store compares only tokens, so without it a write that is based
+on an earlier read could replace the longer lease (LongerLeases in tla/)."""
+HOLDER_LENGTH_MAX = 100
+"""How much of the leader's name goes into an owner token, which must leave room for its suffixes."""
 IN_MEMORY = "memory-"
 """The ID prefix of in-memory stores."""
 
@@ -129,7 +135,21 @@ def find_ownership(namespace: HostNamespace, host: HostRecord) -> StoreOwnership
     if owned is None or host.store_floor is None:
         return None
     leases_ms = [each.lease_ms for each in namespace.tombstones.values()]
-    return evolve(owned.floor, lease_ms=max([owned.floor.lease_ms, *leases_ms]))
+    lease_ms = namespace.settings.lease_ms
+    suffix = f" lease {lease_ms}" if lease_ms > owned.floor.lease_ms else ""
+    return StoreOwnership(
+        owned.floor.owner + suffix, owned.floor.fence, max(lease_ms, owned.floor.lease_ms, *leases_ms)
+    )
+
+
+def parse_claim(owner: str) -> str:
+    """Return the part of an owner token that stays the same when the lease grows."""
+    return _LONGER_LEASE.sub("", owner)
+
+
+def parse_longer_lease_ms(owner: str) -> int:
+    """Return the lease that an owner token was issued for, or 0 if the lease has not grown since the claim."""
+    return int(found[1]) if (found := _LONGER_LEASE.search(owner)) else 0
 
 
 def parse_owner_cluster(ownership: StoreOwnership) -> str:
@@ -152,8 +172,10 @@ def find_store_owner_problem(name: str, namespace: HostNamespace, host: HostReco
     if owned is None:
         if namespace.may_take_store or not is_foreign:
             return None
-    elif _parse_token(found.owner) in {owned.floor.owner, _parse_token(owned.former_owner)}:
+    elif parse_claim(_parse_token(found.owner)) == owned.floor.owner:
         return None
+    elif _parse_token(found.owner) == _parse_token(owned.former_owner):
+        return None  # compared with its lease: the takeover does not wait for one that has grown since
     store, command = f"store {host.store_id} of host {host.name}", f"callboard namespace take-store {name}"
     if not is_foreign:
         return f"{store} lacks this cluster's latest claim and may be an old dump. To use it anyway, run: {command}"
@@ -190,7 +212,7 @@ def claim_stores(
         problem = problem or find_store_owner_problem(command.namespace, namespace, host)
         if problem is not None:
             return CommandResult(ResultCode.CONFLICT, detail=problem)
-        owner = f"{namespace.cluster_id}/{state.epoch_holder}/{state.applied_index}"
+        owner = f"{namespace.cluster_id}/{state.epoch_holder[-HOLDER_LENGTH_MAX:]}/{state.applied_index}"
         if namespace.policy is Policy.EVENTUAL:
             if _find_owned_store(namespace, host) is None:
                 namespace = _claim_unfenced(namespace, host.store_id, host.store_floor, owner)
@@ -221,7 +243,7 @@ def _claim_store(
     namespace: HostNamespace, store_id: str, found: StoreOwnership, owner: str, incarnation: int
 ) -> HostNamespace:
     """Claim a store, resetting the namespace if the store had another owner or has seen higher fencing tokens."""
-    settings, present = namespace.settings, (store_id, found.owner)
+    settings, present = namespace.settings, (store_id, parse_claim(found.owner))
     owned = next((each for each in namespace.stores if (each.store_id, each.floor.owner) == present), None)
     if owned is None and (found.owner or found.fence > namespace.fence):
         has_failed_over = FAILOVER in found.owner

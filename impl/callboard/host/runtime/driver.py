@@ -40,6 +40,7 @@ from callboard.core.hosts.host_events import (
     Disconnected,
     Evicted,
     GoneReceived,
+    LeaseRecorded,
     LeaveRequested,
     MessageToLeader,
     SendDeregistration,
@@ -50,14 +51,14 @@ from callboard.core.hosts.host_events import (
 from callboard.core.hosts.messages import NO_INCARNATION, Gone, Hello, Tick, split_renewal
 from callboard.core.hosts.replicas import ReplicaAddresses, find_cluster_mismatch
 from callboard.core.state.slot_records import HostRecord, StoreOwnership
-from callboard.core.state.store_owners import FAILOVER, is_shared, parse_owner_cluster
+from callboard.core.state.store_owners import FAILOVER, is_shared, parse_claim, parse_owner_cluster
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.common.logs import MismatchLog, get_logger
 from callboard.host.common.quorum_probe import find_replica
 from callboard.host.runtime.stalls import StallDetector
 from callboard.host.stores.base import StateStore
-from callboard.host.stores.ownership import check_ownership, find_ownership, set_ownership
+from callboard.host.stores.ownership import check_ownership, find_ownership, record_lease, set_ownership
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
@@ -350,9 +351,8 @@ class HostRunner:
                 partial(find_ownership, self._store, self.protocol, self._system.clock.wall_ms())
             )
             if self._ownership is not None:
-                self._has_lost_store = (
-                    ownership.owner != self._ownership.owner or parse_owner_cluster(ownership) != self.cluster_id
-                )
+                is_replaced = parse_claim(ownership.owner) != parse_claim(self._ownership.owner)
+                self._has_lost_store = is_replaced or parse_owner_cluster(ownership) != self.cluster_id
         channel = self._system.transport.dial(
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
@@ -487,16 +487,28 @@ class HostRunner:
         process = self.protocol.record.process
         read = partial(store.get_ownership, self.protocol.namespace)
         found = await self._try_store(read, "the state store is not responding")
-        if isinstance(found, Exception) or found.owner == expected.owner or process != self.protocol.record.process:
+        if isinstance(found, Exception) or process != self.protocol.record.process:
             return
         if is_shared(self.protocol.policy, found):
             return
-        if FAILOVER in found.owner:
+        if parse_claim(found.owner) == parse_claim(expected.owner):
+            await self._record_longer_lease(store)
+        elif FAILOVER in found.owner:
             self.handle(Evicted("the database of the state store has failed over, and may lack commits"))
         elif found.is_unfenced != expected.is_unfenced:
             self.handle(Evicted("the state store was taken by a namespace with another policy"))
         else:
             self.handle(Evicted(f"the state store was taken by cluster {parse_owner_cluster(found)!r}"))
+
+    async def _record_longer_lease(self, store: StateStore) -> None:
+        """Write a longer lease to the store, and then use it. After a failure, the next poll tries again."""
+        protocol, welcome = self.protocol, self.protocol.longer_lease
+        if welcome is None or welcome.store_floor is None:
+            return
+        write = partial(record_lease, store, protocol.namespace, welcome.store_floor)
+        if await self._try_store(write, "the longer lease cannot be recorded") is True and protocol is self.protocol:
+            log.info("the lease is now longer", host=protocol.record.name, lease_s=welcome.settings.lease_ms / 1000)
+            self.handle(LeaseRecorded(welcome))
 
     async def _retry_store(self, access: Callable[[], Awaitable[Result]]) -> Result:
         """Retry a state store operation until it succeeds."""

@@ -11,7 +11,15 @@ from attrs import evolve
 from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.messages import Welcome
 from callboard.core.state.slot_records import LEASE_MS_MAX, StoreOwnership
-from callboard.core.state.store_owners import FAILOVER, FENCE_MAX, OWNER_LENGTH_MAX, find_ownership_problem, is_shared
+from callboard.core.state.store_owners import (
+    FAILOVER,
+    FENCE_MAX,
+    OWNER_LENGTH_MAX,
+    find_ownership_problem,
+    is_shared,
+    parse_claim,
+    parse_longer_lease_ms,
+)
 from callboard.core.state.versions import COUNTER_BITS, Policy, latest_generation
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import StateStore
@@ -72,8 +80,12 @@ async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome)
     found, wanted = host.record.store_floor, welcome.store_floor
     if found is None or wanted is None or found == wanted or is_shared(host.policy, found):
         return True
-    is_ours = await store.set_ownership(host.namespace, wanted, replaces=found.owner)
-    if is_ours and host.policy is Policy.EXCLUSIVE and found.owner not in {"", wanted.owner}:
+    is_takeover = parse_claim(found.owner) != parse_claim(wanted.owner)
+    # A deposed leader's welcome may be older than the record, whose longer lease other hosts already use.
+    is_stale = not is_takeover and parse_longer_lease_ms(wanted.owner) < parse_longer_lease_ms(found.owner)
+    is_ours = not is_stale and await store.set_ownership(host.namespace, wanted, replaces=found.owner)
+    is_ours = is_ours or await record_lease(store, host.namespace, wanted)
+    if is_ours and host.policy is Policy.EXCLUSIVE and found.owner and is_takeover:
         wait_s = max(found.lease_ms, wanted.lease_ms) / 1000
         text = (
             f"actors wait up to {wait_s:g} s for former leases, because the state store comes from before a restore, "
@@ -84,3 +96,20 @@ async def set_ownership(store: StateStore, host: HostProtocol, welcome: Welcome)
             text = f"the database has failed over: actors wait up to {wait_s:g} s, and then reload their state"
         log.warning(text, host=host.record.name, namespace=host.namespace)
     return is_ours
+
+
+async def record_lease(store: StateStore, namespace: str, wanted: StoreOwnership) -> bool:
+    """Make the store's ownership record cover the lease of `wanted`, without ever lowering it.
+
+    Returns:
+        Whether hosts may use that lease. False if the store has another owner, or the record changed concurrently.
+
+    Raises:
+        StoreError: The store operation failed.
+    """
+    found = await store.get_ownership(namespace)
+    if parse_claim(found.owner) != parse_claim(wanted.owner):
+        return False
+    owner = max(found.owner, wanted.owner, key=parse_longer_lease_ms)
+    covering = StoreOwnership(owner, wanted.fence, max(found.lease_ms, wanted.lease_ms))
+    return found == covering or await store.set_ownership(namespace, covering, replaces=found.owner)

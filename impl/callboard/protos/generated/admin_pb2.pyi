@@ -1032,6 +1032,32 @@ class CreateNamespaceRequest(_message.Message):
 Global___CreateNamespaceRequest: _TypeAlias = CreateNamespaceRequest  # noqa: Y015
 
 @_typing.final
+class ConfigureNamespaceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    request_id: _builtins.str
+    lease_ms: _builtins.int
+    """at least the current lease; 0: unchanged"""
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "namespace", b"namespace", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfigureNamespaceRequest: _TypeAlias = ConfigureNamespaceRequest  # noqa: Y015
+
+@_typing.final
 class DeleteNamespaceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

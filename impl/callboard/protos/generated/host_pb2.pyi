@@ -292,7 +292,9 @@ Global___StoreOwnership: _TypeAlias = StoreOwnership  # noqa: Y015
 
 @_typing.final
 class Settings(_message.Message):
-    """Namespace timing, fixed at creation. In a create request, 0 selects the default."""
+    """Namespace timing. The lease and the failure timeout can grow; the leader then repeats its welcome.
+    In a create request, 0 selects the default.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -19,9 +19,11 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from callboard.consensus.interface import Engine, NotApplied, ProposalError, ReadFailed
+from callboard.core.durations import format_duration_ms
 from callboard.core.state.commands import (
     Command,
     CommitHostBatch,
+    ConfigureNamespace,
     CreateHostNamespace,
     CreateNamespace,
     DeleteNamespace,
@@ -123,7 +125,7 @@ class AdminChanges:
         self._lock = asyncio.Lock()
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.ChangeReply:
-        """Create a namespace. Its policy and timing cannot be changed later."""
+        """Create a namespace. Its policy and slot count cannot be changed later."""
 
         def command(_: LeaderEpoch) -> Command:
             try:
@@ -147,6 +149,15 @@ class AdminChanges:
             if problem is not None:
                 raise ValueError(f"namespace {request.name}: {problem}")
             return CreateHostNamespace(request.name, policy, request.slot_bits or SLOT_BITS_DEFAULT, settings)
+
+        return await self._change(request, command)
+
+    async def configure_namespace(self, request: admin_pb2.ConfigureNamespaceRequest) -> admin_pb2.ChangeReply:
+        """Change the settings of a host namespace while it serves."""
+
+        def command(_: LeaderEpoch) -> Command:
+            self._get_namespace(request.namespace)
+            return ConfigureNamespace(request.namespace, request.lease_ms)
 
         return await self._change(request, command)
 
@@ -330,12 +341,15 @@ def _build_reply(result: CommandResult, index: int) -> admin_pb2.ChangeReply:
 
 
 def _reject_other_settings(existing: HostNamespace, request: admin_pb2.CreateNamespaceRequest) -> None:
-    """Raise ValueError if the request conflicts with the existing namespace's immutable settings."""
+    """Raise ValueError if the request conflicts with the existing namespace's settings."""
     pairs = {
         field.name: (getattr(existing.settings, field.name), value) for field, value in request.settings.ListFields()
     }
     pairs["slot_bits"] = (existing.slot_bits, request.slot_bits)
     for name, (present, value) in pairs.items():
+        if name == "lease_ms" and value > present and existing.policy is Policy.EXCLUSIVE:
+            command = f"callboard namespace set {request.name} --lease {format_duration_ms(value)}"
+            raise ValueError(f"namespace {request.name} exists with lease_ms {present}. To lengthen it, run: {command}")
         if value and value != present:
             raise ValueError(f"namespace {request.name} exists with {name} {present}, which cannot change to {value}")
 

@@ -100,6 +100,7 @@ class AdminService:
         changing = {
             "CreateNamespace": wrap_change(admin_pb2.CreateNamespaceRequest, changes.create_namespace),
             "DeleteNamespace": wrap_change(admin_pb2.DeleteNamespaceRequest, changes.delete_namespace),
+            "ConfigureNamespace": wrap_change(admin_pb2.ConfigureNamespaceRequest, changes.configure_namespace),
             "TakeStore": wrap_change(admin_pb2.TakeStoreRequest, changes.take_store),
             "MarkHost": wrap_change(admin_pb2.MarkHostRequest, changes.mark_host),
             "CancelTurn": wrap_change(admin_pb2.CancelTurnRequest, self.cancel_turn),
