@@ -1,0 +1,1 @@
+"""Runs a cluster on several machines, each a network namespace, and injects network faults."""
