@@ -119,6 +119,9 @@ ensure_programs() { # external programs that the slow tests run
         has_file /usr/lib/faketime/libfaketime.so.1 || missing+=(libfaketime)
     command -v redis-server >/dev/null || missing+=(redis-server)
     command -v chromium >/dev/null || missing+=(chromium)
+    command -v nft >/dev/null || [ -x /usr/sbin/nft ] || missing+=(nftables)
+    command -v dnsmasq >/dev/null || [ -x /usr/sbin/dnsmasq ] || missing+=(dnsmasq-base)
+    command -v ss >/dev/null || missing+=(iproute2)
     command -v systemd-analyze >/dev/null || missing+=(systemd)
     [ ${#missing[@]} = 0 ] || debian_install "${missing[@]}"
 }

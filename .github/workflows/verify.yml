@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 300
     container: # as root on Debian, make installs the programs that the checks need
       image: python:3.11-bookworm
-      options: --init --shm-size=1g
+      options: --init --shm-size=1g --privileged # the multi-machine suite creates namespaces
     env:
       CALLBOARD_PYTHON: /usr/local/bin/python
     steps:
@@ -37,5 +37,6 @@ jobs:
           include-hidden-files: true
           path: |
             .build/verify
+            .build/machines/*/*.log
             .build/faults/**/*.html
             .build/faults/**/*.json

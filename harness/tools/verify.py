@@ -33,7 +33,7 @@ class Part:
     Attributes:
         minutes: Estimated duration at the default size, on two cores.
         commands: Arguments of `python -m`. Each command must exit with 0.
-        needs: An environment variable that names a binary, without which the part is not run.
+        needs: An environment variable that names a binary or a cluster, without which the part is not run.
     """
 
     name: str
@@ -77,6 +77,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.conformance --source processes", "--spec ExclusiveHandoff --slots 2", "--slots 16"),
     ]
     bugs = sized(f"tests.seeded_bugs --jobs {jobs}", "--quick high_water_mark_is_lost", "--quick", "")
+    machines = sized(f"harness.machines --jobs {jobs}", "tutorial")
     sidecars = sized("harness.benchmarks.sidecars", "--sidecars 4 --types 1 --runs 1")
     benchmarks = [
         sized("harness.benchmarks.durable", "-w cold --runs 1 --seconds 0.1", "", "--seconds 3"),
@@ -101,9 +102,11 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("traces", "trace validation against the specification", 29, traces),
         Part("bugs", "every seeded bug is caught", 25, [bugs]),
         Part("rehearsal", "upgrades, lost disks and restores under load", 5, ["harness.runbooks.rehearsal"]),
+        Part("machines", "network faults on several machines", 14, [machines]),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
+        Part("kubernetes", "the manifests", 12, ["harness.kubernetes"], needs="CALLBOARD_KUBE_CONTEXT"),
     ]
 
 

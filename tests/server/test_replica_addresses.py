@@ -39,7 +39,7 @@ def test_redirect_drops_learned_addresses() -> None:
     replicas = ReplicaAddresses(["a"], 0)
     replicas.learn(["a", "b", "c"])
     assert replicas.follow(("x",))
-    assert replicas.addresses == ("x", "a")
+    assert list(replicas.addresses) == ["x", "a"]
     replicas.learn(["x", "y", "z"])
     assert not replicas.follow(("x",))
     assert (replicas.addresses, replicas.former) == (("x", "y", "z", "a"), {"a"})

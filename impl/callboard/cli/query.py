@@ -438,9 +438,10 @@ def members(output: str, namespace: str, **options: Any) -> None:
                 reply = call_cluster(call, options | {"addresses": [address]}, waits=False)
 
     def show(console: Console) -> None:
-        console.print(
-            build_table([_format_row(each) for each in reply.members]) if reply.members else "no hosts are registered"
-        )
+        # Hosts' names and addresses are copied from here, and must not wrap at 80 columns without need.
+        shows_namespace = any(each.namespace != (namespace or "default") for each in reply.members)
+        rows = [_format_row(each, shows_namespace=shows_namespace) for each in reply.members]
+        console.print(build_table(rows) if rows else "no hosts are registered")
         if reply.members and not reply.leading:
             console.print(f"Response from follower {reply.replica_id}: only the leader knows which hosts are silent.")
         for line in filter(None, map(_format_losses, reply.departed)):
@@ -468,19 +469,18 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
     )
 
 
-def _format_row(member: admin_pb2.Member) -> dict[str, str]:
+def _format_row(member: admin_pb2.Member, *, shows_namespace: bool) -> dict[str, str]:
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
     if member.weight != member.host.weight:
         marks.append(f"weight {member.weight}")
     return {
-        "namespace": member.namespace,
+        "namespace": member.namespace if shows_namespace else "",
         "host": member.name,
         "address": member.host.address,
-        "incarnation": str(member.incarnation),
         "pid": str(member.host.process_id or ""),
         "joined": format_age(member.joined_ago_s) if member.HasField("joined_ago_s") else "",
         "app id": member.app_id,
-        "actor types": ", ".join(member.host.actor_types),
+        "types": ", ".join(member.host.actor_types),
         "stream": member.state,
         "slots": str(member.slots) if member.host.address else "",
         "marks": ", ".join(marks),

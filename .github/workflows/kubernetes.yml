@@ -1,0 +1,46 @@
+name: kubernetes
+
+on:
+  schedule:
+    - cron: "47 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: helm/kind-action@v1
+        with:
+          version: v0.30.0
+          cluster_name: callboard
+          config: harness/kubernetes/kind.yaml
+      - name: Install cert-manager and its CSI driver
+        run: |
+          helm repo add jetstack https://charts.jetstack.io
+          helm install cert-manager jetstack/cert-manager --version v1.18.2 --set crds.enabled=true \
+            --namespace cert-manager --create-namespace --wait
+          helm install csi-driver jetstack/cert-manager-csi-driver --version v0.11.0 --namespace cert-manager --wait
+      - name: Build the image
+        run: |
+          make setup
+          .venv/bin/pip wheel --no-deps -w dist .
+          docker build -f impl/deploy/Containerfile -t callboard:test .
+          kind load docker-image callboard:test --name callboard
+      - run: make verify ONLY=kubernetes
+        env:
+          CALLBOARD_KUBE_CONTEXT: kind-callboard
+      - if: always()
+        uses: actions/upload-artifact@v6
+        with:
+          name: kubernetes
+          include-hidden-files: true
+          path: |
+            .build/verify
+            .build/kubernetes

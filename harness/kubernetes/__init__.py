@@ -1,0 +1,1 @@
+"""Runs the manifests and procedures of the guide on a Kubernetes cluster."""
