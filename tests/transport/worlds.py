@@ -124,6 +124,9 @@ class Relay:
         return port
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self._server is not None and not self._server.is_serving():
+            writer.transport.abort()  # asyncio reports a connection a few iterations after accepting it
+            return
         self._open.append(writer)
         self._tasks.append(asyncio.ensure_future(self._connect(reader, writer)))
 
@@ -154,6 +157,9 @@ class Relay:
     async def close(self) -> None:
         """Break all connections, and accept no more."""
         assert self._server is not None
+        for listener in self._server.sockets:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+        await asyncio.sleep(0)  # asyncio leaks a socket that was accepted but has no transport yet (cpython#109564)
         self._server.close()
         self.reset()
         for task in self._tasks:
