@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -15,15 +16,13 @@ from attrs import evolve
 
 from callboard.host import Commit
 from callboard.host.actor.state import PersistentAttribute
-from callboard.host.actor.turn import Turn
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.common.errors import NotServedError, OutcomeUnknownError, StoreError
-from callboard.host.common.invocation import Invocation
 from callboard.host.common.results import Results
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
-from callboard.host.runtime.batch import TurnBatch
-from callboard.host.runtime.dispatcher import Dispatcher
+from callboard.host.runtime.dispatcher import PendingCall
 from callboard.host.runtime.early_calls import EarlyCalls
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.handoff import Handoff
@@ -66,15 +65,12 @@ def mailbox_is_a_stack(patched: pytest.MonkeyPatch) -> None:
 @bug("DefiniteOrUnknown")
 def late_turns_are_said_not_to_have_run(patched: pytest.MonkeyPatch) -> None:
     """A call that is still running at its deadline is reported as not executed."""
-    original = Dispatcher.call
+    original = PendingCall.fail
 
-    async def call(self: Dispatcher, invocation: Invocation) -> bytes:
-        try:
-            return await original(self, invocation)
-        except OutcomeUnknownError as error:
-            raise NotServedError(str(error)) from None
+    def fail(self: PendingCall, error: Exception) -> None:
+        original(self, NotServedError(str(error)) if isinstance(error, OutcomeUnknownError) else error)
 
-    patched.setattr(Dispatcher, "call", call)
+    patched.setattr(PendingCall, "fail", fail)
 
 
 @bug("TurnBased", "DefiniteOrUnknown", origin="Dapr #9514: a busy actor keeps running after it has moved")
@@ -167,24 +163,9 @@ def ended_streams_keep_their_connections(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("NothingLeft", needs=Scope.CLUSTER)
-def calls_end_in_their_own_task(patched: pytest.MonkeyPatch) -> None:
-    """A host leaks a call that is cancelled before its task starts."""
-    original, original_ended, begun = (
-        ServerCallStream._handle_call,
-        ServerCallStream._on_ended,
-        set[tuple[ServerCallStream, int]](),
-    )
-
-    async def answered(self: ServerCallStream, request: Any) -> None:
-        begun.add((self, request.number))
-        await original(self, request)
-
-    def ended(self: ServerCallStream, number: int, size: int) -> None:
-        if (self, number) in begun:
-            original_ended(self, number, size)
-
-    patched.setattr(ServerCallStream, "_handle_call", answered)
-    patched.setattr(ServerCallStream, "_on_ended", ended)
+def abandoned_calls_stay_open(patched: pytest.MonkeyPatch) -> None:
+    """A host cancels a call whose caller has given up, but keeps waiting for its reply."""
+    patched.setattr(ServerCallStream, "_abandon", lambda calls, call: calls.handler.abandon(call.handle))
 
 
 @bug("NoUnexpectedErrors", needs=Scope.CLUSTER)
@@ -315,13 +296,34 @@ def reminders_commit_separately(patched: pytest.MonkeyPatch) -> None:
 @bug("SeenIsStored", "TurnsAreAtomic", needs=Scope.CLUSTER)
 def batches_reply_before_commit(patched: pytest.MonkeyPatch) -> None:
     """The callers of batched turns get their replies before the shared commit."""
-    original = TurnBatch.run_turns
+    _reply_before_commit(patched, lambda turn: turn.batch or {})
 
-    def run_turns(self: TurnBatch) -> None:
-        original(self)
-        self.reply(None)
 
-    patched.setattr(TurnBatch, "run_turns", run_turns)
+@bug("SeenIsStored", "TurnsAreAtomic", needs=Scope.CLUSTER)
+def function_calls_reply_before_commit(patched: pytest.MonkeyPatch) -> None:
+    """A method that cannot suspend replies before its commit."""
+    _reply_before_commit(patched, lambda turn: {} if turn.suspends else {turn: None})
+
+
+@bug("SeenIsStored", "TurnsAreAtomic", needs=Scope.CLUSTER)
+def tasks_reply_before_commit(patched: pytest.MonkeyPatch) -> None:
+    """A method that can suspend replies before its commit."""
+    _reply_before_commit(patched, lambda turn: {turn: None} if turn.suspends and turn.ticket else {})
+
+
+def _reply_before_commit(patched: pytest.MonkeyPatch, select: Callable[[Turn], dict[Turn, Exception | None]]) -> None:
+    """Before a turn's final commit, reply to the turns that `select` returns for it, unless they have failed."""
+    original = ActivationTransaction._commit
+
+    async def commit(self: ActivationTransaction, *arguments: Any, **named: Any) -> None:
+        turn = get_current_turn()
+        for each, error in select(turn).items() if turn is not None and turn.is_saving else ():
+            if error is None and (caller := each.caller) is not None:
+                each.caller = None
+                caller.succeed(each.result)
+        await original(self, *arguments, **named)
+
+    patched.setattr(ActivationTransaction, "_commit", commit)
 
 
 @bug("TurnsAreAtomic", needs=Scope.CLUSTER)

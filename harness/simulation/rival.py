@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
 from callboard.core.state.commands import TakeStore
 from callboard.host import Actor, Host, method
-from callboard.host.common.invocation import Invocation
+from callboard.host.common.invocation import Caller, Invocation
+from callboard.host.runtime.dispatcher import PendingCall
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System
 from callboard.testing.cluster import STEADY
@@ -115,14 +115,14 @@ async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
         store=SharedStore(replica),
         system=_make_system(world, dead.node),
     )
-    dispatch = host.runtime.dispatcher.call
+    dispatch = host.runtime.dispatcher.submit
 
-    def report_call(call: Invocation) -> Awaitable[bytes]:
+    def report_call(call: Invocation, caller: Caller, now_ms: int) -> PendingCall:
         """Report a violation: this cluster has no callers, so any call is misrouted."""
         text = f"another cluster's host at {host.address} accepts a call to {call.actor_type}/{call.actor_id}"
         world.report_violation("CallsStayInCluster", text)
-        return dispatch(call)
+        return dispatch(call, caller, now_ms)
 
-    host.runtime.dispatcher.call = report_call  # type: ignore[method-assign, assignment]
+    host.runtime.dispatcher.submit = report_call  # type: ignore[method-assign, assignment]
     await host.start()
     return True

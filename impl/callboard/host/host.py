@@ -273,7 +273,7 @@ class Host:
             self._open_stores.remove(self.store)
             raise
         self._began = self._has_store = True
-        self.runtime.table.capture_variables()
+        self.runtime.capture_variables()
         if not self._is_simulated:  # a simulated host has no gRPC thread, and may be killed without stopping
             switch_interval.lower(self)
         try:

@@ -3,32 +3,53 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from google.protobuf.message import DecodeError
 
 from callboard.core.state.table_view import HostEntry
+from callboard.host.client import tracing
 from callboard.host.client.client import Client
-from callboard.host.client.stream import ServerCallStream, compute_message_limit, create_reply_buffer
-from callboard.host.common.errors import CallError, NotOwnerError, NotServedError
-from callboard.host.common.invocation import Invocation, encode_failure
+from callboard.host.client.stream import ServedCall, ServerCallStream, compute_message_limit, create_reply_buffer
+from callboard.host.common.errors import CallError, NotOwnerError, NotServedError, OutcomeUnknownError
+from callboard.host.common.invocation import NO_CHAIN, Chain, Invocation, encode_failure
 from callboard.host.common.limits import compute_reply_margin_ms, shorten_for_drift
-from callboard.host.common.results import Sink
+from callboard.host.common.logs import get_logger
 from callboard.host.health import Health
 from callboard.host.membership import Membership
-from callboard.host.runtime.dispatcher import Dispatcher
+from callboard.host.runtime.dispatcher import Dispatcher, PendingCall
 from callboard.host.settings import CALLERS, Endpoint, HostSettings, check_certificate, may_call
 from callboard.protos import convert
-from callboard.protos.generated.actors_pb2 import CallerMessage, InvokeReply, InvokeRequest, PingRequest
+from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, InvokeRequest, PingRequest
 from callboard.system import System
 from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, read_first_message
 from callboard.transport.identity import READERS
 from callboard.transport.listener import descriptor_limit
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import parse_host_port
-from callboard.util.permits import Permits
+
+log = get_logger(__name__)
 
 SERVICE = "callboard.actors.v1.Actors"
+
+
+class _CallHandler:
+    """The `CallHandler` of one stream."""
+
+    def __init__(self, service: ActorService, cluster_id: str, result_bytes_max: int) -> None:
+        self._service = service
+        self.cluster_id = cluster_id
+        self.result_bytes_max = result_bytes_max
+        self.unread_bytes = create_reply_buffer()
+        self.loop = asyncio.get_running_loop()
+
+    def start(self, call: ServedCall) -> PendingCall | str:
+        return self._service.start_call(call, self)
+
+    def abandon(self, handle: PendingCall) -> None:
+        self._service.dispatcher.abandon(handle)
+
+    def describe(self, request: InvokeRequest, error: Exception) -> Failure:
+        return self._service.describe_failure(request, error)
 
 
 class ActorService:
@@ -53,7 +74,8 @@ class ActorService:
         self._certificates = certificates
         self._system = system
         self._membership = membership
-        self._dispatcher = dispatcher
+        self.dispatcher = dispatcher
+        self._is_traced = tracing.is_enabled()
         self._client = client
         self._health = health
         self._server: Server | None = None
@@ -120,10 +142,8 @@ class ActorService:
         except DecodeError:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is not a CallerMessage") from None
         self._check_caller(opening, call)
-        limit = self._settings.calls.payload_bytes_max
-        unread_bytes = create_reply_buffer()
-        handle = partial(self._handle_call, opening.cluster_id, unread_bytes)
-        calls = ServerCallStream(call, handle, limit, opening.payload_bytes_max, unread_bytes, screen=self._screen)
+        handler = _CallHandler(self, opening.cluster_id, opening.payload_bytes_max)
+        calls = ServerCallStream(call, handler, self._settings.calls.payload_bytes_max, handler.unread_bytes)
         self._callers[calls] = opening.cluster_id
         try:
             return await calls.serve()
@@ -135,9 +155,6 @@ class ActorService:
             raise StatusError(Code.UNAVAILABLE, "this host is still starting")
         return self._health.report().SerializeToString()
 
-    def _screen(self, call: InvokeRequest) -> str | None:
-        return self._dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.path)
-
     async def _handle_ping(self, request: bytes, _call: ServerCall) -> bytes:
         try:
             ping = PingRequest.FromString(request)
@@ -148,41 +165,44 @@ class ActorService:
             raise StatusError(Code.FAILED_PRECONDITION, "this address belongs to another host")
         return b""
 
-    async def _handle_call(
-        self,
-        cluster_id: str,
-        unread_bytes: Permits,
-        request: InvokeRequest,
-        result_bytes_max: int,
-        results: Sink | None,
-    ) -> InvokeReply:
-        """Run a call that came from another process."""
+    def start_call(self, served: ServedCall, stream: _CallHandler) -> PendingCall | str:
+        """Start a call that came from another process, or return the reason why it is shed."""
+        request, dispatcher = served.request, self.dispatcher
+        actor_type, actor_id, method, sent_ms = request.actor_type, request.actor_id, request.method, request.timeout_ms
+        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
         self._last_call_ms = now_ms = self._system.clock.now_ms()
-        try:
-            if self._membership.view is None:
-                raise NotServedError("this host has not joined yet")
-            if mismatch := self._find_cluster_mismatch(cluster_id):  # the stream is older than the membership
-                self._retire_callers(cluster_id)
-                raise NotServedError(mismatch)
-            timeout_ms = shorten_for_drift(request.timeout_ms, self._membership.protocol.settings.rate_error_ppm)
-            transit_s = asyncio.get_running_loop().time() - request.issued_s if request.issued_s else 0
-            transit_ms = int(min(transit_s * 1000, timeout_ms)) if transit_s > 0 else 0
-            timeout_ms -= transit_ms
-            deadline_ms = now_ms - compute_reply_margin_ms(request.timeout_ms) + timeout_ms
-            if transit_ms and deadline_ms <= now_ms:
-                raise NotServedError("the call reached its host too late to start before the deadline")
-            clock_error_ms = request.timeout_ms - timeout_ms
-            call = Invocation.from_request(request, deadline_ms, clock_error_ms, result_bytes_max, results)
-            call.transit_ms, call.timeout_ms, call.unread_bytes = transit_ms, request.timeout_ms, unread_bytes
-            result = await self._dispatcher.call(call)
-        except CallError as error:
-            if isinstance(error, NotOwnerError) and not error.at_turn:
-                error.owner = self._find_successor(request.actor_type, request.actor_id)
-                error.version = 0 if self._membership.view is None else self._membership.view.version
-            # The traceback's frames hold the future that holds the error. This cycle would keep each shed call in
-            # memory until a full garbage collection.
-            return InvokeReply(failure=encode_failure(error.with_traceback(None)))
-        return InvokeReply(result=result)
+        if reason := dispatcher.screen(actor_type, actor_id, method, sent_ms, chain.path):
+            return reason
+        call = Invocation(
+            actor_type, actor_id, method, request.arguments, 0, chain, stream.result_bytes_max, served.results
+        )
+        if self._membership.view is None:
+            return dispatcher.reject(call, served, NotServedError("this host has not joined yet"))
+        if mismatch := self._find_cluster_mismatch(stream.cluster_id):  # the stream is older than the membership
+            self._retire_callers(stream.cluster_id)
+            return dispatcher.reject(call, served, NotServedError(mismatch))
+        timeout_ms = shorten_for_drift(sent_ms, self._membership.protocol.settings.rate_error_ppm)
+        if (issued_s := request.issued_s) and (transit_ms := 1000 * (stream.loop.time() - issued_s)) >= 1:
+            call.transit_ms = int(min(transit_ms, timeout_ms))
+            timeout_ms -= call.transit_ms
+        call.deadline_ms = now_ms - compute_reply_margin_ms(sent_ms) + timeout_ms
+        if call.deadline_ms <= now_ms and call.transit_ms:
+            text = "the call reached its host too late to start before the deadline"
+            return dispatcher.reject(call, served, NotServedError(text))
+        call.clock_error_ms, call.timeout_ms, call.unread_bytes = sent_ms - timeout_ms, sent_ms, stream.unread_bytes
+        if self._is_traced:
+            call.trace_context = dict(request.trace_context)
+        return dispatcher.submit(call, served, now_ms)
+
+    def describe_failure(self, request: InvokeRequest, error: Exception) -> Failure:
+        """Return what a remote caller is told about an error, including the new owner of an actor that has moved."""
+        if not isinstance(error, CallError):
+            log.error("a call failed unexpectedly", call=f"{request.actor_type}.{request.method}", error=repr(error))
+            error = OutcomeUnknownError(f"the host failed unexpectedly: {error!r:.200}")
+        if isinstance(error, NotOwnerError) and not error.at_turn:
+            error.owner = self._find_successor(request.actor_type, request.actor_id)
+            error.version = 0 if self._membership.view is None else self._membership.view.version
+        return encode_failure(error)
 
     def _check_caller(self, message: CallerMessage, call: ServerCall) -> None:
         """Raise StatusError if the caller is unauthorized, intended another host, or sent invalid names."""

@@ -14,6 +14,7 @@ from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, HostMe
 from callboard.testing.virtual_time import advance
 from callboard.transport import Code, Status, StatusError
 from callboard.transport.identity import Identity
+from tests.support.call_handlers import TaskHandler
 
 pytestmark = pytest.mark.virtual_time
 
@@ -62,7 +63,7 @@ class Actors:
         self.kept_bytes = 0
         self.woken = asyncio.Event()
 
-    async def reply(self, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def reply(self, request: InvokeRequest, results: Sink | None) -> bytes:
         if "slow" in request.method:
             await asyncio.sleep(1)
         if request.method == "waits":
@@ -71,12 +72,10 @@ class Actors:
             for _ in range(100):
                 self.kept_bytes += MB
                 await results.put(bytes(MB))
-            return InvokeReply(result=b"")
+            return b""
         result = bytes(MB if "large" in request.method else 10)
         self.kept_bytes += len(result)
-        if request.method == "fails":
-            return InvokeReply(failure=Failure(kind=Failure.BAD_CALL))
-        return InvokeReply(result=result)
+        return result
 
 
 @pytest.fixture
@@ -90,7 +89,7 @@ def actors() -> Actors:
 
 
 def serve(caller: Caller, actors: Actors) -> asyncio.Task[Status]:
-    return asyncio.ensure_future(ServerCallStream(caller, actors.reply, MB, 2 * MB, create_reply_buffer()).serve())
+    return asyncio.ensure_future(ServerCallStream(caller, TaskHandler(actors.reply), MB, create_reply_buffer()).serve())
 
 
 async def test_full_reply_buffer_stops_reading(caller: Caller, actors: Actors) -> None:

@@ -11,8 +11,11 @@ import pytest
 from callboard.host import ActorKey
 from callboard.host.actor.turn import Turn
 from callboard.host.runtime import watchdog
-from callboard.host.runtime.stalls import StallDetector, get_loop_stalls, monitor_stalls
+from callboard.host.runtime.fair_queue import FairQueue
+from callboard.host.runtime.monitor import TurnMonitor
+from callboard.host.runtime.stalls import StallDetector, get_loop_stalls
 from callboard.system import System
+from callboard.util.timer_queue import TimerQueue
 
 
 class SlowToFree:
@@ -32,14 +35,12 @@ async def test_a_stall_is_recorded_once_with_its_cause(
         gc.collect(1)
 
     monkeypatch.setattr("callboard.host.runtime.stalls.BLOCKED_MS", 100)
-    monkeypatch.setattr("callboard.host.runtime.stalls.BLOCKING_MS", 100)
+    monkeypatch.setattr("callboard.host.runtime.monitor.BLOCKING_MS", 100)
     system, turn = System(), Turn(ActorKey("test", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:
-        await monitor_stalls(
-            work(), turn, now_ms, system.clock, waits=lambda _: None, ran=lambda *_: None, get_rest=lambda: None
-        )
+        await TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue()), lambda _: None).run(work(), turn, now_ms)
     else:
         await work()
     detector.record_tick(now_ms, "host")

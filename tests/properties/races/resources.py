@@ -32,7 +32,7 @@ IN_USE: dict[type[Any], Callable[[Any], object]] = {
     Proposer: lambda each: each._unanswered,
     Relay: lambda each: each._links,
     ReminderDelivery: lambda each: each._at_store or any(each.count_running()),
-    ServerCallStream: lambda each: each._running or each._streamed,
+    ServerCallStream: lambda each: each._running or each._argument_bytes,
 }
 """For each class, what must be empty when no call or stream is open."""
 

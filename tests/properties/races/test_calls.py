@@ -14,15 +14,15 @@ from callboard.core.state.table_view import HostEntry, TableView, make_view
 from callboard.host import CallError, CallSettings, Client
 from callboard.host.client.stream import ServerCallStream, create_reply_buffer
 from callboard.host.common.errors import NotOwnerError, OutcomeUnknownError
-from callboard.host.common.invocation import encode_failure
 from callboard.host.common.limits import REPLY_MS
 from callboard.host.common.results import Results, Sink
-from callboard.protos.generated.actors_pb2 import InvokeReply, InvokeRequest
+from callboard.protos.generated.actors_pb2 import InvokeRequest
 from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
 from callboard.util.changes import ChangeNotifier
 from tests.properties.races.held import Event, nothing
 from tests.properties.races.machine import Machine, guarantees_hold
+from tests.support.call_handlers import TaskHandler
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
 BYTES_MAX = 1 << 20
@@ -67,7 +67,7 @@ class Callers(Machine):
 
     async def _exchange(self, host: int, call: ServerCall) -> Status:
         await call.read()
-        served = ServerCallStream(call, partial(self._reply, host), 1000, 1000, create_reply_buffer())
+        served = ServerCallStream(call, TaskHandler(partial(self._reply, host)), 1000, create_reply_buffer())
         self.served.append(served)
         try:
             return await served.serve()
@@ -78,11 +78,11 @@ class Callers(Machine):
         """Return why a host does not serve the actor."""
         return None
 
-    async def _reply(self, host: int, request: InvokeRequest, _bytes_max: int, results: Sink | None) -> InvokeReply:
+    async def _reply(self, host: int, request: InvokeRequest, results: Sink | None) -> bytes:
         number = int(request.arguments)
         self.attempts[number] += 1
         if (error := self.rejection(host)) is not None:
-            return InvokeReply(failure=encode_failure(error))
+            raise error
         self.require(number not in self.ran, f"call {number} runs twice")
         self.ran.add(number)
         self.running.add(number)
@@ -94,7 +94,7 @@ class Callers(Machine):
             await self.gate.access("turn", nothing)
         finally:
             self.running.remove(number)
-        return InvokeReply(result=request.arguments)
+        return request.arguments
 
     def open_calls(self) -> list[int]:
         return [number for number, call in enumerate(self.calls) if not call.done()]

@@ -101,6 +101,8 @@ class Method:
     """The codec for the result, or for each streamed item."""
     streams: bool = False
     interleaves: bool = False
+    suspends: bool = field(init=False)
+    """Whether the method can suspend. One that cannot runs as a function call, and may share a commit."""
     positional: tuple[str, ...] = field(init=False)
     """Parameters that can be passed positionally."""
     required: frozenset[str] = field(init=False)
@@ -113,6 +115,10 @@ class Method:
     """Parameters that may contain pydantic models."""
     with_dicts: tuple[str, ...] = field(init=False)
     """Parameters that may be given an OrderedDict, whose order msgspec ignores."""
+
+    @suspends.default
+    def _suspends(self) -> bool:
+        return _awaits(self.function)
 
     @with_dicts.default
     def _with_dicts(self) -> tuple[str, ...]:
@@ -314,7 +320,7 @@ class ActorType:
 
 def _select_batched(kind: ActorType, *, is_persistent: bool) -> frozenset[str]:
     """Return the methods that cannot suspend. Raises TypeError if `batch_turns` is unsound or has no effect."""
-    batched = frozenset(name for name, each in kind.methods.items() if not each.streams and not _awaits(each.function))
+    batched = frozenset(name for name, each in kind.methods.items() if not each.suspends)
     if not is_persistent:
         problem = "the class has no persistent attribute, so a failed commit could not be rolled back"
     elif kind.actor_class.reentrant:
@@ -331,7 +337,7 @@ def _select_batched(kind: ActorType, *, is_persistent: bool) -> frozenset[str]:
 def _awaits(function: Any) -> bool:
     """Whether a function may suspend. `await`, `async with` and `async for` all compile to YIELD_VALUE."""
     if type(function) is not FunctionType or not function.__code__.co_flags & inspect.CO_COROUTINE:
-        return True  # a proxy, compiled code, or a wrapper that returns another function's coroutine
+        return True  # a generator, a proxy, compiled code, or a wrapper that returns another function's coroutine
     if "YIELD_VALUE" not in dis.opmap:  # bytecode can change with any Python release; suspending is the safe answer
         return True
     return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))

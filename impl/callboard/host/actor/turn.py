@@ -7,11 +7,12 @@ import contextvars
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from attrs import define, field
+from attrs import define
 
-from callboard.host.common.invocation import NO_CHAIN, Chain
+from callboard.host.common.invocation import NO_CHAIN, Caller, Chain
 from callboard.host.common.tickets import Ticket
 from callboard.host.stores.base import ActorKey
+from callboard.util.timer_queue import Cancel
 
 SAVE_GRACE_MS = 1_000
 """How long a turn's final save may continue after its caller has given up. A cancelled save slows down the next one, so
@@ -35,22 +36,24 @@ class Turn:
     """Links the turn to the caller's trace."""
     ticket: Ticket | None = None
     """None for timers, reminders and hooks, which are never throttled or shed."""
+    caller: Caller | None = None
+    """None once the caller has its outcome or has given up."""
+    suspends: bool = True
+    """Whether the actor's code can suspend. Only then does the turn start in a task."""
     which: str = ""
     """The timer or reminder name, with a leading space. Omitted from metrics."""
     since_ms: int = 0
     """When the turn began."""
     stepped_ms: int = 0
     """When the turn last suspended or finished."""
-    reply: asyncio.Future[Any] = field(init=False)
-    """The future that the caller awaits. Set from task creation until the turn ends."""
     result: Any = b""
     """What the caller gets if the turn succeeds."""
     task: asyncio.Task[None] | None = None
-    """Runs the turn."""
+    """None before the task's first step, and while the turn runs as a function call."""
     began: bool = False
     """The method may have run."""
-    is_batch: bool = False
-    """The turn has no caller. It runs queued turns, and commits for them."""
+    batch: dict[Turn, Exception | None] | None = None
+    """Set if the turn only runs queued turns and commits for them: those that have run, with their errors."""
     is_late: bool = False
     """The turn started in a closing activation that was only waiting for interleaved calls."""
     cancelled: bool = False
@@ -63,8 +66,8 @@ class Turn:
     """The method has returned, and the turn only commits its changes."""
     handled: bool = False
     """`on_reminder` or a method that streams has returned, and the turn only stores the outcome."""
-    timer: asyncio.TimerHandle | None = None
-    """Enforces the call's deadline, or logs a slow timer callback."""
+    cancel_timer: Cancel | None = None
+    """Cancels the timer that enforces the call's deadline or logs a slow timer callback."""
 
     @property
     def name(self) -> str:
@@ -95,6 +98,20 @@ class Turn:
             self.task.cancel()
         else:
             self.over = True  # asyncio would drop a task that has not run yet, and the turn would never end
+            self.leave_queue()
+
+    async def enter_task(self) -> None:
+        """Continue a turn that began as a function call in a task of its own (see `runtime.scheduler`)."""
+        await asyncio.sleep(0)
+        self.task = asyncio.current_task()
+        if self.cancelled:
+            raise asyncio.CancelledError
+
+    def fail(self, error: Exception) -> None:
+        """Send an error to the caller, if it is still waiting. The turn may go on."""
+        if (caller := self.caller) is not None:
+            self.caller = None
+            caller.fail(error)
 
     def abandon(self) -> None:
         """Cancel or skip the method because its caller has given up.
@@ -106,7 +123,7 @@ class Turn:
             self.leave_queue()
         elif self.is_saving:
             self.stop_timer()
-            self.timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel)
+            self.cancel_timer = asyncio.get_running_loop().call_later(SAVE_GRACE_MS / 1000, self.cancel).cancel
         elif not self.cancelled:  # a second cancellation would interrupt the method's `finally`
             self.cancel()
 
@@ -117,24 +134,28 @@ class Turn:
 
     def extend(self, deadline_ms: int) -> bool:
         """Extend the deadline after a streamed result. Return False if the caller is no longer waiting."""
-        if self.reply.done():
+        if self.caller is None:
             return False
         self.deadline_ms = deadline_ms
         self.stop_timer()
         return True
 
-    def end(self) -> None:
-        """Mark the turn as over, once its caller has the reply."""
+    def end(self, error: Exception | None) -> None:
+        """Reply to the caller with `error` or else the result, and mark the turn as over."""
+        if error is not None:
+            self.fail(error)
+        elif self.caller is not None:
+            self.caller.succeed(self.result)
         self.over = True
-        self.task = None  # break the reference cycle between task and turn
-        del self.reply, self.result  # cancelled timers keep the turn for a while, and would keep the result
-        self.stop_timer()
+        self.caller = self.task = self.result = None  # tasks that the turn started keep it in their context
+        if self.cancel_timer is not None:
+            self.stop_timer()
 
     def stop_timer(self) -> None:
         """Cancel the timer. If the turn has a deadline, the timer is rearmed when the turn next suspends."""
-        if self.timer is not None:
-            self.timer.cancel()
-            self.timer = None
+        if self.cancel_timer is not None:
+            self.cancel_timer()
+            self.cancel_timer = None
 
 
 _current_turn: contextvars.ContextVar[Turn | None] = contextvars.ContextVar("callboard_turn", default=None)

@@ -15,10 +15,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import lru_cache
+from typing import Any, Protocol
 
-from attrs import define
+from attrs import Factory, define
 from google.protobuf.message import DecodeError
 
 from callboard.host.common.limits import compute_reply_margin_ms
@@ -29,6 +30,7 @@ from callboard.transport import OK, Channel, Code, ServerCall, Status, StatusErr
 from callboard.transport.tls import Certificates
 from callboard.util.futures import TimeLimit, fail
 from callboard.util.permits import Permits
+from callboard.util.timer_queue import Cancel, TimerQueue
 
 log = get_logger(__name__)
 
@@ -67,11 +69,11 @@ def compute_message_limit(payload_bytes_max: int) -> int:
 
 @define(eq=False)
 class _PendingCall:
-    """A call awaiting its reply. `timer` enforces its deadline."""
+    """A call awaiting its reply."""
 
     reply: asyncio.Future[InvokeReply]
     results: Results | None
-    timer: asyncio.TimerHandle
+    cancel_timer: Cancel
     taken: int = 0
     """Streamed results consumed since the last acknowledgement."""
     reported_s: float = 0.0
@@ -116,6 +118,7 @@ class CallStream:
         self._wakeup = asyncio.Event()
         self._opened: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._has_started = False
+        self._timers = TimerQueue()
         self._task = asyncio.ensure_future(self._run())
 
     # -- calls -------------------------------------------------------------------------------------------
@@ -151,7 +154,7 @@ class CallStream:
         now_s = loop.time()
         request.timeout_ms = min(max(0, round((ends - now_s) * 1000)), TIMEOUT_MS_MAX)
         request.issued_s = now_s * HOST_CLOCK_RATE + self._clock_offset_s
-        call = _PendingCall(loop.create_future(), results, loop.call_at(ends, self._expire, number))
+        call = _PendingCall(loop.create_future(), results, self._timers.add(ends, self._expire, number))
         if results is not None:
             request.results_wait_ms = min(results.wait_ms, TIMEOUT_MS_MAX)
             results.report = lambda: self._take(number, call, results)
@@ -162,7 +165,7 @@ class CallStream:
         try:
             return await call.reply
         finally:
-            call.timer.cancel()
+            call.cancel_timer()
             del self._waiting[number]
             if call.reply.cancelled():
                 self._abandon(number)
@@ -188,7 +191,7 @@ class CallStream:
     def _take(self, number: int, call: _PendingCall, results: Results) -> None:
         """Record that the reader consumed a streamed result, and acknowledge it when due."""
         call.taken += 1
-        if number in self._waiting:
+        if number in self._waiting and not call.reply.done():
             self._renew(number, call, results)
             now_s = asyncio.get_running_loop().time()
             late = now_s - call.reported_s >= results.wait_ms / 4000
@@ -199,8 +202,9 @@ class CallStream:
 
     def _renew(self, number: int, call: _PendingCall, results: Results) -> None:
         """Restart the call's timer, since a streamed result arrived or was read."""
-        call.timer.cancel()
-        call.timer = asyncio.get_running_loop().call_later(results.wait_ms / 1000, self._expire, number)
+        call.cancel_timer()
+        due_s = asyncio.get_running_loop().time() + results.wait_ms / 1000
+        call.cancel_timer = self._timers.add(due_s, self._expire, number)
 
     # -- the stream --------------------------------------------------------------------------------------
 
@@ -238,6 +242,8 @@ class CallStream:
             fail(self._opened, _make_unsent_error(end.text))
             for number, call in self._waiting.items():
                 fail(call.reply, StatusError(end.code, end.text, sent=number <= self._written))
+                call.cancel_timer()
+            self._timers.close()
             self._on_ended(self)
             await self._channel.close()
 
@@ -328,8 +334,41 @@ def _make_unsent_error(text: str) -> StatusError:
 
 # -- the host's end ------------------------------------------------------------------------------------------------
 
-Reply = Callable[[InvokeRequest, int, Sink | None], Awaitable[InvokeReply]]
-"""Runs a call, given the request, the caller's result size limit, and a sink for streamed results."""
+
+class CallHandler(Protocol):
+    """Runs the calls of one stream."""
+
+    def start(self, call: ServedCall) -> Any:
+        """Start a call, which later gets `succeed` or `fail`. Returns a handle, or the reason (a str) if it is shed."""
+
+    def abandon(self, handle: Any) -> None:
+        """Cancel a call whose caller has given up."""
+
+    def describe(self, request: InvokeRequest, error: Exception) -> Failure:
+        """Return what the caller is told about an error."""
+
+
+class ServedCall:
+    """The host's end of one call, and the `Caller` for its turn. `results` is set if the method streams."""
+
+    __slots__ = ("_calls", "handle", "number", "request", "results", "size_bytes")
+    handle: Any
+
+    def __init__(self, calls: ServerCallStream, request: InvokeRequest, number: int, size_bytes: int) -> None:
+        self._calls = calls
+        self.request = request
+        self.number = number
+        self.size_bytes = size_bytes
+        self.results: Sink | None = None
+
+    def succeed(self, result: bytes) -> None:
+        """Send the result."""
+        self._calls.reply(self, InvokeReply(number=self.number, result=result).SerializeToString())
+
+    def fail(self, error: Exception) -> None:
+        """Send the error."""
+        failure = self._calls.handler.describe(self.request, error)
+        self._calls.reply(self, InvokeReply(number=self.number, failure=failure).SerializeToString())
 
 
 @lru_cache(maxsize=16)
@@ -353,6 +392,15 @@ class _RemoteSink(Sink):
         await self._calls.send_streamed(reply)
 
 
+@define(eq=False)
+class _Replies:
+    """The replies of one message. `streamed_bytes` is the part of `size_bytes` that streamed results take."""
+
+    payloads: list[bytes] = Factory(list)
+    size_bytes: int = 0
+    streamed_bytes: int = 0
+
+
 def create_reply_buffer() -> Permits:
     """Return the counter for one stream's unread replies."""
     return Permits("unread reply bytes", REPLY_BYTES_MAX)
@@ -362,28 +410,16 @@ class ServerCallStream:
     """The host's end of a stream. It cancels a call if the caller abandons it or disconnects.
 
     It counts replies in `unread_bytes` until the caller reads them. While that is overdrawn, it accepts no calls, and
-    admission control holds back those that it has accepted. A call fails as busy if `screen` returns a reason.
+    admission control holds back those that it has accepted.
     """
 
-    def __init__(
-        self,
-        stream: ServerCall,
-        result: Reply,
-        payload_bytes_max: int,
-        caller_bytes_max: int,
-        unread_bytes: Permits,
-        *,
-        screen: Callable[[InvokeRequest], str | None] = lambda _: None,
-    ) -> None:
+    def __init__(self, stream: ServerCall, handler: CallHandler, payload_bytes_max: int, unread_bytes: Permits) -> None:
         self._stream = stream
-        self._reply = result
-        self._screen = screen
-        self._caller_bytes_max = caller_bytes_max
+        self.handler = handler
         self._results = Permits("bytes of streamed results", REPLY_BYTES_MAX)
-        self._argument_bytes = Permits("argument bytes", ARGUMENT_BYTES_MAX)
+        self._argument_bytes = 0
         self._reading_limit: asyncio.Timeout | None = None
-        self._running: dict[int, asyncio.Task[None]] = {}
-        self._streamed: dict[int, _RemoteSink] = {}
+        self._running: dict[int, ServedCall] = {}
         self._newest = 0
         self._messages_read = 0
         self._messages_acknowledged = 0
@@ -391,11 +427,9 @@ class ServerCallStream:
         self._complete = False
         """The caller has finished sending."""
         self._first = HostMessage(payload_bytes_max=payload_bytes_max)
-        self._unsent: deque[tuple[bytes, bool]] = deque()
-        """Each reply, and whether it is a streamed result."""
+        self._unsent: deque[_Replies] = deque()
+        """The messages to write. Replies are added to the last."""
         self._unread_bytes = unread_bytes
-        self._unsent_bytes = 0
-        """The part of `_unread_bytes` that has reached this stream."""
         self._wakeup = asyncio.Event()
         self._bytes_released = asyncio.Event()
         """Set when buffered arguments or unread replies are released."""
@@ -409,10 +443,12 @@ class ServerCallStream:
             if self._reading_limit is None or not self._reading_limit.expired():
                 raise
             text = "caller is not reading replies; cancelling its calls"
-            log.warning(text, certificate=str(self._stream.peer or ""), unread_bytes=self._unsent_bytes, ms=UNREAD_MS)
-            return Status(Code.RESOURCE_EXHAUSTED, f"{self._unsent_bytes} bytes of replies were not read")
+            unread_bytes = self._unread_bytes.held
+            log.warning(text, certificate=str(self._stream.peer or ""), unread_bytes=unread_bytes, ms=UNREAD_MS)
+            return Status(Code.RESOURCE_EXHAUSTED, f"{unread_bytes} bytes of replies were not read")
         finally:
-            self._release_replies(len(self._unsent))
+            while self._unsent:
+                self._release(self._unsent.popleft())
 
     async def _serve(self) -> Status:
         await self._stream.write(self._stamp(self._first))
@@ -434,9 +470,9 @@ class ServerCallStream:
                 await self._wakeup.wait()
         finally:
             reader.cancel()
-            for task in self._running.values():
-                task.cancel()
-            await asyncio.gather(reader, *self._running.values(), return_exceptions=True)
+            for call in list(self._running.values()):
+                self._abandon(call)
+            await asyncio.gather(reader, return_exceptions=True)
 
     def retire(self) -> None:
         """Stop accepting calls, and tell the caller which was the last one accepted."""
@@ -448,7 +484,7 @@ class ServerCallStream:
         try:
             while (payload := await self._stream.read()) is not None:
                 self._handle_message(CallerMessage.FromString(payload))
-                while self._unsent_bytes > REPLY_BYTES_MAX or self._argument_bytes.overdrawn:
+                while self._unread_bytes.held > REPLY_BYTES_MAX or self._argument_bytes > ARGUMENT_BYTES_MAX:
                     self._bytes_released.clear()
                     await self._bytes_released.wait()
         except DecodeError:
@@ -469,97 +505,91 @@ class ServerCallStream:
     def _handle_message(self, message: CallerMessage) -> None:
         for number in message.given_up:
             if number in self._running:
-                self._running[number].cancel()
+                self._abandon(self._running[number])
         for payload in message.calls:
             if not self._retired:
                 self._begin(InvokeRequest.FromString(payload), len(payload))
         for number in message.taken:
-            if number in self._streamed:
-                self._streamed[number].mark_taken()
+            if (call := self._running.get(number)) is not None and call.results is not None:
+                call.results.mark_taken()
         self._messages_read += 1
         if self._owes_acknowledgement():
             self._wakeup.set()
 
-    def _begin(self, request: InvokeRequest, size: int) -> None:
-        if request.number <= self._newest:
-            raise StatusError(Code.INVALID_ARGUMENT, f"call {request.number} came after call {self._newest}")
-        self._newest = request.number
-        is_full = len(self._running) >= CALLS_MAX
-        reason = (
-            f"{len(self._running)} calls from this caller are already running" if is_full else self._screen(request)
-        )
-        if reason is None:
-            self._argument_bytes.take(size)
-            task = self._running[request.number] = asyncio.get_running_loop().create_task(self._handle_call(request))
-            # A `finally` block would not run if the task were cancelled before its first step.
-            task.add_done_callback(lambda _: self._on_ended(request.number, size))
+    def _begin(self, request: InvokeRequest, size_bytes: int) -> None:
+        if (number := request.number) <= self._newest:
+            raise StatusError(Code.INVALID_ARGUMENT, f"call {number} came after call {self._newest}")
+        self._newest, call = number, ServedCall(self, request, number, size_bytes)
+        if wait_ms := request.results_wait_ms:
+            call.results = _RemoteSink(self, number, wait_ms - compute_reply_margin_ms(wait_ms))
+        if len(self._running) >= CALLS_MAX:
+            handle = f"{len(self._running)} calls from this caller are already running"
         else:
-            self._send(InvokeReply(number=request.number).SerializeToString() + _encode_rejection(reason))
+            handle = self.handler.start(call)
+        if isinstance(handle, str):
+            self._send(InvokeReply(number=number).SerializeToString() + _encode_rejection(handle))
+        else:
+            call.handle, self._running[number] = handle, call
+            self._argument_bytes += size_bytes
 
-    def _on_ended(self, number: int, size: int) -> None:
-        del self._running[number]
-        self._argument_bytes.release(size)
-        self._bytes_released.set()
-        if self._complete or self._retired:
-            self._wakeup.set()
+    def _abandon(self, call: ServedCall) -> None:
+        self.handler.abandon(call.handle)
+        self._end(call)
+        self._wakeup.set()
 
-    async def _handle_call(self, request: InvokeRequest) -> None:
-        number, sink = request.number, None
-        if request.results_wait_ms:
-            wait_ms = request.results_wait_ms - compute_reply_margin_ms(request.results_wait_ms)
-            sink = self._streamed[number] = _RemoteSink(self, number, wait_ms)
-        try:
-            reply = await self._reply(request, self._caller_bytes_max, sink)
-        finally:
-            self._streamed.pop(number, None)
-        if self._unsent_bytes > UNREAD_BYTES_MAX and reply.ByteSize() > UNREAD_BYTES_MAX // CALLS_MAX:
+    def _end(self, call: ServedCall) -> None:
+        del self._running[call.number], call.handle  # the handle refers to the call
+        if self._argument_bytes > ARGUMENT_BYTES_MAX:
+            self._bytes_released.set()
+        self._argument_bytes -= call.size_bytes
+
+    def reply(self, call: ServedCall, payload: bytes) -> None:
+        """End a call, and send its encoded reply with the next message."""
+        if self._unread_bytes.held > UNREAD_BYTES_MAX and len(payload) > UNREAD_BYTES_MAX // CALLS_MAX:
             text = (
-                f"the result of {request.actor_type}.{request.method} was discarded: this caller has yet to read "
-                f"{self._unsent_bytes} bytes of replies; reduce concurrency, or stream large results"
+                f"the result of {call.request.actor_type}.{call.request.method} was discarded: this caller has yet to "
+                f"read {self._unread_bytes.held} bytes of replies; reduce concurrency, or stream large results"
             )
-            reply = InvokeReply(failure=Failure(kind=Failure.UNKNOWN_OUTCOME, text=text))
-        reply.number = number
-        self._send(reply.SerializeToString())
+            failure = Failure(kind=Failure.UNKNOWN_OUTCOME, text=text)
+            payload = InvokeReply(number=call.number, failure=failure).SerializeToString()
+        self._end(call)
+        self._send(payload)
 
     async def send_streamed(self, reply: InvokeReply) -> None:
         """Send a streamed result with the next message, once the caller has read enough of those before."""
         payload = reply.SerializeToString()
         await self._results.acquire(len(payload))
-        self._send(payload, is_streamed=True)
+        self._send(payload)
+        self._unsent[-1].streamed_bytes += len(payload)
 
-    def _send(self, payload: bytes, *, is_streamed: bool = False) -> None:
-        """Send a reply with the next message."""
-        was_within = self._unsent_bytes <= REPLY_BYTES_MAX // 2
-        self._unsent.append((payload, is_streamed))
-        self._unsent_bytes += len(payload)
-        self._unread_bytes.take(len(payload))
-        self._wakeup.set()
-        if was_within and self._unsent_bytes > REPLY_BYTES_MAX // 2:
+    def _send(self, payload: bytes) -> None:
+        if not self._unsent or self._unsent[-1].size_bytes >= BATCH_BYTES:
+            self._unsent.append(_Replies())
+            self._wakeup.set()
+        replies, size_bytes = self._unsent[-1], len(payload)
+        replies.payloads.append(payload)
+        replies.size_bytes += size_bytes
+        self._unread_bytes.take(size_bytes)
+        if self._unread_bytes.held > REPLY_BYTES_MAX // 2 >= self._unread_bytes.held - size_bytes:
             self._limit_reading()
 
     def _limit_reading(self) -> None:
         """Give the caller UNREAD_MS to read the next message, if the reply buffer is half full."""
         if self._reading_limit is not None and not self._reading_limit.expired():
-            is_within = self._unsent_bytes <= REPLY_BYTES_MAX // 2
+            is_within = self._unread_bytes.held <= REPLY_BYTES_MAX // 2
             self._reading_limit.reschedule(None if is_within else asyncio.get_running_loop().time() + UNREAD_MS / 1000)
 
     async def _write(self) -> None:
-        message, size = HostMessage(), 0
-        for payload, _ in self._unsent:
-            message.replies.append(payload)
-            size += len(payload)
-            if size >= BATCH_BYTES:
-                break
-        await self._stream.write(self._stamp(message))
-        self._release_replies(len(message.replies))
+        replies = self._unsent.popleft() if self._unsent else _Replies()
+        try:
+            await self._stream.write(self._stamp(HostMessage(replies=replies.payloads)))
+        except BaseException:
+            self._unsent.appendleft(replies)  # `serve` reports and releases them
+            raise
+        self._release(replies)
         self._bytes_released.set()
         self._limit_reading()
 
-    def _release_replies(self, count: int) -> None:
-        """Remove the oldest `count` replies from the queue and release their bytes."""
-        for _ in range(count):
-            payload, is_streamed = self._unsent.popleft()
-            self._unsent_bytes -= len(payload)
-            self._unread_bytes.release(len(payload))
-            if is_streamed:
-                self._results.release(len(payload))
+    def _release(self, replies: _Replies) -> None:
+        self._unread_bytes.release(replies.size_bytes)
+        self._results.release(replies.streamed_bytes)

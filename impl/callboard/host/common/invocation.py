@@ -1,13 +1,14 @@
 """A call, its options and its failures, with their protobuf conversions.
 
-To add a call option, declare it in `CallOptions`, validate it in `check_options`, and convert it in `Invocation` to and
-from a new field of `InvokeRequest`.
+To add a call option, declare it in `CallOptions`, validate it in `check_options`, and add it to `Invocation` and
+`InvokeRequest`. `to_request` converts it at the caller, and `ActorService` at the host.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
-from typing import Any, TypedDict, cast
+from typing import Any, Protocol, TypedDict, cast
 
 from attrs import define, frozen
 
@@ -27,6 +28,7 @@ from callboard.host.common.remote_errors import SerializedException
 from callboard.host.common.results import Sink
 from callboard.protos.generated import actors_pb2
 from callboard.protos.generated.actors_pb2 import InvokeRequest
+from callboard.util.futures import fail, resolve
 from callboard.util.permits import Permits
 
 PAYLOAD_BYTES_MAX = 1024 * 1024
@@ -99,37 +101,42 @@ class Invocation:
     timeout_ms: int = 0
     unread_bytes: Permits | None = None
 
-    @classmethod
-    def from_request(
-        cls, request: InvokeRequest, deadline_ms: int, clock_error_ms: int, result_bytes_max: int, results: Sink | None
-    ) -> Invocation:
-        """Build an invocation from a remote request. `deadline_ms` must be on the local clock."""
-        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
-        return cls(
-            request.actor_type,
-            request.actor_id,
-            request.method,
-            request.arguments,
-            deadline_ms,
-            chain,
-            result_bytes_max,
-            results,
-            dict(request.trace_context) if request.trace_context else {},
-            clock_error_ms,
-        )
-
     def to_request(self) -> InvokeRequest:
         """Convert the invocation to its protobuf request."""
-        return InvokeRequest(
-            actor_type=self.actor_type,
-            actor_id=self.actor_id,
-            method=self.method,
-            arguments=self.arguments,
-            chain_id=self.chain.chain_id,
-            depth=self.chain.depth,
-            path=self.chain.path,
-            trace_context=self.trace_context,
+        request = InvokeRequest(
+            actor_type=self.actor_type, actor_id=self.actor_id, method=self.method, arguments=self.arguments
         )
+        if self.chain is not NO_CHAIN:  # even empty collections are expensive to set
+            request.chain_id, request.depth = self.chain.chain_id, self.chain.depth
+            request.path.extend(self.chain.path)
+        if self.trace_context:
+            request.trace_context.update(self.trace_context)
+        return request
+
+
+class Caller(Protocol):
+    """Receives the outcome of a call or turn. At most one of the methods is called, once."""
+
+    def succeed(self, result: Any) -> None:
+        """Take the result. This runs inside the turn, so it must only pass the result on."""
+
+    def fail(self, error: Exception) -> None:
+        """Take the error."""
+
+
+class LocalCaller:
+    """A `Caller` in this process, which awaits `outcome`."""
+
+    def __init__(self) -> None:
+        self.outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    def succeed(self, result: Any) -> None:
+        """Resolve `outcome`, unless it was cancelled."""
+        resolve(self.outcome, result)
+
+    def fail(self, error: Exception) -> None:
+        """Fail `outcome`, unless it was cancelled."""
+        fail(self.outcome, error)
 
 
 _ERRORS: dict[int, type[CallError]] = {

@@ -35,7 +35,6 @@ class Ticket:
     timeout_ms: int
     unread_bytes: Permits | None
     """Counts the replies that a remote caller has yet to read."""
-    result_bytes: int = 0
     resumed_cpu_ms: int = 0
     """How long the turn has computed since it first suspended."""
     waiter: asyncio.Future[bool] | None = None
@@ -45,15 +44,3 @@ class Ticket:
     def expires_ms(self) -> float:
         """When the call has waited too long."""
         return self.issued_ms + WAIT_SHARE * self.timeout_ms
-
-    def hold_result(self, size_bytes: int) -> None:
-        """Count a result as unread until `close`. Many more turns may begin before it reaches the caller's stream."""
-        if self.unread_bytes is not None:
-            self.result_bytes = size_bytes
-            self.unread_bytes.take(size_bytes)
-
-    def close(self) -> None:
-        """End the call. Its turn may still be running."""
-        if self.unread_bytes is not None:
-            self.unread_bytes.release(self.result_bytes)
-            self.unread_bytes = None

@@ -21,7 +21,7 @@ from callboard.host.common.invocation import Chain
 from callboard.host.common.stats import TypeStats
 from callboard.host.common.tickets import Flow
 from callboard.host.stores.base import ActorKey, Finish, Reminder, ReminderChange
-from callboard.util.futures import Latch, fail
+from callboard.util.futures import Latch
 
 Body: TypeAlias = Callable[[], Awaitable[None]]
 """The work of a turn. It stores its result in `Turn.result`."""
@@ -339,7 +339,7 @@ class Activation:
         if not self.activated:
             text = f"{self.name} was not activated before the deadline: it was waiting for its state or on_activate"
         self.dequeue(turn)
-        fail(turn.reply, NotServedError(text))
+        turn.fail(NotServedError(text))
 
     def dequeue(self, turn: Turn) -> Body:
         """Remove a turn from the mailbox and return its body."""
@@ -381,7 +381,7 @@ class Activation:
         """Fail all queued calls."""
         for turn in tuple(self.waiting):
             self.dequeue(turn)
-            fail(turn.reply, error)
+            turn.fail(error)
 
     def cancel_timers(self) -> None:
         """Cancel all timers that the actor has started."""

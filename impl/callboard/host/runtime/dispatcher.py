@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from callboard.core.hosts.host_events import HeldGrant, NotAdmitted
 from callboard.core.state.slot_records import slot_of
@@ -18,8 +20,9 @@ from callboard.host.common.errors import (
     NotServedError,
     ReentrancyError,
 )
-from callboard.host.common.invocation import CHAIN_MAX, Invocation
+from callboard.host.common.invocation import CHAIN_MAX, Caller, Invocation, LocalCaller
 from callboard.host.common.limits import RuntimeLimits, Stats
+from callboard.host.common.tickets import Ticket
 from callboard.host.runtime.activation import Activation, ActivationEndedError
 from callboard.host.runtime.admission import Admission, Placement
 from callboard.host.runtime.early_calls import EarlyCalls
@@ -29,6 +32,34 @@ from callboard.host.runtime.table import ActivationTable
 from callboard.host.stores.base import ID_BYTES_MAX, TYPE_BYTES_MAX
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit
+
+
+class PendingCall:
+    """A call from its arrival until its outcome. It is the `Caller` of its turn, or of several if it is retried."""
+
+    __slots__ = ("_dispatcher", "activation", "arguments", "call", "called", "caller", "ticket", "turn", "waiter")
+    called: Method
+    ticket: Ticket
+    arguments: dict[str, Any]
+    activation: Activation
+
+    def __init__(self, dispatcher: Dispatcher, call: Invocation, caller: Caller) -> None:
+        self._dispatcher = dispatcher
+        self.call = call
+        self.caller: Caller | None = caller
+        self.turn: Turn | None = None
+        self.waiter: asyncio.Task[None] | None = None
+
+    def succeed(self, result: bytes) -> None:
+        """Pass the result on."""
+        self.turn = None
+        if self.caller is not None:
+            self.caller.succeed(result)
+
+    def fail(self, error: Exception) -> None:
+        """Handle the error soon. Calls fail halfway through changes to the tables, which a retry or redirect reads."""
+        self.turn = None
+        asyncio.get_running_loop().call_soon(self._dispatcher.handle_failure, self, error)
 
 
 class Dispatcher:
@@ -60,9 +91,9 @@ class Dispatcher:
         self._shedder = shedder
 
     def screen(self, actor_type: str, actor_id: str, method: str, timeout_ms: int, path: Sequence[str]) -> str | None:
-        """Return why an arriving call is shed, or None if it may proceed to `call`.
+        """Return why an arriving call is shed, or None if it may proceed to `submit`.
 
-        This is a separate step because most calls end here under overload: it needs no task, decoding or exception.
+        This is a separate step because most calls end here under overload: it needs no decoding or exception.
         """
         kind = self._kinds.get(actor_type)
         if kind is None or (called := kind.methods.get(method)) is None:
@@ -70,41 +101,99 @@ class Dispatcher:
         return self._shedder.screen(kind, called, self._table.get(actor_type, actor_id), timeout_ms, path)
 
     async def call(self, call: Invocation) -> bytes:
-        """Run a method as a turn.
+        """Submit a call from this process, and return its result. Raises CallError. Cancellation abandons it."""
+        caller = LocalCaller()
+        pending = self.submit(call, caller, self._clock.now_ms())
+        try:
+            result: bytes = await caller.outcome
+        except asyncio.CancelledError:
+            self.abandon(pending)
+            raise
+        return result
 
-        The turn is cancelled if the awaiting task is, or at the call's deadline. Each streamed result extends the
-        deadline.
+    def submit(self, call: Invocation, caller: Caller, now_ms: int) -> PendingCall:
+        """Run a method as a turn. After this has returned, `caller` gets the encoded result or a CallError.
+
+        The turn is cancelled at the call's deadline, which each streamed result extends.
 
         Returns:
-            The encoded result.
-
-        Raises:
-            CallError: The call failed. Unless `definite` is true, the method may have run.
+            What `abandon` needs.
         """
-        ticket = None
+        pending = PendingCall(self, call, caller)
         try:
-            called = self._resolve_method(call)
-            ticket = self._shedder.issue_ticket(call)
-            arguments = called.decode_arguments(call.arguments)
-            while True:
-                activation = self._find_activation(call, called)
-                if not isinstance(activation, Activation):
-                    activation = await self._wait_for_grant(call, called)
-                turn = Turn(activation.key, call.method, call.chain, call.deadline_ms, call.trace_context, ticket)
-                body = partial(self._executor.run_method, turn, activation, called, arguments, call)
-                try:
-                    if called.interleaves:
-                        await self._wait_until_activated(activation, call, called)
-                    result: bytes = await self._executor.run(activation, turn, body, interleaved=called.interleaves)
-                    return result
-                except ActivationEndedError:
-                    continue
+            pending.called = called = self._resolve_method(call)
+            pending.ticket = self._shedder.issue_ticket(call, now_ms)
+            pending.arguments = called.decode_arguments(call.arguments)
         except CallError as error:
-            self._stats.record_failed_call(f"{call.actor_type}.{call.method}", error)
-            raise
-        finally:
-            if ticket is not None:
-                ticket.close()
+            pending.fail(error.with_traceback(None))
+        else:
+            self._route(pending)
+        return pending
+
+    def reject(self, call: Invocation, caller: Caller, error: CallError) -> PendingCall:
+        """Like `submit`, for a call that fails with `error` instead of running."""
+        pending = PendingCall(self, call, caller)
+        pending.fail(error)
+        return pending
+
+    def abandon(self, pending: PendingCall) -> None:
+        """Cancel a call whose caller has given up, and gets no outcome."""
+        pending.caller = None
+        if pending.waiter is not None:
+            pending.waiter.cancel()
+        if pending.turn is not None:
+            self._executor.abandon(pending.activation, pending.turn)
+        pending.turn = None
+
+    def _route(self, pending: PendingCall) -> None:
+        """Submit the call's turn. Only a call that must wait for a grant or an activation first gets a task."""
+        call, called = pending.call, pending.called
+        try:
+            found = self._find_activation(call, called)
+            if isinstance(found, Activation) and not (called.interleaves and (found.closing or not found.activated)):
+                self._submit_turn(pending, found)
+            else:
+                pending.waiter = asyncio.get_running_loop().create_task(self._wait_and_submit(pending))
+        except Exception as error:  # noqa: BLE001  # even a bug fails only this call
+            pending.fail(error.with_traceback(None))
+
+    async def _wait_and_submit(self, pending: PendingCall) -> None:
+        try:
+            activation = await self._wait_for_grant(pending.call, pending.called)
+            if pending.called.interleaves:
+                await self._wait_until_activated(activation, pending.call, pending.called)
+            self._submit_turn(pending, activation)
+        except Exception as error:  # noqa: BLE001  # even a bug fails only this call
+            pending.fail(error.with_traceback(None))
+
+    def _submit_turn(self, pending: PendingCall, activation: Activation) -> None:
+        call, called = pending.call, pending.called
+        if called.interleaves and len(activation.interleaved) >= activation.kind.actor_class.mailbox_max:
+            raise BusyError(f"{len(activation.interleaved)} interleaved calls are already running in {activation.name}")
+        pending.activation = activation
+        pending.turn = turn = Turn(
+            activation.key,
+            call.method,
+            call.chain,
+            call.deadline_ms,
+            call.trace_context,
+            pending.ticket,
+            pending,
+            called.suspends,
+        )
+        body = partial(self._executor.run_method, turn, activation, called, pending.arguments, call)
+        self._executor.submit(activation, turn, body, interleaved=called.interleaves)
+
+    def handle_failure(self, pending: PendingCall, error: Exception) -> None:
+        """Retry a call whose activation has ended, or pass its error to the caller."""
+        if pending.caller is None:
+            return
+        if isinstance(error, ActivationEndedError):
+            self._route(pending)
+            return
+        if isinstance(error, CallError):
+            self._stats.record_failed_call(f"{pending.call.actor_type}.{pending.call.method}", error)
+        pending.caller.fail(error)
 
     def _resolve_method(self, call: Invocation) -> Method:
         """Validate a call and return its method. Raises BadCallError or ReentrancyError."""
@@ -180,7 +269,6 @@ class Dispatcher:
         """Wait until an interleaved method may start, activating the actor if no other call is doing so.
 
         Raises:
-            BusyError: `mailbox_max` interleaved calls are already running.
             ActivationEndedError: The activation ended first. Retry with a new one.
             NotServedError: The deadline passed, or `on_activate` deactivated the actor.
             ReentrancyError: `on_activate` is waiting for this call.
@@ -202,8 +290,6 @@ class Dispatcher:
                 raise NotServedError(f"{activation.name} {why} the deadline") from None
             if activation.closed.is_set():
                 raise ActivationEndedError(f"{activation.key} was deactivated")
-        if len(activation.interleaved) >= activation.kind.actor_class.mailbox_max:
-            raise BusyError(f"{len(activation.interleaved)} interleaved calls are already running in {activation.name}")
 
     def activate(self, actor_type: str, actor_id: str) -> Activation:
         """Return the actor's activation, for a reminder. Raises CallError if this host may not serve the actor now."""

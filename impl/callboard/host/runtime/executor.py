@@ -4,15 +4,19 @@ An activation runs one turn at a time (`TurnBased`); only methods declared to in
 call chain that returns to a waiting actor runs inside its turn if the actor is reentrant, and raises ReentrancyError
 otherwise. Each turn is admitted under a grant for the actor's slot. The grant and lease are checked again before every
 store operation and before the reply.
+
+Queued turns that cannot suspend may share a commit (`Actor.batch_turns`, `spec.model.turns`). They run back to back
+within one enclosing turn, which commits and then replies. Moves, deactivations and lease expiry wait for that turn or
+cancel it like any other.
 """
 
 from __future__ import annotations
 
 import asyncio
-import types
-from collections.abc import Awaitable, Callable, Container, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import aclosing
 from contextvars import copy_context
+from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
@@ -30,20 +34,22 @@ from callboard.host.common.errors import (
     NotServedError,
     OutcomeUnknownError,
 )
-from callboard.host.common.invocation import Invocation
+from callboard.host.common.invocation import Invocation, LocalCaller
 from callboard.host.common.logs import TurnWarnings, get_logger
 from callboard.host.common.tickets import Ticket
 from callboard.host.runtime.activation import STAYING, Activation, ActivationEndedError, Body
 from callboard.host.runtime.admission import Admission, Placement
-from callboard.host.runtime.batch import TurnBatch
 from callboard.host.runtime.failures import TurnFailures
+from callboard.host.runtime.monitor import TurnMonitor
+from callboard.host.runtime.scheduler import Scheduler, run_steps
 from callboard.host.runtime.shedding import LoadShedder
-from callboard.host.runtime.stalls import list_recent_stalls, monitor_stalls
+from callboard.host.runtime.stalls import list_recent_stalls
 from callboard.host.runtime.sweeper import SLICE_STEPS
 from callboard.host.runtime.table import ActivationTable
 from callboard.system import Clock
-from callboard.util.futures import TimeLimit, fail
+from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
+from callboard.util.timer_queue import TimerQueue
 
 log = get_logger(__name__)
 
@@ -57,10 +63,13 @@ LOADS_MAX = 100
 """The limit on concurrent state loads. Stores serve operations in order, so an unbounded burst of loads would delay
 every save past its call's deadline."""
 CLOSE_GRACE_MS = 1_000
+BATCH_TURNS_MAX = 100
+BATCH_MS = 10
+"""A batch blocks the event loop, so it begins no further turn after this time."""
 
 
 class TurnExecutor:
-    """Runs each turn in its own task. After a breakpoint, a turn gets another `call_timeout_ms`."""
+    """Runs the turns of one host. After a breakpoint, a turn gets another `call_timeout_ms`."""
 
     def __init__(
         self,
@@ -73,6 +82,7 @@ class TurnExecutor:
         failures: TurnFailures,
         warnings: TurnWarnings,
         shedder: LoadShedder,
+        timers: TimerQueue,
         call_timeout_ms: int,
     ) -> None:
         self._clock = clock
@@ -83,18 +93,18 @@ class TurnExecutor:
         self._failures = failures
         self._warnings = warnings
         self._shedder = shedder
+        self._timers = timers
         self._call_timeout_ms = call_timeout_ms
+        self._scheduler = Scheduler()
+        self._monitor = TurnMonitor(clock, shedder.queue, self._arm_deadline)
         self._loading = Permits("state loads", LOADS_MAX)
         self._traced = tracing.is_enabled()
         self.is_leaving = False
 
-    @types.coroutine
-    def run(
-        self, activation: Activation, turn: Turn, body: Body, *, interleaved: bool = False
-    ) -> Generator[Any, None, Any]:
-        """Run a turn, queueing it if necessary. This is a generator-based coroutine: await it.
+    def submit(self, activation: Activation, turn: Turn, body: Body, *, interleaved: bool = False) -> None:
+        """Start a turn, or queue it. Its caller later gets the result or a CallError.
 
-        If the caller gives up, the turn is cancelled, but may take a while to end.
+        Unless the error is `definite`, `body` may have run. After an ActivationEndedError, retry with a new activation.
 
         Args:
             activation: The actor's activation.
@@ -102,30 +112,31 @@ class TurnExecutor:
             body: Its work.
             interleaved: Start immediately, concurrently with other turns.
 
-        Returns:
-            The turn's result.
-
-        Yields:
-            Control to the event loop.
-
         Raises:
-            CallError: The turn failed. Unless `definite` is true, `body` may have run.
-            ActivationEndedError: The activation ended before the turn started. Retry with a new one.
-            asyncio.CancelledError: The caller was cancelled.
+            BusyError: The mailbox is full.
+            ReentrancyError: The turn would wait for itself.
         """
-        turn.reply = reply = activation.loop.create_future()
-        try:
-            if interleaved or activation.can_start(turn):
-                self._start(activation, turn, body, interleaved=interleaved)
-                yield  # like `asyncio.sleep(0)`: a turn that never suspends has replied by the time this resumes
-                return reply.result() if reply.done() else (yield from reply)
+        if interleaved or activation.can_start(turn):
+            self._start(activation, turn, body, interleaved)
+        else:
             activation.queue(turn, body)
             self._shedder.limit_mailbox_wait(activation, turn)
-            return (yield from reply)
+
+    def abandon(self, activation: Activation, turn: Turn) -> None:
+        """Cancel a turn whose caller has given up. It may take a while to end."""
+        turn.caller = None
+        if turn in activation.waiting:
+            activation.dequeue(turn)
+        turn.abandon()
+
+    async def run(self, activation: Activation, turn: Turn, body: Body) -> Any:
+        """Submit a turn, and return its result. Raises CallError. Cancellation abandons the turn."""
+        turn.caller = caller = LocalCaller()
+        self.submit(activation, turn, body)
+        try:
+            return await caller.outcome
         except asyncio.CancelledError:
-            if turn in activation.waiting:
-                activation.dequeue(turn)
-            turn.abandon()
+            self.abandon(activation, turn)
             raise
 
     async def run_internal_turn(
@@ -157,8 +168,14 @@ class TurnExecutor:
             called.record_unknown_fields(arguments, call.arguments)
         if call.results is None:
             turn.result = called.encode_result(await work, call.result_bytes_max)
-            return
+        else:
+            await self._stream_results(turn, activation, called, work, call)
+
+    async def _stream_results(
+        self, turn: Turn, activation: Activation, called: Method, work: Any, call: Invocation
+    ) -> None:
         transaction, results = activation.transaction, call.results
+        assert results is not None
 
         def renew_deadline() -> bool:
             return turn.extend(self._clock.now_ms() + results.wait_ms)
@@ -184,12 +201,12 @@ class TurnExecutor:
                 renew_deadline()
         turn.handled = True
         if not called.interleaves and transaction.has_changes():
-            if results.ahead and turn.reply.done():  # the method has caught its cancellation
+            if results.ahead and turn.caller is None:  # the method has caught its cancellation
                 await end_unread()
             await results.wait_until_read(renew_deadline)  # the turn's end saves a change too
 
-    def _start(self, activation: Activation, turn: Turn, body: Body, *, interleaved: bool = False) -> None:
-        """Start a turn in a task with the activation's context variables, not the caller's."""
+    def _start(self, activation: Activation, turn: Turn, body: Body, interleaved: bool = False) -> None:
+        """Start a turn with the activation's context variables, not the caller's."""
         if activation.closing is not None:
             turn.is_late = activation.running is None or activation.running.is_late
         if interleaved:
@@ -197,107 +214,115 @@ class TurnExecutor:
         else:
             activation.running = activation.running or turn
             activation.turns[turn] = None
-        activation.loop.create_task(
-            self._run_turn(activation, turn, body), name=turn.method, context=activation.variables.copy()
-        )
+        if turn.suspends or not activation.activated:
+            turn.suspends = True  # `on_activate` can
+            self._scheduler.start_task(self._run_turn(activation, turn, body), activation.variables.copy(), turn.method)
+        else:
+            self._scheduler.call_soon(self._run_turn(activation, turn, body), activation.variables.copy())
 
-    async def _run_turn(self, activation: Activation, turn: Turn, body: Body) -> None:
-        """Run a turn, deliver its result or error, and start the actor's next turn."""
-        if activation.loop.get_task_factory() is not None:
-            await asyncio.sleep(0)  # eager tasks would otherwise nest each turn inside the previous one
+    async def _run_turn(self, activation: Activation, turn: Turn, body: Body, enclosing: Turn | None = None) -> None:
+        """Run a turn, reply, and start the actor's next turn. In a batch, the `enclosing` turn does the last two."""
+        if turn.suspends:
+            if activation.loop.get_task_factory() is not None:
+                await asyncio.sleep(0)  # eager tasks would otherwise nest each turn inside the previous one
+            turn.task = asyncio.current_task(activation.loop)
         enter_turn(turn)
-        turn.task = asyncio.current_task(activation.loop)
         turn.since_ms = began_ms = self._clock.now_ms()
+        failed: Exception | None = None
         try:
             if activation.deactivates:
                 await self._deactivate(activation, turn)
-            elif turn.is_batch:
-                await self._run_batch(activation, turn)
+            elif turn.batch is not None:
+                await self._run_batch(activation, turn, turn.batch)
             else:
-                await self._trace_body(activation, turn, body, began_ms)
+                work = self._run_body(activation, turn, body, None if enclosing else turn.ticket)
+                await (tracing.trace_turn(turn, work) if self._traced else work)
         except asyncio.CancelledError:
-            fail(turn.reply, self._make_cancelled_error(activation, turn))
+            failed = self._make_cancelled_error(activation, turn)
         except Exception as error:  # noqa: BLE001  # for the caller, without the turn's frames and objects
-            fail(turn.reply, error.with_traceback(None))
-        else:
-            if not turn.reply.done():
-                turn.reply.set_result(turn.result)
-                if turn.ticket is not None and not turn.is_batch:
-                    turn.ticket.hold_result(len(turn.result))
-        turn.end()
-        if not turn.is_timer:  # timers do not keep an activation alive
-            self._table.record_use(activation, max(began_ms, turn.stepped_ms))
+            failed = error.with_traceback(None)
+        if enclosing is not None:
+            assert enclosing.batch is not None
+            if turn.began:  # an error can reveal uncommitted state, just as a result can
+                enclosing.batch[turn] = failed
+            else:
+                turn.end(failed)
+            return
+        if turn.batch:
+            for each, own in turn.batch.items():  # a failed commit replaces every outcome, and is never definite
+                each.end(own if failed is None else copy(failed))
+            turn.batch.clear()
+        turn.end(failed)
+        if not turn.which or not turn.is_timer:  # timers do not keep an activation alive
+            self._table.record_use(activation, turn.stepped_ms or began_ms)
         elif activation.has_only_timers(self._clock.now_ms()):  # `_close_idle` skips actors whose turn runs
             self.begin_closing(activation, DeactivationReason.IDLE)
         self._shedder.finish(turn)
         self._on_turn_ended(activation, turn)
 
-    async def _run_batch(self, activation: Activation, turn: Turn) -> None:
-        """Run queued turns within `turn`, commit once, and only then reply to their callers."""
+    async def _run_batch(self, activation: Activation, turn: Turn, batch: dict[Turn, Exception | None]) -> None:
+        """Run the queued turns up to the first that cannot be batched, and commit once."""
         if turn.over:
             return
-        if first := next((each.ticket for each in activation.waiting), None):
+        if first := next((each.ticket for each in activation.waiting), None):  # a batch is admitted as a whole
             turn.ticket = Ticket(first.flow, turn.since_ms, first.timeout_ms, first.unread_bytes)
             store = self._shedder.get_commit_window(activation.kind, turn.method)
             if not self._shedder.queue.try_acquire(turn.ticket, store, turn.since_ms):
                 await self._shedder.wait(turn.ticket, store)
-        batch = TurnBatch(activation, self._admission, self._clock, self._trace_body)
 
         def run_turns() -> None:
-            batch.run_turns()
-            turn.deadline_ms = max((each.deadline_ms or 0 for each in batch.held), default=None)
-            for each in (*batch.held, turn):
+            until_ms = self._clock.now_ms() + BATCH_MS
+            for _ in range(BATCH_TURNS_MAX):
+                if not (activation.can_batch(1) and self._admission.may_begin(activation)):
+                    break
+                each = next(iter(activation.waiting))
+                work = self._run_turn(activation, each, activation.dequeue(each), turn)
+                run_steps(work.__await__(), activation.variables.copy())
+                if each.stepped_ms >= until_ms:
+                    break
+            turn.deadline_ms = max((each.deadline_ms or 0 for each in batch), default=None)
+            for each in (*batch, turn):
                 self._arm_deadline(each)
 
         turn.began = True
-        failed: Exception | None = None
+        failed = None
         try:
-            try:
-                await activation.transaction.run_batch(turn, run_turns)
-            except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the host cancelled the turn
-                failed = self._failures.convert(ActorFailedError, turn, error)
-            self._admission.check_lease(activation, self._clock.now_ms())
-        except asyncio.CancelledError:
-            failed = self._make_cancelled_error(activation, turn)
-        except GrantLostError as error:
-            failed = error
-        batch.reply(failed)
+            await activation.transaction.run_batch(turn, run_turns)
+        except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the host cancelled the turn
+            failed = self._failures.convert(ActorFailedError, turn, error)
+        self._admission.check_lease(activation, self._clock.now_ms())
+        if failed is not None:
+            raise failed
 
-    def _trace_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> Coroutine[Any, Any, None]:
-        work = self._run_body(activation, turn, body, began_ms)
-        return tracing.trace_turn(turn, work) if self._traced else work
-
-    async def _run_body(self, activation: Activation, turn: Turn, body: Body, began_ms: int) -> None:
-        """Activate the actor if necessary, and run `body`."""
-        ticket = None if activation.running and activation.running.is_batch else turn.ticket  # a batch waits as a whole
+    async def _run_body(self, activation: Activation, turn: Turn, body: Body, ticket: Ticket | None) -> None:
+        """Activate the actor if necessary, wait until `ticket` is admitted, and run `body` between two lease checks."""
+        began_ms, shedder = turn.since_ms, self._shedder
         if not activation.activated:
             if ticket and not turn.over:
                 await self._admit_activation(activation, ticket, began_ms)
             await self._activate(activation, turn)
             began_ms = self._clock.now_ms()
-            if ticket and ticket.expires_ms <= began_ms and not self._shedder.queue.lanes:
+            if ticket and ticket.expires_ms <= began_ms and not shedder.queue.lanes:
                 ticket = None  # its own activation made the call late, so even a pause would shed it on an idle host
-        store = self._shedder.get_commit_window(activation.kind, turn.method)
-        if ticket and not turn.over and not self._shedder.queue.try_acquire(ticket, store, began_ms):
-            await self._shedder.wait(ticket, store)
+        store = shedder.get_commit_window(activation.kind, turn.method)
+        if ticket and not turn.over and not shedder.queue.try_acquire(ticket, store, began_ms):
+            await shedder.wait(ticket, store)
             began_ms = self._clock.now_ms()
-        while activation.activated and activation.transaction.is_stale:  # another turn may roll back meanwhile
+        while activation.transaction.is_stale and activation.activated:  # another turn may roll back meanwhile
             await self._synchronize(activation, turn)
             began_ms = self._clock.now_ms()
         if turn.over or (
             turn.deadline_ms is not None and began_ms >= turn.deadline_ms and not self._extend_after_breakpoint(turn)
-        ):
-            raise self._make_deadline_error(
-                turn
-            )  # the event loop or `on_activate` took too long since the turn was admitted
+        ):  # the event loop or `on_activate` took too long since the turn was admitted
+            raise self._make_deadline_error(turn)
         if not self._admission.passes_lease_check(activation, began_ms):
             raise self._make_moved_error(turn)
         if ticket is not None:
-            self._shedder.queue.record_start(ticket.flow, began_ms)
+            shedder.queue.record_start(ticket.flow, began_ms)
         turn.began = True
         failed = None
         try:
-            await self._monitor(activation.transaction.run(turn, body), turn, began_ms)
+            await self._monitor.run(activation.transaction.run(turn, body), turn, began_ms)
         except BaseException as error:  # noqa: BLE001  # `convert` raises it again if the turn was ended from outside
             failed = self._failures.convert(ActorFailedError, turn, error)
         finally:
@@ -305,10 +330,6 @@ class TurnExecutor:
         self._admission.check_lease(activation, turn.stepped_ms)
         if failed is not None:
             raise failed
-
-    def _monitor(self, work: Awaitable[None], turn: Turn, now_ms: int) -> Awaitable[None]:
-        ran, get_rest = self._shedder.record_step, self._shedder.queue.get_rest
-        return monitor_stalls(work, turn, now_ms, self._clock, waits=self._arm_deadline, ran=ran, get_rest=get_rest)
 
     async def _admit_activation(self, activation: Activation, ticket: Ticket, now_ms: int) -> None:
         store = None if activation.attribute is None else self._shedder.loads
@@ -325,6 +346,8 @@ class TurnExecutor:
     async def _synchronize(self, activation: Activation, turn: Turn) -> None:
         """Resolve an in-doubt commit before the method starts. A failure is definite: the method has not run."""
         self._arm_deadline(turn)
+        if turn.task is None:
+            await turn.enter_task()
         try:
             await activation.transaction.synchronize()
         except GrantLostError:
@@ -340,13 +363,16 @@ class TurnExecutor:
 
         Timer callbacks have no deadline, and are only logged if they are slow.
         """
-        if turn.timer is None and turn.deadline_ms is not None:
+        if turn.cancel_timer is not None:
+            return
+        loop = asyncio.get_running_loop()
+        if turn.deadline_ms is not None:
             left_s = (turn.deadline_ms - self._clock.now_ms()) / 1000
-            turn.timer = asyncio.get_running_loop().call_later(left_s, self._expire, turn)
-        elif turn.timer is None and turn.is_timer:
+            turn.cancel_timer = self._timers.add(loop.time() + left_s, self._expire, turn)
+        elif turn.is_timer:
             text = "a slow timer callback is blocking the actor's calls"
             warn = partial(self._warnings.warn, text, turn=turn.name, ms=OVERDUE_MS)
-            turn.timer = asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, warn)
+            turn.cancel_timer = loop.call_later(OVERDUE_MS / 1000, warn).cancel
 
     def _extend_after_breakpoint(self, turn: Turn) -> bool:
         """Return whether the turn's deadline was extended because of a likely breakpoint.
@@ -369,10 +395,10 @@ class TurnExecutor:
             called = self._kinds[turn.key.actor_type].methods.get(turn.method)
             if called is not None and called.streams:
                 text += ": no result was produced or read in time"
-            fail(turn.reply, OutcomeUnknownError(text))
+            turn.fail(OutcomeUnknownError(text))
             asyncio.get_running_loop().call_later(OVERDUE_MS / 1000, self._check_ended, turn)
         else:
-            fail(turn.reply, self._make_deadline_error(turn))
+            turn.fail(self._make_deadline_error(turn))
         turn.abandon()
 
     async def _activate(self, activation: Activation, turn: Turn) -> None:
@@ -464,9 +490,9 @@ class TurnExecutor:
         elif activation.waiting and self._admission.may_begin(activation):
             turn = next(iter(activation.waiting))
             if activation.can_batch(2):
-                turn = Turn(activation.key, turn.method, is_batch=True)
-                turn.reply = activation.loop.create_future()
-            self._start(activation, turn, do_nothing if turn.is_batch else activation.dequeue(turn))
+                self._start(activation, Turn(activation.key, turn.method, suspends=False, batch={}), do_nothing)
+            else:
+                self._start(activation, turn, activation.dequeue(turn))
         elif activation.waiting:
             activation.reject_waiting(NotOwnerError(f"{activation.name} moved away before its turn"))
 
@@ -479,7 +505,7 @@ class TurnExecutor:
                 if is_usable and self._admission.admits_within(activation, self._clock.now_ms()):
                     self._start(activation, turn, body)
                     return
-                fail(turn.reply, ActivationEndedError(f"{activation.key} is ending"))  # the retry reports the cause
+                turn.fail(ActivationEndedError(f"{activation.key} is ending"))  # the retry reports the cause
         self._finish(activation)
 
     def begin_closing(self, activation: Activation, reason: DeactivationReason) -> None:
@@ -513,9 +539,7 @@ class TurnExecutor:
                     turn.cancel()
             return
         activation.deactivates = True
-        turn = Turn(activation.key, "on_deactivate")
-        turn.reply = activation.loop.create_future()
-        self._start(activation, turn, do_nothing)
+        self._start(activation, Turn(activation.key, "on_deactivate"), do_nothing)
 
     async def _deactivate(self, activation: Activation, turn: Turn) -> None:
         """End the background tasks. Then run `on_deactivate`, if the actor was activated and the grant is valid."""
@@ -548,7 +572,7 @@ class TurnExecutor:
         """Run an actor hook. After `limit_ms`, cancel it and raise a descriptive TimeoutError."""
         try:
             async with TimeLimit(limit_ms / 1000) as limit:
-                await self._monitor(hook, turn, self._clock.now_ms())
+                await self._monitor.run(hook, turn, self._clock.now_ms())
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -573,6 +597,7 @@ class TurnExecutor:
                 self._table.abort(activation, DeactivationReason.LEAVING)
             if count % SLICE_STEPS == 0:
                 await asyncio.sleep(0)
+        await asyncio.sleep(0)  # turns without a task end in their next step
         if tasks:
             _, running = await asyncio.wait(tasks, timeout=CLOSE_GRACE_MS / 1000)
             for task in running:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from callboard.host.actor.turn import Turn
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import ActorFailedError
 from callboard.host.common.limits import Stats
 from callboard.host.common.logs import TurnWarnings
@@ -39,10 +39,9 @@ class TurnFailures:
         Returns:
             The exception's message.
         """
-        task = turn.task
         if isinstance(error, asyncio.CancelledError) and turn.cancelled:
             raise error
-        if isinstance(error, GeneratorExit) and (task is None or asyncio.current_task(task.get_loop()) is not task):
+        if isinstance(error, GeneratorExit) and get_current_turn() is not turn:
             raise error
         self._stats.types[turn.key.actor_type].methods[turn.method].failed += 1
         self._warnings.log_failure(turn.name, error)

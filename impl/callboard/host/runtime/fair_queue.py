@@ -3,9 +3,9 @@
 A turn begins once the event loop, its store window and its caller's reply buffer all have room. The flow that has used
 the least CPU time goes first, with its oldest call (start-time fair queuing; Goyal et al., 1996). The loop has room
 until turns have computed for `SLICE_MS`. It then serves its sockets and timers for one iteration, or for `REST_SHARE`
-of a long turn. Running turns rest in the same way after `PAUSE_MS_MAX`. They can no longer be rejected, so each start
-is followed by a pause as long as its flow's turns have just computed after an `await` on average. No turn holds a place
-while it waits for another, so nested calls cannot deadlock here.
+of a long turn. Running turns and their tasks rest in the same way after `PAUSE_MS_MAX`. They can no longer be rejected,
+so each start is followed by a pause as long as its flow's turns have just computed after an `await` on average. No turn
+holds a place while it waits for another, so nested calls cannot deadlock here.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from callboard.host.runtime.store_window import StoreWindow
 from callboard.system import Clock
 from callboard.util.futures import resolve
 from callboard.util.permits import Permits
+from callboard.util.timer_queue import TimerQueue
 
 REST_SHARE = 1 / 32
 """A reply or a lease renewal needs several iterations, and would be late if each ran a long turn."""
@@ -52,16 +53,18 @@ class Lane:
 class FairQueue:
     """Decides when each turn of a host begins."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, timers: TimerQueue) -> None:
         self.lanes: dict[tuple[Flow, StoreWindow | None, Permits | None], Lane] = {}
         self._clock = clock
+        self._timers = timers
         self._served_ms: dict[Flow, int] = {}
         """Each flow's use of the CPU since the queue was last empty, on the scale of `_virtual_ms`."""
         self._virtual_ms = self._slice_ms = self._started = 0
         self._paused_until_ms = -math.inf
         self._wakeup: asyncio.Handle | None = None
         self._is_due = False
-        self._rest: asyncio.Event | None = None
+        self.rest: asyncio.Event | None = None
+        """What a running turn must wait for before its next step, if anything."""
         self._cpu_ms = 0
 
     def try_acquire(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> bool:
@@ -85,12 +88,13 @@ class FairQueue:
         if ticket.waiter is not None and ticket.issued_ms < next(iter(lane.tickets)).issued_ms:
             lane.tickets.move_to_end(ticket, last=False)  # it has already queued once, for its activation
         expires_ms = max(ticket.expires_ms, now_ms + SLICE_MS)  # it may be late through no fault of this queue
-        timer = loop.call_later((expires_ms - now_ms) / 1000, _wake_turn, ticket, False)
+        expires_s = loop.time() + (expires_ms - now_ms) / 1000
+        cancel_timer = self._timers.add(expires_s, _wake_turn, ticket)
         try:
             while True:
                 ticket.waiter = waiter = loop.create_future()
                 is_first, now_ms = await waiter, self._clock.now_ms()
-                if now_ms + 1 >= expires_ms or loop.time() >= timer.when():
+                if now_ms + 1 >= expires_ms or loop.time() >= expires_s:
                     return False
                 # The first always begins, or one running turn that computes in steps could use up every slice.
                 if (is_first or self._has_cpu(now_ms)) and _has_room(ticket, store, unread, now_ms):
@@ -98,7 +102,7 @@ class FairQueue:
                 if ticket.waiter is not waiter:  # see `Turn.leave_queue`
                     raise asyncio.CancelledError
         finally:
-            timer.cancel()
+            cancel_timer()
             del lane.tickets[ticket]
         self._started += 1
         if is_first:  # such a turn must not limit the others to one start for each of its steps, either
@@ -120,9 +124,9 @@ class FairQueue:
         self._cpu_ms += cpu_ms
         if self._slice_ms >= SLICE_MS:
             self._wake_soon()
-        if resumed and self._slice_ms >= PAUSE_MS_MAX and self._rest is None:
-            self._rest = asyncio.Event()
-            asyncio.get_running_loop().call_later(_compute_rest_ms(self._slice_ms) / 1000, self._end_rest, self._rest)
+        if resumed and self._slice_ms >= PAUSE_MS_MAX and self.rest is None:
+            self.rest = asyncio.Event()
+            asyncio.get_running_loop().call_later(_compute_rest_ms(self._slice_ms) / 1000, self._end_rest, self.rest)
         if ticket is None:
             return
         if ticket.flow in self._served_ms:
@@ -133,12 +137,8 @@ class FairQueue:
         elif rest_ms := _compute_rest_ms(cpu_ms):
             self._paused_until_ms = max(self._paused_until_ms, self._clock.now_ms() + rest_ms)
 
-    def get_rest(self) -> asyncio.Event | None:
-        """Return what a running turn must wait for before its next step, if anything."""
-        return self._rest
-
     def _end_rest(self, rest: asyncio.Event) -> None:
-        self._rest = None
+        self.rest = None
         rest.set()
 
     def find_bottleneck(self, lane: Lane, now_ms: int) -> str:
@@ -208,6 +208,6 @@ def _has_room(ticket: Ticket, store: StoreWindow | None, unread: Permits | None,
     return (unread is None or not unread.overdrawn) and (store is None or store.has_room(ticket, now_ms))
 
 
-def _wake_turn(ticket: Ticket, is_first: bool) -> None:
+def _wake_turn(ticket: Ticket, is_first: bool = False) -> None:
     if ticket.waiter is not None:
         resolve(ticket.waiter, is_first)

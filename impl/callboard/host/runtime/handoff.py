@@ -158,7 +158,7 @@ class Handoff:
             (now_ms - turn.since_ms, each)
             for grant in self._retained
             for each in self._table.list_under(grant)
-            if (turn := each.busy_with) is not None and turn.task is not None
+            if (turn := each.busy_with) is not None and turn.since_ms
         ]
         moved.sort(key=lambda each: each[0], reverse=True)
         longest = moved[:MOVED_NAMED_MAX]

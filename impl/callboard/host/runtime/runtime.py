@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextvars import copy_context
 from itertools import islice
 
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
@@ -45,6 +46,7 @@ from callboard.host.runtime.timers import Timers
 from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.stores.base import StateStore
 from callboard.system import System
+from callboard.util.timer_queue import TimerQueue
 
 
 class Runtime:
@@ -67,7 +69,8 @@ class Runtime:
         failures = TurnFailures(self.stats, self._warnings)
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
-        self._shedder = LoadShedder(clock, self.stats)
+        self._deadlines = TimerQueue()
+        self._shedder = LoadShedder(clock, self.stats, self._deadlines)
         sweeper = Sweeper(clock)
         self.table = ActivationTable(
             namespace=namespace,
@@ -89,6 +92,7 @@ class Runtime:
             failures=failures,
             warnings=self._warnings,
             shedder=self._shedder,
+            timers=self._deadlines,
             call_timeout_ms=client.settings.timeout_ms,
         )
         self.dispatcher = Dispatcher(
@@ -157,6 +161,11 @@ class Runtime:
             clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )
 
+    def capture_variables(self) -> None:
+        """Give new activations, and the timers of their turns, the context variables of the calling task."""
+        self.table.capture_variables()
+        self._deadlines.variables = copy_context()
+
     def _create_context(self, activation: Activation) -> ActorContext:
         if activation.kind.persistent is not None:
             activation.attribute = PersistentAttribute(activation.kind.persistent, activation.actor, activation.key)
@@ -224,3 +233,4 @@ class Runtime:
             await asyncio.gather(self._functions.close(), self.executor.close(spared=set(self._functions.running)))
         await self.executor.close()
         self._shedder.queue.close()
+        self._deadlines.close()

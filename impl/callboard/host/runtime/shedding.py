@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
+from functools import partial
 
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.turn import Turn, get_current_turn
@@ -23,7 +24,7 @@ from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.fair_queue import FairQueue
 from callboard.host.runtime.store_window import StoreWindow
 from callboard.system import Clock
-from callboard.util.futures import fail
+from callboard.util.timer_queue import TimerQueue
 
 TARGET_MS = 100
 CALM_MS = 2_000
@@ -35,7 +36,8 @@ QUEUED_MS = 1_000
 class LoadShedder:
     """Owns the fair queue and the store windows of one host."""
 
-    def __init__(self, clock: Clock, stats: Stats) -> None:
+    def __init__(self, clock: Clock, stats: Stats, timers: TimerQueue) -> None:
+        self._timers = timers
         self._clock = clock
         self._stats = stats
         self._flows: defaultdict[tuple[str, str, int, bool], Flow] = defaultdict(Flow)
@@ -44,7 +46,7 @@ class LoadShedder:
         """Whether a method has ever committed, once one of its turns has committed or ended."""
         self._commits = StoreWindow(clock)
         self.loads = StoreWindow(clock)
-        self.queue = FairQueue(clock)
+        self.queue = FairQueue(clock, timers)
 
     def reject(self, reason: str, detail: str = "") -> BusyError:
         """Count a shed call and return its error. `reason` is a key of `SHED_REASONS`."""
@@ -84,9 +86,9 @@ class LoadShedder:
                     return self.queue.find_bottleneck(lane, now_ms)
         return None
 
-    def issue_ticket(self, call: Invocation) -> Ticket:
+    def issue_ticket(self, call: Invocation, now_ms: int) -> Ticket:
         """Return the ticket of a call that has passed `screen`."""
-        issued_ms, is_nested = self._clock.now_ms() - call.transit_ms, bool(call.chain.path)
+        issued_ms, is_nested = now_ms - call.transit_ms, bool(call.chain.path)
         joined = _get_current_flow() if is_nested else None
         flow = joined or self._flows[call.actor_type, call.method, int(call.timeout_ms).bit_length(), is_nested]
         return Ticket(flow, issued_ms, call.deadline_ms - issued_ms, call.unread_bytes)
@@ -95,18 +97,20 @@ class LoadShedder:
         """Start the timer of a turn that has entered a mailbox. Timers and reminders wait indefinitely."""
         if turn.deadline_ms is not None:
             wait_ms = (turn.ticket.expires_ms if turn.ticket else turn.deadline_ms) - self._clock.now_ms()
-            turn.timer = activation.loop.call_later(wait_ms / 1000, self._expire, activation, turn, turn.deadline_ms)
+            expire = partial(self._expire, activation, turn.deadline_ms)
+            turn.cancel_timer = self._timers.add(activation.loop.time() + wait_ms / 1000, expire, turn)
 
-    def _expire(self, activation: Activation, turn: Turn, deadline_ms: int) -> None:
+    def _expire(self, activation: Activation, deadline_ms: int, turn: Turn) -> None:
         now_ms, running = self._clock.now_ms(), activation.running
         is_host_busy = running and running.ticket and running.ticket.waiter and not running.began
         if turn.ticket and (len(activation.waiting) > 1 or is_host_busy):
             activation.overloaded_until_ms = activation.overloaded_until_ms or {}
             activation.overloaded_until_ms[turn.ticket.flow] = now_ms + CALM_MS
             activation.dequeue(turn)
-            fail(turn.reply, self.reject("actor", f", and it is busy with {activation.turn_name}"))
+            turn.fail(self.reject("actor", f", and it is busy with {activation.turn_name}"))
         else:
-            turn.timer = activation.loop.call_later((deadline_ms - now_ms) / 1000, activation.expire, turn)
+            due_s = activation.loop.time() + (deadline_ms - now_ms) / 1000
+            turn.cancel_timer = self._timers.add(due_s, activation.expire, turn)
 
     def get_commit_window(self, kind: ActorType, method: str) -> StoreWindow | None:
         """Return the window for a method's commits, or None if it only reads."""
@@ -131,10 +135,6 @@ class LoadShedder:
             return commit
         self._writes[turn.key.actor_type, turn.method] = True
         return self._commits.measure(turn.ticket, commit)
-
-    def record_step(self, turn: Turn, cpu_ms: int, resumed: bool) -> None:
-        """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
-        self.queue.record_step(turn.ticket, cpu_ms, resumed)
 
     def finish(self, turn: Turn) -> None:
         """Record that a turn has ended."""

@@ -6,10 +6,7 @@ This is for operators. No drain or rejection depends on a stall or its cause.
 from __future__ import annotations
 
 import asyncio
-import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from attrs import define, field, frozen
@@ -18,13 +15,11 @@ from callboard.core.hosts.leases import BLOCKED_MS
 from callboard.host.actor.turn import Turn
 from callboard.host.common.logs import get_logger
 from callboard.system import Clock, System, SystemClock
-from callboard.util.forks import end_forked
 from callboard.util.gc_pauses import measure_gc_ms, track_gc_pauses
 from callboard.util.log_throttle import RejectionThrottle
 
 log = get_logger(__name__)
 
-_ENDED = object()
 BLOCKING_MS = BLOCKED_MS // 2
 """Code that holds the event loop for this long is named in a warning, well before it can endanger the lease."""
 STALLS_KEPT = 100
@@ -94,7 +89,8 @@ def _is_gc_pause(clock: Clock, stall_ms: int) -> bool:
     return isinstance(clock, SystemClock) and measure_gc_ms(stall_ms) > stall_ms / 2
 
 
-def _record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
+def record_turn_stall(turn: Turn, clock: Clock, stall_ms: int) -> None:
+    """Log and record that a step of a turn has just held the event loop."""
     stalls, method = get_loop_stalls(), f"{turn.key.actor_type}.{turn.method}"
     if not _is_gc_pause(clock, stall_ms):
         stalls.warn_of_blocking("a turn", method, turn=turn.name, ms=stall_ms)
@@ -143,55 +139,3 @@ class StallDetector:
             times_in_10_minutes=len(list_recent_stalls(now_ms)),
             cause=CAUSES[cause],
         )
-
-
-@types.coroutine
-def monitor_stalls(
-    work: Awaitable[None],
-    turn: Turn,
-    now_ms: int,
-    clock: Clock,
-    *,
-    waits: Callable[[Turn], None],
-    ran: Callable[[Turn, int, bool], None],
-    get_rest: Callable[[], asyncio.Event | None],
-) -> Generator[Any, Any, None]:
-    """Await a turn's work, and log any step that holds the event loop for BLOCKING_MS or longer.
-
-    Args:
-        work: The awaitable to drive.
-        turn: The turn that it belongs to.
-        now_ms: The current time on `clock`.
-        clock: Times each step.
-        waits: Called whenever the work suspends.
-        ran: Called with each step's duration in milliseconds, if nonzero, and whether the work had suspended before.
-        get_rest: Returns an event that the work must wait for before it resumes, if any.
-
-    Yields:
-        The futures that `work` waits for.
-    """
-    steps: Any = work.__await__()
-    thrown: BaseException | None = None
-    resumed = False
-    while True:
-        try:  # `next` spares most turns the cost of a StopIteration
-            waits_for = next(steps, _ENDED) if thrown is None else steps.throw(thrown)
-        except StopIteration:
-            return
-        finally:
-            end_forked()
-            turn.stepped_ms = clock.now_ms()
-            if turn.stepped_ms > now_ms:
-                ran(turn, turn.stepped_ms - now_ms, resumed)
-            if turn.stepped_ms - now_ms >= BLOCKING_MS:
-                _record_turn_stall(turn, clock, turn.stepped_ms - now_ms)
-        if waits_for is _ENDED:
-            return
-        waits(turn)
-        try:
-            thrown = yield waits_for  # asyncio sends None
-            while rest := get_rest():
-                yield from rest.wait().__await__()
-        except BaseException as error:  # noqa: BLE001  # forward everything, including cancellation
-            thrown = error
-        now_ms, resumed = clock.now_ms(), True

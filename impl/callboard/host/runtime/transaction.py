@@ -22,7 +22,7 @@ from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.forwarding import set_field_sources
 from callboard.host.actor.scope import Scope, check_scope, enter_scope
 from callboard.host.actor.state import MARK, PersistentAttribute, StateError
-from callboard.host.actor.turn import Turn
+from callboard.host.actor.turn import Turn, get_current_turn
 from callboard.host.common.errors import OutcomeUnknownError, StoreError, StoreUnavailableError, VersionConflictError
 from callboard.host.runtime.activation import Activation, Delivery, Transaction
 from callboard.host.runtime.executor import TurnExecutor
@@ -126,14 +126,18 @@ class ActivationTransaction(Transaction):
             if self._staged is not None:
                 self._stage()
                 self._staged.append(scope)
-            elif not self._ends_without_store(scope):
+            elif self._may_have_to_commit(scope):
+                if turn.task is None:
+                    await turn.enter_task()
                 await self._commit(scope)
+            else:
+                scope.undo.clear()
         except BaseException as error:
             scope.is_open, scope.failed = False, True
             if self._staged is not None:
                 scope.fail()
                 self._reset_attribute()
-            elif not isinstance(error, GeneratorExit):  # the event loop has ended
+            elif not isinstance(error, GeneratorExit) or get_current_turn() is turn:  # else the event loop has ended
                 await self._abort(turn, scope, error)
             raise
         finally:
@@ -148,15 +152,17 @@ class ActivationTransaction(Transaction):
         set_field_sources(None)
         enter_scope(None)
 
-    def _ends_without_store(self, scope: Scope) -> bool:
-        """Return whether `on_deactivate` changed nothing in an activation that has lost its store access.
-
-        Committing would only blame the actor for a failure that is already logged.
-        """
+    def _may_have_to_commit(self, scope: Scope) -> bool:
+        """Return False if the turn can end without the store, as most reads can. Raises StateError."""
         activation, attribute = self._activation, self._activation.attribute
-        if not (activation.deactivates and activation.outdated):
-            return False
-        return not (self._pending or scope.deletes or (attribute is not None and attribute.has_changed()))
+        if self._pending or scope.deletes or (attribute is not None and attribute.has_changed()):
+            return True
+        if activation.deactivates and activation.outdated:
+            return False  # committing would only blame the actor for a failure that is already logged
+        if activation.delivery is not None:
+            return True
+        # The turn may have seen a state whose commit is in flight or in doubt. It must not reply before that is stored.
+        return attribute is not None and not self.is_settled
 
     async def _abort(self, turn: Turn, scope: Scope, error: BaseException) -> None:
         scope.fail()

@@ -14,7 +14,8 @@ import threading
 import traceback
 from contextlib import suppress
 
-from callboard.host.runtime.stalls import BLOCKING_MS, get_loop_stalls, monitor_stalls
+from callboard.host.runtime.monitor import TurnMonitor
+from callboard.host.runtime.stalls import BLOCKING_MS, get_loop_stalls
 from callboard.util.threads import start_daemon
 
 INTERVAL_S = 0.1
@@ -62,7 +63,7 @@ def _find_blocking_code(thread: int) -> str:
         if collects:
             gc.enable()
     stack = [(frame.f_code, line) for frame, line in traceback.walk_stack(top)] if top else []
-    if all(code is not monitor_stalls.__code__ for code, _ in stack):
+    if all(code is not TurnMonitor.run.__code__ for code, _ in stack):
         for code, line in stack:
             if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
                 return f"{code.co_qualname} ({code.co_filename}:{line})"
