@@ -339,10 +339,15 @@ CONTROLS = (
     control("keys_move_before_functions_return", ("single_key_owner",), 4, on("hosts", "restart", "h1", 0.5, 1)),
     control("only_the_first_grant_starts_keys", ("keys_run",), 9, on("hosts", "kill", "h1,h2", 0.5, 8)),
     control("saves_are_dropped", ("saves",), 2),
-    evolve(
-        control("batches_reply_before_commit", ("acknowledged_once",), 6, on("network", "store_outage", "all", 1, 4)),
-        store="postgres",
-        finding="of tally/",
+    *(
+        evolve(
+            control(
+                f"{kind}_reply_before_commit", ("acknowledged_once",), 6, on("network", "store_outage", "all", 1, 4)
+            ),
+            store="postgres",
+            finding="of tally/",
+        )
+        for kind in ("batches", "function_calls", "tasks")
     ),
     evolve(control("the_silent_stay", ("failover",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
     evolve(

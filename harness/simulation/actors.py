@@ -229,6 +229,11 @@ class Turnstile(Actor):
                 self.issued.append(ticket(token, 0))
             return self.issued[-1] if self.issued else ""
 
+    @method
+    async def enter_in_task(self, ending: str, token: str) -> str:
+        """Like `enter`, but the `await` gives the turn a task, and a commit of its own."""
+        return await self.enter(ending, token)
+
 
 def ticket(token: str, number: int) -> str:
     """Return a ticket string that is not a substring of any other ticket."""

@@ -123,6 +123,6 @@ async def _replace_host(world: World, dead: HostProcess, replica: str) -> bool:
         world.report_violation("CallsStayInCluster", text)
         return dispatch(call, caller, now_ms)
 
-    host.runtime.dispatcher.submit = report_call  # type: ignore[method-assign, assignment]
+    host.runtime.dispatcher.submit = report_call  # type: ignore[method-assign]
     await host.start()
     return True

@@ -220,9 +220,9 @@ CASES: dict[str, tuple[str, Plan]] = {
     "only_the_first_grant_starts_keys": ("EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
     "periods_count_from_the_delivery": ("RemindersFire: .* drifted from its schedule", BUSY),
-    "batches_reply_before_commit": (
-        "SeenIsStored: .*Turnstile",
-        evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)),
+    **dict.fromkeys(
+        ("batches_reply_before_commit", "function_calls_reply_before_commit", "tasks_reply_before_commit"),
+        ("SeenIsStored: .*Turnstile", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),))),
     ),
     "group_commit_replies_when_queued": ("SeenIsStored", evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),))),
     "unanswered_batches_are_retried": (
@@ -240,7 +240,7 @@ CASES: dict[str, tuple[str, Plan]] = {
         evolve(BUSY, delay_ms=20, cancel_percent=10),
     ),
     "loads_do_not_wait_for_saves": ("NoUnexpectedErrors: .* conflict with itself", BUSY),
-    "calls_end_in_their_own_task": ("NothingLeft", evolve(BUSY, delay_ms=20, cancel_percent=10)),
+    "abandoned_calls_stay_open": ("NothingLeft", evolve(BUSY, delay_ms=20, cancel_percent=10)),
     # -- sidecars
     "update_before_all_have_locked": ("BarrierOrder: round", SIDECARS),
     "unlock_without_update": ("BarrierOrder: .* gets unlock", SIDECARS),

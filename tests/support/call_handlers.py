@@ -18,6 +18,9 @@ class TaskHandler:
     def __init__(self, reply: Callable[[InvokeRequest, Sink | None], Awaitable[bytes]]) -> None:
         self._reply = reply
 
+    def begin_message(self) -> None:
+        pass
+
     def start(self, call: ServedCall) -> asyncio.Task[None]:
         return asyncio.create_task(self._run(call))
 

@@ -453,7 +453,7 @@ class Host:
 
     def _call_local(self, call: Invocation) -> Awaitable[bytes]:
         dispatcher, call.timeout_ms = self.runtime.dispatcher, call.deadline_ms - self._system.clock.now_ms()
-        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.chain.path):
+        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.chain):
             raise BusyError(reason)
         return dispatcher.call(call)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -20,7 +22,7 @@ from callboard.host.runtime.dispatcher import Dispatcher, PendingCall
 from callboard.host.settings import CALLERS, Endpoint, HostSettings, check_certificate, may_call
 from callboard.protos import convert
 from callboard.protos.generated.actors_pb2 import CallerMessage, Failure, InvokeRequest, PingRequest
-from callboard.system import System
+from callboard.system import Clock, System
 from callboard.transport import Code, Server, ServerCall, ServerLimits, Service, Status, StatusError, read_first_message
 from callboard.transport.identity import READERS
 from callboard.transport.listener import descriptor_limit
@@ -33,23 +35,65 @@ SERVICE = "callboard.actors.v1.Actors"
 
 
 class _CallHandler:
-    """The `CallHandler` of one stream."""
+    """The `CallHandler` of one stream. It converts requests to invocations with deadlines on the host's clock."""
 
-    def __init__(self, service: ActorService, cluster_id: str, result_bytes_max: int) -> None:
-        self._service = service
-        self.cluster_id = cluster_id
-        self.result_bytes_max = result_bytes_max
+    def __init__(
+        self,
+        clock: Clock,
+        membership: Membership,
+        dispatcher: Dispatcher,
+        result_bytes_max: int,
+        *,
+        check: Callable[[], str | None],
+        describe: Callable[[InvokeRequest, Exception], Failure],
+    ) -> None:
+        self._clock = clock
+        self._membership = membership
+        self._dispatcher = dispatcher
+        self._result_bytes_max = result_bytes_max
+        self._check = check
+        self._is_traced = tracing.is_enabled()
+        self._problem: str | None = None
+        self._arrived_ms, self._arrived_s, self._rate_error_ppm = 0, 0.0, 0
         self.unread_bytes = create_reply_buffer()
-        self.loop = asyncio.get_running_loop()
+        self.abandon, self.describe = dispatcher.abandon, describe
 
-    def start(self, call: ServedCall) -> PendingCall | str:
-        return self._service.start_call(call, self)
+    def begin_message(self) -> None:
+        self._arrived_ms, self._arrived_s = self._clock.now_ms(), asyncio.get_running_loop().time()
+        self._problem = self._check()
+        if self._problem is None:
+            self._rate_error_ppm = self._membership.protocol.settings.rate_error_ppm
 
-    def abandon(self, handle: PendingCall) -> None:
-        self._service.dispatcher.abandon(handle)
-
-    def describe(self, request: InvokeRequest, error: Exception) -> Failure:
-        return self._service.describe_failure(request, error)
+    def start(self, served: ServedCall) -> PendingCall | str:
+        request, dispatcher, now_ms = served.request, self._dispatcher, self._arrived_ms
+        actor_type, actor_id, method, sent_ms = request.actor_type, request.actor_id, request.method, request.timeout_ms
+        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
+        if dispatcher.may_shed(now_ms) and (reason := dispatcher.screen(actor_type, actor_id, method, sent_ms, chain)):
+            return reason
+        timeout_ms, transit_ms = shorten_for_drift(sent_ms, self._rate_error_ppm), 0
+        if 0 < (issued_s := request.issued_s) < self._arrived_s:
+            transit_ms = int(min(1000 * (self._arrived_s - issued_s), timeout_ms))
+            timeout_ms -= transit_ms
+        left_ms = timeout_ms - compute_reply_margin_ms(sent_ms)
+        call = Invocation(
+            actor_type,
+            actor_id,
+            method,
+            request.arguments,
+            now_ms + left_ms,
+            chain,
+            self._result_bytes_max,
+            served.results,
+            dict(request.trace_context) if self._is_traced else None,
+            sent_ms - timeout_ms,
+            transit_ms,
+            sent_ms,
+            self.unread_bytes,
+        )
+        if self._problem or (left_ms <= 0 and transit_ms):
+            text = self._problem or "the call reached its host too late to start before the deadline"
+            return dispatcher.reject(call, served, NotServedError(text))
+        return dispatcher.submit(call, served, now_ms)
 
 
 class ActorService:
@@ -74,8 +118,7 @@ class ActorService:
         self._certificates = certificates
         self._system = system
         self._membership = membership
-        self.dispatcher = dispatcher
-        self._is_traced = tracing.is_enabled()
+        self._dispatcher = dispatcher
         self._client = client
         self._health = health
         self._server: Server | None = None
@@ -142,7 +185,14 @@ class ActorService:
         except DecodeError:
             raise StatusError(Code.INVALID_ARGUMENT, "the first message is not a CallerMessage") from None
         self._check_caller(opening, call)
-        handler = _CallHandler(self, opening.cluster_id, opening.payload_bytes_max)
+        handler = _CallHandler(
+            self._system.clock,
+            self._membership,
+            self._dispatcher,
+            opening.payload_bytes_max,
+            check=partial(self._check_stream, opening.cluster_id),
+            describe=self._describe_failure,
+        )
         calls = ServerCallStream(call, handler, self._settings.calls.payload_bytes_max, handler.unread_bytes)
         self._callers[calls] = opening.cluster_id
         try:
@@ -165,36 +215,16 @@ class ActorService:
             raise StatusError(Code.FAILED_PRECONDITION, "this address belongs to another host")
         return b""
 
-    def start_call(self, served: ServedCall, stream: _CallHandler) -> PendingCall | str:
-        """Start a call that came from another process, or return the reason why it is shed."""
-        request, dispatcher = served.request, self.dispatcher
-        actor_type, actor_id, method, sent_ms = request.actor_type, request.actor_id, request.method, request.timeout_ms
-        chain = Chain(request.chain_id, request.depth, tuple(request.path)) if request.chain_id else NO_CHAIN
-        self._last_call_ms = now_ms = self._system.clock.now_ms()
-        if reason := dispatcher.screen(actor_type, actor_id, method, sent_ms, chain.path):
-            return reason
-        call = Invocation(
-            actor_type, actor_id, method, request.arguments, 0, chain, stream.result_bytes_max, served.results
-        )
+    def _check_stream(self, cluster_id: str) -> str | None:
+        """Return why this host cannot serve the calls that have just arrived from a caller in this cluster, if so."""
+        self._last_call_ms = self._system.clock.now_ms()
         if self._membership.view is None:
-            return dispatcher.reject(call, served, NotServedError("this host has not joined yet"))
-        if mismatch := self._find_cluster_mismatch(stream.cluster_id):  # the stream is older than the membership
-            self._retire_callers(stream.cluster_id)
-            return dispatcher.reject(call, served, NotServedError(mismatch))
-        timeout_ms = shorten_for_drift(sent_ms, self._membership.protocol.settings.rate_error_ppm)
-        if (issued_s := request.issued_s) and (transit_ms := 1000 * (stream.loop.time() - issued_s)) >= 1:
-            call.transit_ms = int(min(transit_ms, timeout_ms))
-            timeout_ms -= call.transit_ms
-        call.deadline_ms = now_ms - compute_reply_margin_ms(sent_ms) + timeout_ms
-        if call.deadline_ms <= now_ms and call.transit_ms:
-            text = "the call reached its host too late to start before the deadline"
-            return dispatcher.reject(call, served, NotServedError(text))
-        call.clock_error_ms, call.timeout_ms, call.unread_bytes = sent_ms - timeout_ms, sent_ms, stream.unread_bytes
-        if self._is_traced:
-            call.trace_context = dict(request.trace_context)
-        return dispatcher.submit(call, served, now_ms)
+            return "this host has not joined yet"
+        if mismatch := self._find_cluster_mismatch(cluster_id):  # the stream is older than the membership
+            self._retire_callers(cluster_id)
+        return mismatch
 
-    def describe_failure(self, request: InvokeRequest, error: Exception) -> Failure:
+    def _describe_failure(self, request: InvokeRequest, error: Exception) -> Failure:
         """Return what a remote caller is told about an error, including the new owner of an actor that has moved."""
         if not isinstance(error, CallError):
             log.error("a call failed unexpectedly", call=f"{request.actor_type}.{request.method}", error=repr(error))

@@ -129,6 +129,10 @@ class Worker(Actor):
         compute(WORK_MS)
 
     @method
+    async def calculate_in_task(self) -> None:
+        await asyncio.gather(self.calculate())
+
+    @method
     async def forward(self) -> None:
         await self.context.actor(Worker, f"inner-{self.context.actor_id}").calculate()
 
@@ -177,6 +181,7 @@ def create_cluster() -> ActorTestCluster:
         ("read", 1000, 2, 2_000, True),
         ("calculate", 100, 3, 10_000, False),
         ("calculate_later", 100, 2, 2_000, True),
+        ("calculate_in_task", 100, 2, 2_000, True),
         ("forward", 100, 2, 2_000, True),
     ],
 )

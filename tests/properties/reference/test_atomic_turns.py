@@ -54,7 +54,8 @@ STEPS = st.lists(
     max_size=5,
 )
 ENDS = st.sampled_from(["return", "return", "raise", "delete", "delete and raise"])
-BATCHES = st.lists(st.sampled_from(["write", "read", "write and raise"]), min_size=2, max_size=5)
+BATCHES = st.lists(st.sampled_from(["write", "read", "write and raise"]), min_size=1, max_size=5)
+"""A single step runs as a plain function call. `Scripted.play` covers turns that have a task."""
 FAULTS = st.lists(st.sampled_from(["none", "request lost", "response lost", "delayed"]), max_size=3)
 NUMBERS = count(1)
 

@@ -16,7 +16,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 from attrs import Factory, define
@@ -132,35 +132,36 @@ class CallStream:
         Raises:
             StatusError: No reply arrived. If `sent` is true, the call may have run.
         """
-        ends = asyncio.get_running_loop().time() + timeout_ms / 1000
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
+        ends_s = now_s + timeout_ms / 1000
         if not self._opened.done():
             await asyncio.wait((self._opened,), timeout=min(timeout_ms, SILENCE_MS) / 1000)
             if not self._opened.done():
                 raise StatusError(Code.UNAVAILABLE, "timed out connecting to the server", sent=False)
+            now_s = loop.time()
         self._opened.result()
         if self.over:
             raise StatusError(Code.UNAVAILABLE, "the host no longer accepts calls", sent=False)
-        size = request.ByteSize()
-        if len(request.arguments) > self.payload_bytes_max or size > self.payload_bytes_max + FAILURE_BYTES_MAX:
-            text = f"the call has {size} bytes; the host accepts arguments of {self.payload_bytes_max}"
-            raise StatusError(Code.INVALID_ARGUMENT, text, sent=False)
         if len(self._waiting) >= CALLS_MAX:
             raise StatusError(Code.UNAVAILABLE, f"{len(self._waiting)} calls are open already", sent=False)
-        return await self._exchange(request, ends, results)
-
-    async def _exchange(self, request: InvokeRequest, ends: float, results: Results | None) -> InvokeReply:
-        loop = asyncio.get_running_loop()
         self._number = number = request.number = self._number + 1
-        now_s = loop.time()
-        request.timeout_ms = min(max(0, round((ends - now_s) * 1000)), TIMEOUT_MS_MAX)
+        request.timeout_ms = min(max(0, round((ends_s - now_s) * 1000)), TIMEOUT_MS_MAX)
         request.issued_s = now_s * HOST_CLOCK_RATE + self._clock_offset_s
-        call = _PendingCall(loop.create_future(), results, self._timers.add(ends, self._expire, number))
         if results is not None:
             request.results_wait_ms = min(results.wait_ms, TIMEOUT_MS_MAX)
-            results.report = lambda: self._take(number, call, results)
+        payload, bytes_max = request.SerializeToString(), self.payload_bytes_max
+        if len(payload) > bytes_max and (
+            len(request.arguments) > bytes_max or len(payload) > bytes_max + FAILURE_BYTES_MAX
+        ):
+            text = f"the call has {len(payload)} bytes; the host accepts arguments of {bytes_max}"
+            raise StatusError(Code.INVALID_ARGUMENT, text, sent=False)
+        call = _PendingCall(loop.create_future(), results, self._timers.add(ends_s, self._expire, number))
+        if results is not None:
+            results.report = partial(self._take, number, call, results)
         self._waiting[number] = call
         self._asked_s = min(self._asked_s, now_s)
-        self._unsent.append((number, request.SerializeToString()))
+        self._unsent.append((number, payload))
         self._wakeup.set()
         try:
             return await call.reply
@@ -316,15 +317,16 @@ class CallStream:
         return self._messages_written - self._messages_read < MESSAGES_AHEAD
 
     def _build_message(self) -> bytes:
-        message, size = CallerMessage(given_up=self._given_up, taken=self._taken), 0
-        self._given_up, self._taken = [], []
+        calls, size = [], 0
         while self._unsent and size < BATCH_BYTES:
             number, payload = self._unsent.popleft()
             call = self._waiting.get(number)
             if call is not None and not call.reply.done():  # otherwise it may have been reported as not sent
-                message.calls.append(payload)
+                calls.append(payload)
                 size += len(payload)
                 self._written = number
+        message = CallerMessage(calls=calls, given_up=self._given_up, taken=self._taken)
+        self._given_up, self._taken = [], []
         return message.SerializeToString()
 
 
@@ -338,13 +340,16 @@ def _make_unsent_error(text: str) -> StatusError:
 class CallHandler(Protocol):
     """Runs the calls of one stream."""
 
-    def start(self, call: ServedCall) -> Any:
+    def begin_message(self) -> None:
+        """Note that the calls of one message have arrived, and are about to start."""
+
+    def start(self, call: ServedCall, /) -> object:
         """Start a call, which later gets `succeed` or `fail`. Returns a handle, or the reason (a str) if it is shed."""
 
-    def abandon(self, handle: Any) -> None:
+    def abandon(self, handle: Any, /) -> None:
         """Cancel a call whose caller has given up."""
 
-    def describe(self, request: InvokeRequest, error: Exception) -> Failure:
+    def describe(self, request: InvokeRequest, error: Exception, /) -> Failure:
         """Return what the caller is told about an error."""
 
 
@@ -506,8 +511,9 @@ class ServerCallStream:
         for number in message.given_up:
             if number in self._running:
                 self._abandon(self._running[number])
-        for payload in message.calls:
-            if not self._retired:
+        if message.calls and not self._retired:
+            self.handler.begin_message()
+            for payload in message.calls:
                 self._begin(InvokeRequest.FromString(payload), len(payload))
         for number in message.taken:
             if (call := self._running.get(number)) is not None and call.results is not None:
@@ -523,7 +529,7 @@ class ServerCallStream:
         if wait_ms := request.results_wait_ms:
             call.results = _RemoteSink(self, number, wait_ms - compute_reply_margin_ms(wait_ms))
         if len(self._running) >= CALLS_MAX:
-            handle = f"{len(self._running)} calls from this caller are already running"
+            handle: object = f"{len(self._running)} calls from this caller are already running"
         else:
             handle = self.handler.start(call)
         if isinstance(handle, str):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -20,7 +20,7 @@ from callboard.host.common.errors import (
     NotServedError,
     ReentrancyError,
 )
-from callboard.host.common.invocation import CHAIN_MAX, Caller, Invocation, LocalCaller
+from callboard.host.common.invocation import CHAIN_MAX, Caller, Chain, Invocation, LocalCaller
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.tickets import Ticket
 from callboard.host.runtime.activation import Activation, ActivationEndedError
@@ -89,8 +89,9 @@ class Dispatcher:
         self._executor = executor
         self._early = early
         self._shedder = shedder
+        self.may_shed = shedder.may_shed
 
-    def screen(self, actor_type: str, actor_id: str, method: str, timeout_ms: int, path: Sequence[str]) -> str | None:
+    def screen(self, actor_type: str, actor_id: str, method: str, timeout_ms: int, chain: Chain) -> str | None:
         """Return why an arriving call is shed, or None if it may proceed to `submit`.
 
         This is a separate step because most calls end here under overload: it needs no decoding or exception.
@@ -98,7 +99,7 @@ class Dispatcher:
         kind = self._kinds.get(actor_type)
         if kind is None or (called := kind.methods.get(method)) is None:
             return None
-        return self._shedder.screen(kind, called, self._table.get(actor_type, actor_id), timeout_ms, path)
+        return self._shedder.screen(kind, called, self._table.get(actor_type, actor_id), timeout_ms, chain.path)
 
     async def call(self, call: Invocation) -> bytes:
         """Submit a call from this process, and return its result. Raises CallError. Cancellation abandons it."""

@@ -149,7 +149,8 @@ class FairQueue:
 
     def record_turn(self, ticket: Ticket) -> None:
         """Record that a turn has run, which may have made room for another."""
-        ticket.flow.resumed_cpu_ms += GAIN * (min(ticket.resumed_cpu_ms, PAUSE_MS_MAX) - ticket.flow.resumed_cpu_ms)
+        if (flow := ticket.flow).resumed_cpu_ms or ticket.resumed_cpu_ms:
+            flow.resumed_cpu_ms += GAIN * (min(ticket.resumed_cpu_ms, PAUSE_MS_MAX) - flow.resumed_cpu_ms)
         if self.lanes:
             self._wake_soon()
 

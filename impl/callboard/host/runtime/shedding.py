@@ -10,6 +10,7 @@ delay exceeds `TARGET_MS`, which leaves no backlog. The overload is over after `
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
 from functools import partial
@@ -44,6 +45,8 @@ class LoadShedder:
         """Nested calls are kept apart: their inherited timeouts shrink, and would reach every flow of their method."""
         self._writes: dict[tuple[str, str], bool] = {}
         """Whether a method has ever committed, once one of its turns has committed or ended."""
+        self._actor_overloaded_until_ms = -math.inf
+        """The latest time in any activation's `overloaded_until_ms`."""
         self._commits = StoreWindow(clock)
         self.loads = StoreWindow(clock)
         self.queue = FairQueue(clock, timers)
@@ -52,6 +55,10 @@ class LoadShedder:
         """Count a shed call and return its error. `reason` is a key of `SHED_REASONS`."""
         self._stats.shed_calls[reason] += 1
         return BusyError(SHED_REASONS[reason] + detail)
+
+    def may_shed(self, now_ms: int) -> bool:
+        """Return False if `screen` would pass every call, so that it can be skipped."""
+        return bool(self.queue.lanes) or now_ms < self._actor_overloaded_until_ms
 
     def screen(
         self, kind: ActorType, called: Method, activation: Activation | None, timeout_ms: int, path: Sequence[str]
@@ -66,7 +73,8 @@ class LoadShedder:
         if activation and activation.waiting and not (called.interleaves or activation.name in path):
             overloaded, (_, since_s) = activation.overloaded_until_ms or {}, next(iter(activation.waiting.values()))
             if now_ms < overloaded.get(flow, now_ms) and 1000 * (activation.loop.time() - since_s) > TARGET_MS:
-                overloaded[flow], reason = now_ms + CALM_MS, reason or "actor"
+                overloaded[flow] = self._actor_overloaded_until_ms = now_ms + CALM_MS
+                reason = reason or "actor"
         if reason is None:
             return None
         self._stats.shed_calls[reason] += 1
@@ -105,7 +113,7 @@ class LoadShedder:
         is_host_busy = running and running.ticket and running.ticket.waiter and not running.began
         if turn.ticket and (len(activation.waiting) > 1 or is_host_busy):
             activation.overloaded_until_ms = activation.overloaded_until_ms or {}
-            activation.overloaded_until_ms[turn.ticket.flow] = now_ms + CALM_MS
+            activation.overloaded_until_ms[turn.ticket.flow] = self._actor_overloaded_until_ms = now_ms + CALM_MS
             activation.dequeue(turn)
             turn.fail(self.reject("actor", f", and it is busy with {activation.turn_name}"))
         else:
@@ -138,11 +146,11 @@ class LoadShedder:
 
     def finish(self, turn: Turn) -> None:
         """Record that a turn has ended."""
-        if turn.ticket is not None:
-            self._commits.release(turn.ticket)
+        if (ticket := turn.ticket) is not None:
+            self._commits.release(ticket)
             if turn.began:
                 self._writes.setdefault((turn.key.actor_type, turn.method), False)
-                self.queue.record_turn(turn.ticket)
+                self.queue.record_turn(ticket)
 
 
 def _get_current_flow() -> Flow | None:

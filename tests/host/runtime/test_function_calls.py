@@ -1,0 +1,180 @@
+"""Methods that cannot suspend run as function calls, and the tasks of other methods are monitored."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from typing import Any
+
+import pytest
+
+from callboard.host import Actor, ActorFailedError, Commit, MemoryStore, OutcomeUnknownError, method, persistent
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import Processor, compute
+
+pytestmark = pytest.mark.virtual_time
+
+USER: ContextVar[str] = ContextVar("user", default="nobody")
+
+
+class Probe(Actor):
+    count = persistent(int)
+
+    @method
+    async def look(self, work_ms: int = 0) -> tuple[bool, str]:
+        """Return whether the turn has a task, and the context variable that it inherited."""
+        compute(work_ms)
+        inherited = USER.get()
+        USER.set("an earlier turn")
+        return asyncio.current_task() is not None, inherited
+
+    @method
+    async def add(self, exits: bool = False) -> int:
+        self.count += 1
+        if exits:
+            raise GeneratorExit
+        return self.count
+
+    @method
+    async def hold(self) -> bool:
+        await asyncio.sleep(0.01)
+        return asyncio.current_task() is not None
+
+
+class HangingStore(MemoryStore):
+    hangs = False
+
+    async def commit(self, commit: Commit) -> int:
+        assert asyncio.current_task() is not None, "timeouts need a task"
+        if self.hangs:
+            await asyncio.Event().wait()
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("queue", ["none", "mailbox", "admission"])
+async def test_caller_does_not_leak_into_turn(queue: str, is_local: bool) -> None:
+    async with ActorTestCluster([Probe]) as cluster:
+        client = cluster.hosts["host-1"].client if is_local else cluster.client
+        probes = [client.actor(Probe, str(number)) for number in range(3)]
+        await asyncio.gather(*(each.add() for each in probes))
+        USER.set("the caller")
+        first = probes[0].hold() if queue == "mailbox" else probes[0].add()
+        work_ms = 50 if queue == "admission" else 0
+        _, *seen = await asyncio.gather(first, *(each.look(work_ms) for each in 2 * probes))
+        assert seen == [(False, "nobody")] * 6
+        assert USER.get() == "the caller"
+
+
+async def test_tasks_and_timers_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    created: list[str] = []
+
+    def count(name: str) -> None:
+        original = getattr(asyncio.get_running_loop(), name)
+
+        def counted(*arguments: Any, **named: Any) -> Any:
+            created.append(name)
+            return original(*arguments, **named)
+
+        monkeypatch.setattr(asyncio.get_running_loop(), name, counted)
+
+    async with ActorTestCluster([Probe]) as cluster:
+        probe = cluster.client.actor(Probe, "a")
+        await probe.add()
+        count("create_task")
+        count("call_at")
+        for call, tasks in ((probe.look, 0), (probe.hold, 1)):
+            created.clear()
+            for _ in range(20):
+                await call()
+            assert created.count("create_task") // 20 == tasks
+            assert created.count("call_at") < 10
+
+
+async def test_commit_is_cancelled_at_the_deadline() -> None:
+    async with ActorTestCluster([Probe], store=(store := HangingStore())) as cluster:
+        probe = cluster.client.actor(Probe, "a", timeout_ms=3000)
+        await probe.add()
+        store.hangs = True
+        with pytest.raises(OutcomeUnknownError):
+            await probe.add()
+        store.hangs = False
+        assert await probe.add() == 2
+
+
+async def test_generator_exit_rolls_back() -> None:
+    async with ActorTestCluster([Probe]) as cluster:
+        probe = cluster.client.actor(Probe, "a")
+        await probe.add()
+        with pytest.raises(ActorFailedError, match="GeneratorExit"):
+            await probe.add(exits=True)
+        assert await probe.add() == 2
+
+
+async def test_wrapping_task_factory() -> None:
+    """Error reporters such as Sentry wrap the coroutine of each task."""
+
+    def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+        async def wrapper() -> Any:
+            return await work
+
+        return asyncio.Task(wrapper(), loop=loop, **options)
+
+    async with ActorTestCluster([Probe, Parent]) as cluster:
+        probe = cluster.client.actor(Probe, "a")
+        await probe.add()
+        await cluster.client.actor(Parent, "a").delegate("gather")
+        asyncio.get_running_loop().set_task_factory(create_task)
+        assert await probe.add() == 2
+        assert await cluster.client.actor(Parent, "a").delegate("gather") == WORK_MS
+        assert asyncio.get_running_loop().get_task_factory() is create_task
+        asyncio.get_running_loop().set_task_factory(None)
+
+
+WORK_MS = 50
+
+
+async def calculate() -> int:
+    compute(WORK_MS)
+    return WORK_MS
+
+
+async def gather() -> int:
+    return (await asyncio.gather(calculate()))[0]
+
+
+async def gather_later() -> int:
+    await asyncio.sleep(0.1)
+    return await gather()
+
+
+async def use_task_group() -> int:
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(gather())
+    return task.result()
+
+
+async def cancel_first() -> int:
+    asyncio.ensure_future(calculate()).cancel()
+    return await asyncio.wait_for(calculate(), 60)
+
+
+WAYS: dict[str, Callable[[], Awaitable[int]]] = {
+    each.__name__: each for each in (gather, gather_later, use_task_group, cancel_first)
+}
+
+
+class Parent(Actor):
+    @method
+    async def delegate(self, way: str) -> int:
+        return await WAYS[way]()
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_child_tasks_keep_the_lease(way: str) -> None:
+    async with ActorTestCluster([Parent]) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        calls = (cluster.client.actor(Parent, str(number), timeout_ms=20_000).delegate(way) for number in range(160))
+        assert set(await asyncio.gather(*calls)) == {WORK_MS}
+        assert not cluster.hosts["host-1"].runtime.stats.deactivations
