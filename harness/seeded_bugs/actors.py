@@ -312,13 +312,15 @@ def tasks_reply_before_commit(patched: pytest.MonkeyPatch) -> None:
 
 
 def _reply_before_commit(patched: pytest.MonkeyPatch, select: Callable[[Turn], dict[Turn, Exception | None]]) -> None:
-    """Before a turn's final commit, reply to the turns that `select` returns for it, unless they have failed."""
+    """Before a turn's final commit, reply to the turns that `select` returns for it."""
     original = ActivationTransaction._commit
 
     async def commit(self: ActivationTransaction, *arguments: Any, **named: Any) -> None:
         turn = get_current_turn()
         for each, error in select(turn).items() if turn is not None and turn.is_saving else ():
-            if error is None and (caller := each.caller) is not None:
+            if error is not None:
+                each.fail(error)
+            elif (caller := each.caller) is not None:
                 each.caller = None
                 caller.succeed(each.result)
         await original(self, *arguments, **named)

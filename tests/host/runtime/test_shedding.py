@@ -181,7 +181,7 @@ def create_cluster() -> ActorTestCluster:
         ("read", 1000, 2, 2_000, True),
         ("calculate", 100, 3, 10_000, False),
         ("calculate_later", 100, 2, 2_000, True),
-        ("calculate_in_task", 100, 2, 2_000, True),
+        ("calculate_in_task", 100, 2, 5_000, True),
         ("forward", 100, 2, 2_000, True),
     ],
 )

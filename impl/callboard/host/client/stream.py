@@ -170,8 +170,11 @@ class CallStream:
             del self._waiting[number]
             if call.reply.cancelled():
                 self._abandon(number)
-            if self.over and not self._waiting:
-                self._wakeup.set()
+            self._close_if_drained()
+
+    def _close_if_drained(self) -> None:
+        if self.over and not self._waiting:
+            self._wakeup.set()
 
     def _abandon(self, number: int) -> None:
         if number <= self._written:
