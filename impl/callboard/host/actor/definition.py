@@ -158,7 +158,7 @@ class Method:
             ) from None
         for name in self.checked:
             try:
-                if name in values:
+                if name in values and not self.codecs[name].is_exact(values[name]):
                     self.codecs[name].check(values[name])
             except BaseException as error:  # noqa: BLE001  # as in `decode_arguments`: a class may raise SystemExit
                 raise self._make_argument_error(name, error) from None
@@ -233,6 +233,8 @@ class Method:
                 payload = forward_unknown_fields(result, own, self.result)
             if len(payload) > bytes_max:
                 raise ValueError(f"{len(payload)} bytes; the limit is {bytes_max}")
+            if self.result.is_exact(result):
+                return payload
             if self.result.needs_check:
                 self.result.check(result, own)
             else:

@@ -77,4 +77,6 @@ def require_scope(key: ActorKey) -> Scope | None:
             f"{key}: this task, thread or callback belongs to no turn of this actor, so it cannot use its state or "
             "context: start it with context.start_task or asyncio.to_thread, or let it call a method of the actor"
         )
+    if scope.is_open and scope.parent is None and not scope.failed:  # a turn's own code, at each use of its state
+        return scope
     return check_scope(key)

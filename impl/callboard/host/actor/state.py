@@ -34,6 +34,8 @@ Upgrade = Callable[[int, Any], Any]
 TOO_EARLY = "use it in on_activate or later, not in __init__, and call actors by `client.actor(...)`"
 MARK = b"\xc1"
 """The first byte of every encoded attribute. It is invalid in msgpack and UTF-8, which sets it apart from raw state."""
+_SMALL_BYTES = 16 * 1024
+"""Up to this size, testing a whole state for exactness is cheaper than finding its changed parts first."""
 
 
 class StateError(Exception):
@@ -148,10 +150,31 @@ class Persistent:
         else:  # no host has loaded this instance
             vars(instance)[self.attribute] = value
 
-    def encode(self, value: Any, former: bytes = b"") -> bytes:
-        """Encode all fields of a value. Passing the previous encoding as `former` saves work if nothing changed."""
-        encoded = self._begin + encode(value)  # first, because it rejects cycles
-        return self._begin + encode(value) if encoded != former and pin_defaults(value, self.codec.shape) else encoded
+    def encode(self, value: Any) -> bytes:
+        """Encode all fields of a value."""
+        return self._add_defaults(value, self._begin + encode(value))
+
+    def encode_change(self, value: Any, former: bytes) -> tuple[bytes, bool]:
+        """Encode a value whose previous encoding is `former`. Also return whether it is known to be safe to store."""
+        encoded = self._begin + encode(value)
+        if encoded == former:
+            return encoded, False
+        if len(encoded) <= _SMALL_BYTES and self.codec.is_exact(value):
+            return encoded, True
+        return self._add_defaults(value, encoded), False
+
+    def is_unchanged(self, value: Any, former: bytes) -> bool:
+        """Return whether a value still has the encoding `former`, and no attributes that the encoding would omit."""
+        try:
+            if self._begin + encode(value) != former:
+                return False
+        except Exception:  # noqa: BLE001  # the save reports it
+            return False
+        return not (self.codec.has_objects and find_stray_attribute(value, self.codec.shape))
+
+    def _add_defaults(self, value: Any, encoded: bytes) -> bytes:
+        """Return the encoding with the fields that it left to class defaults. Only an encoded value has no cycles."""
+        return self._begin + encode(value) if pin_defaults(value, self.codec.shape) else encoded
 
     def has_current_version(self, stored: bytes | None) -> TypeGuard[bytes]:
         """Return whether `stored` was written with the current schema version."""
@@ -198,13 +221,7 @@ class Persistent:
 
     def check(self, value: Any, encoded: bytes, former: bytes) -> None:
         """Raise if `value` would not survive a round trip. `former` is an already validated encoding, or empty."""
-        shape, begin = self.codec.shape, len(self._begin)
-        if (
-            type(value) is shape.kind
-            and shape.kind in (int, str, bytes, bool)
-            and self.codec.decode(encoded[begin:]) == value
-        ):
-            return
+        begin = len(self._begin)
         if former.startswith(self._begin):
             self.codec.check_change(
                 value, msgspec.Raw(memoryview(encoded)[begin:]), msgspec.Raw(memoryview(former)[begin:])
@@ -315,8 +332,15 @@ class PersistentAttribute:
 
     def prepare(self) -> tuple[bytes | None, bytes]:
         """Return what to store (None if nothing changed), and the encoding for `mark_saved`. Raises StateError."""
-        encoded = self.encode()
-        return self._prepare_write(encoded), encoded
+        encoded, is_exact = self._encode()
+        if self.unknown is not None or self.retained:
+            return self._prepare_merged(encoded), encoded
+        if encoded == self._unchanged:
+            return None, encoded
+        if not is_exact:
+            self._check(encoded)
+        self._objects = ()
+        return encoded, encoded
 
     def mark_saved(self, stored: bytes | None, encoded: bytes) -> None:
         """Record that the result of `prepare` was committed."""
@@ -330,8 +354,8 @@ class PersistentAttribute:
         return True
 
     def has_changed(self) -> bool:
-        """Whether a commit may have to write the attribute. Raises StateError for a value that cannot be encoded."""
-        return self.encode() != self._unchanged or self._has_other_objects()
+        """Whether `prepare` may have something to write, or to reject."""
+        return not self.declared.is_unchanged(self._cell.value, self._unchanged) or self._has_other_objects()
 
     def _has_other_objects(self) -> bool:
         """Whether objects were replaced or reordered. Equal objects can differ in their unknown fields."""
@@ -356,17 +380,31 @@ class PersistentAttribute:
 
     def encode(self) -> bytes:
         """Encode the current value, without unknown fields. Raises StateError."""
-        value = self._cell.value
+        return self._encode()[0]
+
+    def _encode(self) -> tuple[bytes, bool]:
+        declared, value = self.declared, self._cell.value
         try:
-            encoded: bytes = self.declared.encode(value, self._unchanged)
+            encoded, is_exact = declared.encode_change(value, self._unchanged)
         except Exception as error:
             raise self._make_save_error(describe_encoding_error(value, error)) from error
-        if problem := find_stray_attribute(value, self.declared.codec.shape):
+        if (
+            not is_exact
+            and declared.codec.has_objects
+            and (problem := find_stray_attribute(value, declared.codec.shape))
+        ):
             raise self._make_save_error(f"`${problem}")
-        return encoded
+        return encoded, is_exact
 
-    def _prepare_write(self, encoded: bytes) -> bytes | None:
-        """Return the bytes to write, or None if the store is up to date. Raises StateError."""
+    def _check(self, encoded: bytes) -> None:
+        """Raise StateError if the value would not survive a round trip."""
+        try:
+            self.declared.check(self._cell.value, encoded, self._unchanged)
+        except Exception as error:  # noqa: BLE001
+            raise self._make_save_error(error) from _get_cause(error)
+
+    def _prepare_merged(self, encoded: bytes) -> bytes | None:
+        """Return the bytes to write, with unknown fields, or None if the store is up to date. Raises StateError."""
         if encoded != self._unchanged:
             return self._validate_and_merge(encoded)
         if not self._has_other_objects():
@@ -380,8 +418,8 @@ class PersistentAttribute:
     def _validate_and_merge(self, encoded: bytes) -> bytes:
         """Add unknown fields to the encoding. Raises StateError if the value would not survive a round trip."""
         value = self._cell.value
+        self._check(encoded)
         try:
-            self.declared.check(value, encoded, self._unchanged)
             # In this order, an object keeps its own fields, whichever one it replaces.
             found = [each for each in (self.retained, self.unknown) if each]
             encoded, unknown = self.declared.restore_fields(found, value, encoded) if found else (encoded, None)
@@ -389,14 +427,17 @@ class PersistentAttribute:
                 self.retained.add_removed(self.unknown, unknown)
             self._set_unknown(value, unknown)
         except Exception as error:  # noqa: BLE001
-            cause = None if "`$" in str(error) else error  # a message with the field path needs no traceback
-            raise self._make_save_error(error) from cause
+            raise self._make_save_error(error) from _get_cause(error)
         return encoded
 
     def _make_save_error(self, problem: Exception | str) -> StateError:
         """Build the error for a value that cannot be saved."""
         text = _collapse_whitespace(format_error(self.declared.name, problem))
         return StateError(f"{self.declared.name} of {self.key} cannot be saved: {text}")
+
+
+def _get_cause(error: Exception) -> Exception | None:
+    return None if "`$" in str(error) else error  # a message with the field path needs no traceback
 
 
 def _format_type(kind: Any) -> str:

@@ -36,6 +36,8 @@ _LARGE_NUMBER, _PATTERN = 1, 2
 """msgpack extension type codes."""
 _ENCODED_INPUT = frozenset({"Json", "EncodedStr", "EncodedBytes"})
 """pydantic markers for fields that accept JSON or base64 and hold the decoded value."""
+_field_counts: dict[Any, int] = {}
+"""The pydantic models that are encoded as their `__dict__` if it has this size. A `cached_property` adds to it."""
 
 
 def encode(value: Any) -> bytes:
@@ -170,7 +172,10 @@ def _make_object(annotation: Any, plain: Any) -> Any:
 
 def _to_plain(value: Any) -> Any:
     """Convert an unsupported value to one that msgspec can encode."""
-    return _make_converter(value.__class__)(value)
+    kind = value.__class__
+    if (count := _field_counts.get(kind)) is not None and len(fields := value.__dict__) == count:
+        return fields
+    return _make_converter(kind)(value)
 
 
 def _to_plain_in_message(value: Any) -> Any:
@@ -231,11 +236,12 @@ def _make_field_getter(model: Any) -> Callable[[Any], Any]:
         or any(getattr(kind, "__name__", "") == "Json" and has_pydantic_schema(kind) for kind in part.kinds)
     }
     names, is_root = parts.keys(), model.__pydantic_root_model__
-    is_usual = not dumps and not is_root and model.model_config.get("extra") != "allow"
+    if not dumps and not is_root and model.model_config.get("extra") != "allow":
+        _field_counts[model] = len(names)
 
     def fields_of(value: Any) -> Any:
         fields = value.__dict__
-        if is_usual and len(fields) == len(names):  # a `cached_property` adds to them
+        if len(fields) == _field_counts.get(model):
             return fields
         fields = {name: fields[name] for name in names if name in fields}
         fields |= {name: dump(fields[name]) for name, dump in dumps.items() if fields.get(name) is not None}

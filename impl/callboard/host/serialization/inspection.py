@@ -8,20 +8,30 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, time
 from functools import cache, lru_cache, partial
 from itertools import chain, repeat
-from operator import contains
+from operator import attrgetter, contains
 from typing import Any, Union
 
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
+from callboard.host.serialization.type_hints import (
+    COMPILED_MAX,
+    Shape,
+    get_attributes,
+    is_model,
+    is_subclass,
+    select_member,
+)
 
 Path = tuple[Any, ...]
-_Step = tuple[str, Shape, Callable[[list[Any]], Iterable[Any]]]
-"""The path suffix and shape of a part, and a function that extracts this part from a list of values."""
+_Group = tuple[str, Any, list[Any]]
+"""A path, a class, and the instances of that class at that path."""
+_Scan = Callable[[list[Any], str, list[_Group]], None]
+_TIMES = (time, datetime)
+_get_dict = attrgetter("__dict__")  # faster than `vars`
 
 
 def find_stray_attribute(value: Any, shape: Shape) -> str | None:
     """Describe a public attribute that is not a field, such as a misspelled one. The text starts with its path."""
-    for path, kind, objects in _collect([value], shape, _accepts_any_attribute, ""):
-        for name in set().union(*map(vars, objects)).difference(get_attributes(kind) or ()):
+    for path, kind, objects in _collect(value, shape, _accepts_any_attribute):
+        for name in set().union(*map(_get_dict, objects)).difference(get_attributes(kind) or ()):
             if not name.startswith("_") and not hasattr(kind, name):
                 advice = "declare it, or start its name with an underscore if it need not be stored"
                 return f"{path}.{name}` would be lost: {kind.__qualname__} has no such field; {advice}"
@@ -37,8 +47,8 @@ def pin_defaults(value: Any, shape: Shape) -> bool:
         Whether anything was copied.
     """
     pinned = False
-    for _, kind, objects in _collect([value], shape, _has_class_defaults, ""):
-        dicts: list[Any] = list(map(vars, objects))
+    for _, kind, objects in _collect(value, shape, _has_class_defaults):
+        dicts: list[Any] = list(map(_get_dict, objects))
         for name in _list_class_defaults(kind):
             if not all(map(contains, dicts, repeat(name))):
                 pinned = True
@@ -64,7 +74,7 @@ def _accepts_any_attribute(kind: Any) -> bool:
 
 def list_objects(value: Any, shape: Shape) -> list[Any]:
     """Return the objects and dicts within a value, in an order that depends only on their positions and classes."""
-    return list(chain.from_iterable(objects for _, _, objects in _collect([value], shape, _has_names, "")))
+    return list(chain.from_iterable(objects for _, _, objects in _collect(value, shape, _has_names)))
 
 
 def _has_names(kind: Any) -> bool:
@@ -73,21 +83,26 @@ def _has_names(kind: Any) -> bool:
 
 def has_named_zone(value: Any) -> bool:
     """Whether a value is a time or datetime whose zone has no fixed offset. Encodings do not keep such a zone."""
-    return isinstance(value, time | datetime) and value.tzinfo is not None and value.tzinfo.utcoffset(None) is None
+    return isinstance(value, _TIMES) and value.tzinfo is not None and value.tzinfo.utcoffset(None) is None
 
 
 def contains_named_zone(value: Any, shape: Shape) -> bool:
     """Whether `has_named_zone` holds for a part of the value that is annotated as a time or datetime."""
-    return any(any(map(has_named_zone, times)) for _, _, times in _collect([value], shape, _is_time, ""))
+    return any(any(map(has_named_zone, times)) for _, _, times in _collect(value, shape, _is_time))
+
+
+def has_times(shape: Shape) -> bool:
+    """Whether `contains_named_zone` can be true for values of an annotation."""
+    return _has_kind(shape, _is_time)
 
 
 def _is_time(kind: Any) -> bool:
-    return kind in (time, datetime) or getattr(kind, "__name__", "").endswith("Datetime")  # pydantic's AwareDatetime
+    return kind in _TIMES or getattr(kind, "__name__", "").endswith("Datetime")  # pydantic's AwareDatetime
 
 
 def find_reordered_dict(value: Any, shape: Shape) -> str | None:
     """Describe an OrderedDict whose order msgspec would not keep. The text starts with its path."""
-    for path, kind, mappings in _collect([value], shape, _is_mapping, ""):
+    for path, kind, mappings in _collect(value, shape, _is_mapping):
         # msgspec reads the underlying dict, which `move_to_end` does not change.
         if issubclass(kind, OrderedDict) and any(list(each) != list(dict.keys(each)) for each in mappings):
             return f"{path}` is an OrderedDict, which would come back in another order: convert it with dict()"
@@ -97,44 +112,38 @@ def find_reordered_dict(value: Any, shape: Shape) -> str | None:
 def has_nested_mapping(shape: Shape) -> bool:
     """Whether an annotation has a mapping inside a collection or an object."""
     containers = (each for each in shape.walk() if each.kind is not Union)
-    return any(_has_kind(part.kinds, _is_mapping) for each in containers for part in each.parts.values())
+    return any(_has_kind(part, _is_mapping) for each in containers for part in each.parts.values())
 
 
 def _is_mapping(kind: Any) -> bool:
     return is_subclass(kind, Mapping)
 
 
-@cache
-def _has_kind(kinds: frozenset[Any], wanted: Callable[[Any], bool]) -> bool:
-    return any(map(wanted, kinds))
+def _has_kind(shape: Shape, wanted: Callable[[Any], bool]) -> bool:
+    return any(map(wanted, shape.kinds))
 
 
-def _collect(
-    values: list[Any], shape: Shape, wanted: Callable[[Any], bool], path: str
-) -> Iterator[tuple[str, Any, list[Any]]]:
-    """Yield path, class and instances for each wanted class within `values`, which all have one shape.
+def _collect(value: Any, shape: Shape, wanted: Callable[[Any], bool]) -> list[_Group]:
+    """Return the instances of each wanted class within a value."""
+    found: list[_Group] = []
+    kind: Any = type(value)
+    if scan := _compile_scan(shape, kind, wanted):
+        scan([value], "", found)
+    return found
 
-    This runs after every turn, so it handles all items of a collection together and keeps the loops in C.
+
+@lru_cache(maxsize=COMPILED_MAX)
+def _compile_scan(outer: Shape, kind: Any, wanted: Callable[[Any], bool]) -> _Scan | None:
+    """Return a function that adds the wanted objects within instances of `kind` to a list, or None if there are none.
+
+    It runs after every turn, so it handles all items of a collection together and keeps the loops in C.
     """
-    if not _has_kind(shape.kinds, wanted):
-        return
-    kinds = set(map(type, values))
-    for kind in kinds:
-        group = values if len(kinds) == 1 else [each for each in values if type(each) is kind]
-        is_wanted, steps = _plan_steps(shape.find_member(group[0]), kind, wanted)
-        if is_wanted:
-            yield path, kind, group
-        for step, part, extract in steps:
-            yield from _collect(list(extract(group)), part, wanted, path + step)
-
-
-@lru_cache(maxsize=4096)
-def _plan_steps(shape: Shape, kind: Any, wanted: Callable[[Any], bool]) -> tuple[bool, list[_Step]]:
-    """Return whether a class is wanted, and the steps to those of its parts that may contain wanted classes."""
-    steps: list[_Step] = []
-    is_mapping = issubclass(kind, Mapping)
+    if not _has_kind(outer, wanted):
+        return None
+    shape, is_wanted, is_mapping = select_member(outer, kind), wanted(kind), issubclass(kind, Mapping)
+    steps: list[tuple[str, Shape, Callable[[list[Any]], Iterable[Any]]]] = []
     for key, part in shape.parts.items():
-        if not _has_kind(part.kinds, wanted):
+        if not _has_kind(part, wanted):
             continue
         if shape.has_fields:
             steps.append((f".{key}", part, partial(_read_fields, kind.get if is_mapping else getattr, key)))
@@ -142,10 +151,27 @@ def _plan_steps(shape: Shape, kind: Any, wanted: Callable[[Any], bool]) -> tuple
             steps.append(("[...]", part, lambda group: chain.from_iterable(map(kind.values, group))))
         elif issubclass(kind, Collection):
             steps.append(("[...]", part, chain.from_iterable))
-    return wanted(kind), steps
+
+    def scan(group: list[Any], path: str, found: list[_Group]) -> None:
+        if is_wanted:
+            found.append((path, kind, group))
+        for step, part, extract in steps:
+            values = [*extract(group)]
+            kinds = {*map(type, values)}
+            for each in kinds:
+                if scan_part := _compile_scan(part, each, wanted):
+                    scan_part(values if len(kinds) == 1 else _select(values, each), path + step, found)
+
+    return scan if is_wanted or steps else None
+
+
+def _select(values: list[Any], kind: type) -> list[Any]:
+    return [value for value in values if type(value) is kind]
 
 
 def _read_fields(read: Callable[[Any, Any, None], Any], name: object, group: list[Any]) -> Iterable[Any]:
+    if len(group) == 1:  # as everywhere above the first collection
+        return (read(group[0], name, None),)
     return map(read, group, repeat(name), repeat(None))
 
 

@@ -6,51 +6,41 @@ subclass instances and validators. For actor state, only the changed parts are c
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import marshal
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from datetime import datetime, time
 from decimal import Decimal
-from functools import cache, lru_cache
-from itertools import compress, count, islice
-from operator import getitem, ne, setitem
-from typing import Any, TypeVar, Union
+from functools import cached_property, lru_cache
+from itertools import count
+from typing import Any
 
 import attrs
 import msgspec
 
-from callboard.host.serialization.encoding import (
-    Payload,
-    encode,
-    encode_message,
-    has_pydantic_schema,
-    make_decoder,
-    make_shallow_decoder,
-)
+from callboard.host.serialization.changes import extract_changes
+from callboard.host.serialization.encoding import Payload, encode, encode_message, has_pydantic_schema, make_decoder
+from callboard.host.serialization.exact import SCALARS, compile_predicate
 from callboard.host.serialization.inspection import (
     contains_named_zone,
     find_reordered_dict,
     has_named_zone,
     has_nested_mapping,
+    has_times,
 )
 from callboard.host.serialization.type_hints import (
     ANY,
+    COMPILED_MAX,
     Shape,
     build_shape,
     get_attributes,
     is_model,
     is_subclass,
-    is_typed_dict,
-    resolve_type_arguments,
+    select_member,
 )
 
-_split_list = make_shallow_decoder(list[msgspec.Raw])
-_split_dict = make_shallow_decoder(dict[Any, msgspec.Raw])
-_OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
-_DECORATED = "PydanticDescriptorProxy"
 _ORDERED = (list, tuple, deque)
 _ITEMS = (*_ORDERED, AbstractSet)
 
@@ -81,6 +71,11 @@ class Codec:
         )
         """Whether a value that matches the annotation may still change in a round trip."""
 
+    @cached_property
+    def is_exact(self) -> Callable[[Any], bool]:
+        """Tests whether a value needs no `check`. This relies on `build_codec`, which has tried each class."""
+        return compile_predicate(self.shape)
+
     def check(self, value: Any, payload: bytes | None = None) -> None:
         """Check that a value survives a round trip, reusing its encoding `payload` if given.
 
@@ -96,7 +91,8 @@ class Codec:
 
     def check_change(self, value: Any, payload: Payload, former: Payload) -> None:
         """Check only the parts of a value whose encoding differs from the already validated `former`."""
-        self.check(_extract_changes(value, self.shape, payload, former))
+        if not self.is_exact(changes := extract_changes(value, self.shape, payload, former)):
+            self.check(changes)
 
 
 def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
@@ -108,32 +104,52 @@ def find_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str
     Returns:
         The path of the difference, a backtick and an explanation; or None if there is no difference.
     """
-    named, shape, kind = shape.find_member(value), shape.find_member(back), type(value)
-    if _loses_zone(value, back):
-        return "` has a named time zone, which would be lost: use UTC or a naive time, and a field for the ZoneInfo"
-    if _equality_suffices(shape.kinds, stored) and _is_equal(value, back) and not contains_named_zone(value, shape):
-        return None
-    if kind in (dict, list) and _is_same_plain(value, back):
-        return None
-    if _get_class(value) is not _get_class(back):
-        if shape.kind is not Any and isinstance(value, int | float | str | bytes) and _is_equal(value, back):
+    kinds: tuple[Any, Any] = type(value), type(back)
+    return _compile_comparison(shape, *kinds, stored)(value, back)
+
+
+@lru_cache(maxsize=COMPILED_MAX)
+def _compile_comparison(outer: Shape, kind: Any, kind_back: Any, stored: bool) -> Callable[[Any, Any], str | None]:
+    """Return `find_difference` for one pair of classes, with only the steps that apply to them."""
+    named, shape = select_member(outer, kind), select_member(outer, kind_back)
+    may_have_zone, may_contain_zone = issubclass(kind, (AbstractSet, Mapping, time, datetime)), has_times(shape)
+    trusts_equality = _equality_suffices(shape.kinds, stored)
+    is_plain, is_converted = kind in (dict, list), _get_origin(kind) is not _get_origin(kind_back)
+
+    def compare(value: Any, back: Any) -> str | None:
+        if may_have_zone and _loses_zone(value, back):
+            return "` has a named time zone, which would be lost: use UTC or a naive time, and a field for the ZoneInfo"
+        if trusts_equality and _is_equal(value, back) and not (may_contain_zone and contains_named_zone(value, shape)):
             return None
-        is_container = isinstance(value, (*_ITEMS, Mapping)) and named is shape
-        if (
-            stored
-            or get_attributes(value.__class__)
-            or shape.kind is Any
-            or (is_subclass(kind, named.kind) and not is_container)
-        ):
-            return _describe_type_mismatch(value, back, shape)
-        if isinstance(value, Mapping) and (names := get_attributes(back.__class__)) is not None:
-            return _find_undeclared_key(value, back, shape, names)
-        if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
-            return _find_item_difference(value, back, shape)
-    if stored and _loses_factory(value, back):
-        advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
-        return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
-    return _find_nested_difference(value, back, shape, stored=stored)
+        if is_plain and _is_same_plain(value, back):
+            return None
+        if is_converted:
+            return _find_conversion_difference(value, back, named, shape, stored=stored)
+        if stored and _loses_factory(value, back):
+            advice = "annotate its values with Annotated[..., Field(default_factory=...)], and use that function"
+            return f"` is a defaultdict, which would come back with another factory: use dict, or {advice}"
+        return _find_nested_difference(value, back, shape, stored=stored)
+
+    return compare
+
+
+def _find_conversion_difference(value: Any, back: Any, named: Shape, shape: Shape, *, stored: bool) -> str | None:
+    """Run `find_difference` for a value that came back as another class. `named` and `shape` are their annotations."""
+    if shape.kind is not Any and isinstance(value, int | float | str | bytes) and _is_equal(value, back):
+        return None
+    is_container = isinstance(value, (*_ITEMS, Mapping)) and named is shape
+    if (
+        stored
+        or get_attributes(value.__class__)
+        or shape.kind is Any
+        or (is_subclass(type(value), named.kind) and not is_container)
+    ):
+        return _describe_type_mismatch(value, back, shape)
+    if isinstance(value, Mapping) and (names := get_attributes(back.__class__)) is not None:
+        return _find_undeclared_key(value, back, shape, names)
+    if not any(isinstance(value, family) and isinstance(back, family) for family in (Mapping, _ORDERED)):
+        return _find_item_difference(value, back, shape)
+    return _find_nested_difference(value, back, shape, stored=False)
 
 
 def _find_item_difference(value: Any, back: Any, shape: Shape) -> str | None:
@@ -192,6 +208,8 @@ def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool
     else:
         return f"` is {value!r:.60}, and would come back as {back!r:.60}"
     for key, part, part_back in parts:
+        if type(part) is type(part_back) in SCALARS and part == part_back:
+            continue
         problem = find_difference(part, part_back, shape.get_part(key), stored=stored)
         if problem is not None:
             return _format_path_step(value, key) + problem
@@ -208,7 +226,7 @@ def _loses_factory(value: Any, back: Any) -> bool:
 
 def _loses_zone(value: Any, back: Any) -> bool:
     """Whether a time, or a key or set member, comes back without its named zone. Equality does not show that."""
-    if isinstance(value, AbstractSet | Mapping):
+    if isinstance(value, (Mapping, AbstractSet)):
         return any(map(has_named_zone, value)) and not any(map(has_named_zone, back))
     return has_named_zone(value) and not has_named_zone(back)
 
@@ -221,12 +239,11 @@ def _is_same_plain(value: Any, back: Any) -> bool:
         return False
 
 
-def _get_class(value: Any) -> Any:
-    """Return a value's class, treating a parameterized pydantic model such as `Page[int]` as `Page`."""
-    return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+def _get_origin(kind: Any) -> Any:
+    """Return the class, treating a parameterized pydantic model such as `Page[int]` as `Page`."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
-@cache
 def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
     """Return whether `==` detects every round-trip change in a value made of these types.
 
@@ -258,14 +275,14 @@ def _has_own_equality(kind: type) -> bool:
 
 
 def _is_equal(value: Any, back: Any) -> bool:
-    if isinstance(value, float | Decimal | complex) and repr(value) == repr(back):  # nan is not equal to itself
-        return True
+    try:
+        if value == back:
+            return True
+    except (ArithmeticError, ValueError):
+        pass
     if isinstance(value, datetime) and isinstance(back, datetime) and value.tzinfo and back.tzinfo:
         return not value - back  # `==` is always false during the hour that daylight saving repeats
-    try:
-        return bool(value == back)
-    except (ArithmeticError, ValueError):
-        return False
+    return isinstance(value, float | Decimal | complex) and repr(value) == repr(back)  # nan is not equal to itself
 
 
 def _describe_type_mismatch(value: Any, back: Any, shape: Shape) -> str:
@@ -302,136 +319,3 @@ def can_encode(value: Any) -> bool:
     except Exception:  # noqa: BLE001  # application classes may raise anything
         return False
     return True
-
-
-def _extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
-    """Return a copy of a value whose lists and dicts have only the items that `former` did not have."""
-    outer, shape, kind, form = shape, shape.find_member(value), type(value), _read_header(payload)[0]
-    if form is None or _is_constrained(outer, value) or form is not _read_header(former)[0]:
-        return value  # constraints such as a minimum length apply to the whole value
-    if _count_members(outer, form) > 1:
-        return value  # unchanged parts may have been validated as a different union member
-    if not shape.has_fields and (shape.kind is Any or is_subclass(kind, shape.kind)):
-        if kind is list or kind is dict:
-            return _extract_changed_items(value, shape, payload, former)
-        return kind() if kind in (set, frozenset) and payload == former else value
-    if shape.kind is not kind and not (kind is dict and is_typed_dict(shape.kind)):
-        return value
-    if _checks_itself(kind) or _has_other_constraints(shape.kind):
-        return value
-    if getattr(kind, "__pydantic_root_model__", False):
-        return value.model_copy(update={"root": _extract_changes(value.root, shape.get_part("root"), payload, former)})
-    if form is not dict:
-        return value
-    fields, before, reduced = _split_dict(payload), _split_dict(former), copy.copy(value)
-    set_field: Any = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
-    get_field, set_field = (getitem, setitem) if kind is dict else (getattr, set_field)
-    for name, key in (get_attributes(kind) or {name: name for name in shape.parts}).items():
-        if key in fields and key in before:
-            set_field(
-                reduced, name, _extract_changes(get_field(value, name), shape.get_part(name), fields[key], before[key])
-            )
-    return reduced
-
-
-def has_decode_hooks(shape: Shape, value: Any) -> bool:
-    """Whether application code may have changed the parts of a value while it was decoded."""
-    member = shape.find_member(value)
-    return _is_constrained(shape, value) or (
-        member.has_fields and (_checks_itself(member.kind) or _has_other_constraints(member.kind))
-    )
-
-
-def _is_constrained(shape: Shape, value: Any) -> bool:
-    """Return whether the value's shape, or an enclosing union, has `Annotated` metadata.
-
-    Type variables count too, since their choices or default may carry constraints.
-    """
-    if shape.metadata or isinstance(shape.annotation, TypeVar):
-        return True
-    members = shape.parts.values() if shape.kind is Union else ()
-    return any(_is_constrained(each, value) for each in members if each.find_member(value) is shape.find_member(value))
-
-
-def _count_members(shape: Shape, form: type) -> int:
-    """Count the union members that may be encoded as `form` (list or dict). At most 1 for a non-union."""
-    if shape.kind is Union:
-        return sum(_count_members(each, form) for each in shape.parts.values())
-    return bool(shape.parts) and shape.kind is not (dict if form is list else list)
-
-
-def _extract_changed_items(value: Any, shape: Shape, payload: Payload, former: Payload) -> Any:
-    (_, begin, _), (_, former_begin, former_length) = _read_header(payload), _read_header(former)
-    if bytes(payload).startswith(memoryview(former)[former_begin:], begin):  # items were added at the end, or none
-        if isinstance(value, list):
-            return value[former_length:]
-        return dict(islice(value.items(), former_length, None))
-    if isinstance(value, dict):
-        entries, before = _split_dict(payload), _split_dict(former)
-        if len(entries) != len(value):  # two keys have one encoding
-            return value
-        differ = map(ne, entries.values(), map(before.get, entries))
-        return {
-            key: _extract_changes(value[key], shape.get_part(key), part, before[stored])
-            if stored in before
-            else value[key]
-            for key, (stored, part) in compress(zip(value, entries.items(), strict=True), differ)
-        }
-    parts, old = _split_list(payload), _split_list(former)
-    places = list(compress(count(), map(ne, parts, old)))
-    if len(places) <= len(parts) // 2 + 1:
-        return [_extract_changes(value[at], shape.get_part(at), parts[at], old[at]) for at in places] + value[
-            len(old) :
-        ]
-    encoded = list(map(bytes, parts))  # items have moved
-    added = Counter(encoded) - Counter(map(bytes, old))
-    return list(compress(value, map(added.__contains__, encoded)))
-
-
-def _read_header(payload: Payload) -> tuple[type | None, int, int]:
-    """Parse a msgpack header into the container type, the offset of its items, and their count."""
-    view = memoryview(payload)
-    if 0x80 <= view[0] <= 0x9F:
-        return dict if view[0] < 0x90 else list, 1, view[0] & 0x0F
-    if 0xDC <= view[0] <= 0xDF:
-        begin = 5 if view[0] & 1 else 3
-        return list if view[0] < 0xDE else dict, begin, int.from_bytes(view[1:begin])
-    return None, 0, 0
-
-
-@cache
-def _has_other_constraints(kind: Any) -> bool:
-    """Return whether a class may have constraints outside its annotations.
-
-    pydantic also takes them from custom schemas, from decorators in a dataclass or TypedDict, and from a dataclass
-    field's `metadata` or default.
-    """
-    for base in resolve_type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
-        own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
-        if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
-            return True
-        if "__pydantic_decorators__" in own and _has_validators(base):  # pydantic may collect the decorators here
-            return True
-    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
-    return any(each.metadata or type(each.default).__name__ == "FieldInfo" for each in fields)
-
-
-def _has_validators(kind: Any) -> bool:
-    own = kind.__pydantic_decorators__
-    return any((own.field_validators, own.model_validators, own.validators, own.root_validators))
-
-
-@cache
-def _checks_itself(kind: Any) -> bool:
-    """Return whether decoding runs the class's own code, which may need the complete value."""
-    if is_model(kind):
-        return _has_validators(kind) or bool(
-            kind.__pydantic_post_init__ or (kind.__pydantic_custom_init__ and not kind.__pydantic_root_model__)
-        )
-    if attrs.has(kind) and any(each.validator or each.converter for each in attrs.fields(kind)):
-        return True
-    return (
-        hasattr(kind, "__post_init__")
-        or hasattr(kind, "__attrs_post_init__")
-        or hasattr(kind, "__pydantic_validator__")
-    )

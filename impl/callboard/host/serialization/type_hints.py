@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, lru_cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import attrs
 
+COMPILED_MAX = 4096
+"""The size of each cache of compiled checks. An entry serves one class at one place of an annotation."""
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
@@ -71,19 +73,23 @@ class Shape:
 
     def find_member(self, value: object) -> Shape:
         """Return the union member that matches `value`, or this shape if it is not a union."""
-        if self.kind is not Union:
-            return self
-        members = [each.find_member(value) for each in self.parts.values()]
-        kinds = {dict if is_typed_dict(each.kind) else each.kind: each for each in reversed(members)}
-        if type(value) in kinds:
-            return kinds[type(value)]
-        for kind, each in kinds.items():
-            if is_subclass(type(value), kind):
-                return each
-        return kinds.get(Any, self)
+        kind: Any = type(value)
+        return select_member(self, kind) if self.kind is Union else self
 
 
 ANY = Shape(Any)
+
+
+@lru_cache(maxsize=COMPILED_MAX)
+def select_member(shape: Shape, kind: Any) -> Shape:
+    """Return the union member for values of a class, or `shape` if it is not a union or has no such member."""
+    if shape.kind is not Union:
+        return shape
+    members = [select_member(each, kind) for each in shape.parts.values()]
+    kinds = {dict if is_typed_dict(each.kind) else each.kind: each for each in reversed(members)}
+    if kind in kinds:
+        return kinds[kind]
+    return next((each for base, each in kinds.items() if is_subclass(kind, base)), kinds.get(Any, shape))
 
 
 def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:

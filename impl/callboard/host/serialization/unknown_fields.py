@@ -22,9 +22,10 @@ import msgspec
 from attrs import field, frozen
 
 from callboard.host.common.logs import get_logger
+from callboard.host.serialization.changes import has_decode_hooks
 from callboard.host.serialization.encoding import decode_plain, encode, make_decoder
 from callboard.host.serialization.inspection import pin_defaults
-from callboard.host.serialization.round_trip import Codec, has_decode_hooks
+from callboard.host.serialization.round_trip import Codec
 from callboard.host.serialization.type_hints import Shape, get_attributes
 
 log = get_logger(__name__)
