@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from attrs import evolve
+from msgspec.structs import replace
 
 from callboard.consensus.etcd_engine.reads import LinearizableReads
 from callboard.consensus.pysyncobj_engine.journal import Journal
@@ -51,7 +52,7 @@ def batch_uses_one_namespace(patched: pytest.MonkeyPatch) -> None:
 
     def encode_alike(requests: list[postgres._Request]) -> str:
         namespace = requests[0].key.namespace
-        return encode([evolve(each, key=evolve(each.key, namespace=namespace)) for each in requests])
+        return encode([replace(each, key=evolve(each.key, namespace=namespace)) for each in requests])
 
     patched.setattr(postgres, "_encode_requests", encode_alike)
 

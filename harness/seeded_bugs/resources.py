@@ -16,7 +16,7 @@ from callboard.host.stores.base import StateStore
 from callboard.host.stores.sqlite import SqliteStore
 from callboard.server.hosts.service import HostService
 from callboard.transport import grpc_transport
-from harness.seeded_bugs.registry import Bug, Registrar
+from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
 bug = Registrar(BUGS)
@@ -75,6 +75,13 @@ def save_checks_the_lease_before_the_lock(patched: pytest.MonkeyPatch) -> None:
 def forget_unused_removes_live_actors(patched: pytest.MonkeyPatch) -> None:
     """PostgreSQL's `forget_unused` removes the state of an actor whose id was deleted and then used again."""
     patched.setattr(postgres_schema, "FUNCTIONS", postgres_schema.FUNCTIONS.replace("a.value IS NULL", "TRUE"))
+
+
+@bug("FenceMonotonic", needs=Scope.PROCESSES)
+def update_ignores_token(patched: pytest.MonkeyPatch) -> None:
+    """PostgreSQL's UPDATE for a batch of states checks each row's version, but not its fencing token."""
+    functions = postgres_schema.FUNCTIONS.replace("b.fence = request.fence AND ", "")
+    patched.setattr(postgres_schema, "FUNCTIONS", functions)
 
 
 @bug()

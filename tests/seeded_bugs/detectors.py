@@ -74,6 +74,7 @@ OWN_TESTS = {
     "sync_starts_at_first_change": "tests/properties/reference/test_journal_changes.py",
     "etcd_read_joins_earlier_read": "tests/properties/races/test_etcd_log.py",
     "batch_uses_one_namespace": "tests/properties/reference/test_store_batches.py",
+    "update_ignores_token": "tests/properties/reference/test_store_batches.py",
     "commit_clears_later_reminders": "tests/properties/races/test_runtime.py",
     "recovery_keeps_the_evidence": "tests/properties/reference/test_drains.py",
     "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",

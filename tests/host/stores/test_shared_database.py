@@ -13,9 +13,19 @@ from urllib.parse import urlsplit
 
 import asyncpg
 import pytest
-from attrs import asdict
+from attrs import asdict, evolve
 
-from callboard.host import ActorKey, Commit, PostgresStore, Reminder, StaleFenceError, Stored, StoreUnavailableError
+from callboard.host import (
+    ActorKey,
+    Commit,
+    PostgresStore,
+    Reminder,
+    StaleFenceError,
+    Stored,
+    StoreOwnership,
+    StoreUnavailableError,
+    VersionConflictError,
+)
 from callboard.host.stores import postgres_schema
 from callboard.host.stores.postgres_pool import PostgresPool
 from harness.cluster.postgres import PgBouncer, PostgresServer
@@ -96,12 +106,13 @@ class PausingProxy:
 
 @pytest.mark.slow
 async def test_paused_host_releases_its_row_locks(dsn: str, route: str) -> None:
-    """Pauses one host after each message of a commit, a batch with a large result, and a cleanup."""
+    """Pauses one host after each message of two commits, a batch with a large result, and a cleanup."""
     documents = KEYS[:8]
 
     async def work(store: PostgresStore, key: ActorKey) -> None:
         await store.commit(Commit(key, expected_version=0, fence=2))
-        commit = store.commit(Commit(key, expected_version=1, fence=2))
+        await store.commit(Commit(key, b"v", expected_version=1, fence=2))
+        commit = store.commit(Commit(key, expected_version=2, fence=2, delete=True))
         await asyncio.gather(commit, *(store.load(each, 1) for each in documents))
         await store.forget_unused(key.namespace, after_ms=0)
 
@@ -125,6 +136,40 @@ async def test_paused_host_releases_its_row_locks(dsn: str, route: str) -> None:
                 break
         assert len(keys) > 3
         await asyncio.gather(*(successor.load(key, 3) for key in keys))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flaw", ["none", "token", "no token", "version", "twice", "lock", "missing", "namespace"])
+async def test_state_changes_share_one_update(route: str, admin: Any, flaw: str) -> None:
+    """A commit that the UPDATE skips gets its usual outcome, and the others are written."""
+    odd, keys = KEYS[0], KEYS[1:6]
+    commit = Commit(odd, b"odd", expected_version=0, fence=2)
+    commits, expected = {
+        "token": ([evolve(commit, fence=1)], [StaleFenceError]),
+        "no token": ([evolve(commit, fence=0)], [StaleFenceError]),
+        "version": ([evolve(commit, expected_version=1)], [VersionConflictError]),
+        "twice": ([commit, evolve(commit, value=b"late")], [int, VersionConflictError]),
+        "missing": ([evolve(commit, key=KEYS[-1])], [int]),
+        "namespace": ([evolve(commit, key=evolve(odd, namespace="blog"))], [int]),
+    }.get(flaw, ([commit], [int]))
+    async with opened(route) as store:
+        await store.set_ownership("shop", StoreOwnership("ours", 0, 1), replaces="")
+        await asyncio.gather(*(store.load(key, 2) for key in (odd, *keys)))
+        await admin.execute(
+            "CREATE TABLE updates (rows BIGINT); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS "
+            "'BEGIN INSERT INTO updates SELECT count(*) FROM written; RETURN NULL; END'; CREATE TRIGGER note "
+            "AFTER UPDATE ON callboard_actor REFERENCING NEW TABLE AS written EXECUTE FUNCTION note()"
+        )
+        values = {key: key.actor_id.encode() * size for size, key in enumerate(keys)}
+        async with admin.transaction():
+            await admin.execute("SELECT FROM callboard_actor WHERE id = $1 AND $2 FOR UPDATE", "0", flaw == "lock")
+            outcomes = asyncio.gather(*map(store.commit, commits), return_exceptions=True)
+            await asyncio.gather(*(store.commit(evolve(commit, key=key, value=values[key])) for key in keys))
+        assert list(map(type, await outcomes)) == expected
+        assert [await store.load(key, 2) for key in keys] == [Stored(value, 1) for value in values.values()]
+        assert await store.load(commits[0].key, 2) == (Stored(b"odd", 1) if int in expected else Stored(None, 0))
+    if flaw != "namespace":
+        assert await admin.fetchval("SELECT max(rows) FROM updates") == len(keys) + (flaw in ("none", "twice"))
 
 
 @pytest.mark.slow
@@ -174,6 +219,7 @@ async def test_small_tables_are_not_scanned(database_server: PostgresServer, dsn
                 await store.commit(Commit(key, b"v", expected_version=0, fence=1))
                 await store.save_reminder(Reminder(key, "r", 1, None, b"", "token"), fence=1)
                 await application.execute(store.fence_check(SimpleNamespace(**asdict(key), fence=1)))
+            await asyncio.gather(*(store.commit(Commit(key, b"w", expected_version=1, fence=1)) for key in keys))
         await application.close()
 
     await use(KEYS[:10])
@@ -196,7 +242,7 @@ async def test_changed_functions_reach_existing_databases(dsn: str, admin: Any) 
 
 def test_revision_follows_the_functions() -> None:
     digest = hashlib.sha256(postgres_schema.FUNCTIONS.encode()).hexdigest()[:12]
-    assert (postgres_schema.REVISION, digest) == (1, "2ff0cc4a6c7e"), "raise REVISION, and update both values here"
+    assert (postgres_schema.REVISION, digest) == (2, "b9a9599f2322"), "raise REVISION, and update both values here"
 
 
 @pytest.mark.slow

@@ -32,6 +32,8 @@ from callboard.host import (
     StoreOwnership,
 )
 from callboard.host.stores.base import ActorQuery, Reminder, ReminderChange, list_actor_reminders
+from harness.cluster.postgres import PostgresServer
+from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.machines import assert_finds
 
 pytestmark = pytest.mark.slow
@@ -99,12 +101,18 @@ class BatchMachine(RuleBasedStateMachine):
         for batch in batches:
             self.runner.run(self.run_batch(batch))
 
+    @rule(batch=st.lists(OPERATIONS, min_size=2, max_size=5))
+    def write_states(self, batch: list[Operation]) -> None:
+        """PostgreSQL runs such a batch as one UPDATE, for the rows that have the writers' tokens."""
+        for kind in ("load", "write"):
+            self.runner.run(self.run_batch([each._replace(kind=kind) for each in batch]))
+
     @rule()
     def resume_former_owners(self) -> None:
         self.runner.run(self.write_with_stale_tokens())
 
     async def write_with_stale_tokens(self) -> None:
-        """Try each stale token with the right version and outside a batch, which is PostgreSQL's fast path."""
+        """Try each stale token with the right version and outside a batch, so that PostgreSQL tries an UPDATE."""
         for actor, token, flaw in product(ACTORS, TOKENS, [None, "older generation", "no token"]):
             write = await self.prepare(Operation("write", actor, "x", token, 1, flaw))
             expected = await attempt(write(deepcopy(self.models[self.keys[actor]])))
@@ -182,3 +190,16 @@ def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
 @pytest.mark.parametrize("kind", ["postgres"])
 def test_finds_batch_uses_one_namespace(machine: Callable[[], BatchMachine]) -> None:
     assert_finds(machine, "batch_uses_one_namespace", "no order explains")
+
+
+def test_finds_update_ignores_token(database_server: PostgresServer) -> None:
+    store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
+    with asyncio.Runner() as runner, inject_bug(BUGS["update_ignores_token"]):  # `open` installs the functions
+        runner.run(store.open())
+        try:
+            machine = BatchMachine(runner, store)
+            machine.run_batches([[Operation("load", ACTORS[0], "x", 2, 1, None)]])
+            with pytest.raises(AssertionError, match="FenceMonotonic"):
+                machine.resume_former_owners()
+        finally:
+            runner.run(store.close())

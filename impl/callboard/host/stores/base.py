@@ -157,7 +157,10 @@ class Commit:
     @property
     def size_bytes(self) -> int:
         """The size of the state and the reminder payloads."""
-        return len(self.value or b"") + sum(len(each.reminder.payload) for each in self.reminders if each.reminder)
+        size = len(self.value or b"")
+        for each in self.reminders:
+            size += len(each.reminder.payload) if each.reminder else 0
+        return size
 
 
 @frozen
@@ -367,13 +370,14 @@ def check_store(store: StateStore) -> None:
 
 def check_key(key: ActorKey) -> None:
     """Raise StoreError if any part of the key is empty, too long or not valid text."""
-    limits = (
-        ("namespace", key.namespace, TYPE_BYTES_MAX),
-        ("actor type", key.actor_type, TYPE_BYTES_MAX),
-        ("actor id", key.actor_id, ID_BYTES_MAX),
-    )
-    for what, text, limit in limits:
-        _check_text(what, text, limit)
+    namespace, actor_type, actor_id = key.namespace, key.actor_type, key.actor_id
+    if type(namespace) is type(actor_type) is type(actor_id) is str and namespace and actor_type and actor_id:
+        text = namespace + actor_type + actor_id  # this runs several times per call, and most keys are short
+        if len(text) <= TYPE_BYTES_MAX and text.isascii() and "\0" not in text:
+            return
+    _check_text("namespace", namespace, TYPE_BYTES_MAX)
+    _check_text("actor type", actor_type, TYPE_BYTES_MAX)
+    _check_text("actor id", actor_id, ID_BYTES_MAX)
 
 
 def check_commit(commit: Commit) -> None:
@@ -381,7 +385,8 @@ def check_commit(commit: Commit) -> None:
     key, value = commit.key, commit.value
     check_key(key)
     if value is not None:
-        _check_bytes(f"state of {key}", value)
+        if type(value) is not bytes:  # formatting the key takes longer than all other checks
+            _check_bytes(f"state of {key}", value)
         if len(value) > VALUE_BYTES_MAX:
             raise StoreError(f"state of {key} has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
     if commit.delete and (value is not None or commit.reminders):

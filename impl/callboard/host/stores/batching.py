@@ -14,6 +14,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+import msgspec
 from attrs import Factory, define
 
 from callboard.host.common.errors import StoreError, StoreUnavailableError
@@ -45,8 +46,7 @@ class RolledBackError(Exception):
         self.outcome = outcome
 
 
-@define
-class _Entry:
+class _Entry(msgspec.Struct):
     request: Any
     size_bytes: int
     queued_s: float
@@ -105,11 +105,12 @@ class Batcher(Generic[Request]):
         """
         loop = asyncio.get_running_loop()
         queue = self._queues.get(loop) or self._queues.setdefault(loop, _Queue(loop))
-        if len(queue.entries) >= WAITING_MAX:
-            raise StoreUnavailableError(f"store {self._name}: {len(queue.entries)} operations are already queued")
+        if (queued := len(queue.entries)) >= WAITING_MAX:
+            raise StoreUnavailableError(f"store {self._name}: {queued} operations are already queued")
         reply = loop.create_future()
         queue.entries.append(_Entry(request, size_bytes, loop.time(), reply))
-        self._start_worker(queue)
+        if not queued:  # otherwise a worker is starting, or will come back for the earlier requests
+            self._start_worker(queue)
         return reply
 
     def _may_send(self, queue: _Queue) -> bool:
@@ -158,10 +159,11 @@ class Batcher(Generic[Request]):
         if not queue.in_flight and len(queue.entries) > self._connections > 1:
             # With all callers in one batch, the host and the database would take turns instead of working in parallel.
             limit = min(limit, math.ceil(len(queue.entries) / _BUSY_BATCHES))
-        while queue.entries and len(batch) < limit:
-            if batch and size_bytes + queue.entries[0].size_bytes > BATCH_BYTES_MAX:
+        entries = queue.entries
+        while entries and len(batch) < limit:
+            if batch and size_bytes + entries[0].size_bytes > BATCH_BYTES_MAX:
                 break
-            entry = queue.entries.popleft()
+            entry = entries.popleft()
             if queue.failure and entry.queued_s <= expired_s:
                 _fail_all([entry], queue.failure)
             elif not entry.reply.done():

@@ -6,14 +6,13 @@ import asyncio
 import os
 import re
 import secrets
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, LiteralString, cast
 from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 import msgspec
-from attrs import define
 from typing_extensions import override
 
 from callboard.core.state.slot_records import StoreOwnership
@@ -70,14 +69,8 @@ _SILENCE_MAX_MS = 5000
 """How long the server keeps a silent host's transaction. Below the default lease, whatever `timeout_ms` is."""
 _SERVER_FAILURES = ("08", "25", "40003", "53", "57", "58")
 """SQLSTATE prefixes of errors that no single request causes, or that leave the outcome of the commit unknown."""
-_UPDATE_STATE = """
-UPDATE callboard_actor SET value = coalesce($4, value), version = version + 1, used_ms = DEFAULT
-WHERE ctid = (
-    SELECT ctid FROM callboard_actor WHERE (namespace, type, id, version) = ($1, $2, $3, $5) FOR UPDATE SKIP LOCKED
-) AND (namespace, type, id) = ($1, $2, $3)
-    AND CASE $6::bigint WHEN 0 THEN NOT callboard_requires_token($1)
-        ELSE fence = $6 AND $6 >> 32 = callboard_floor_of($1) >> 32 END
-RETURNING 'done' AS outcome, fence, fence AS floor"""
+_UPDATED, _SKIPPED = {"outcome": "done"}, {"outcome": "retry"}
+"""The results of `callboard_update` for one request, in the form of `callboard_batch`."""
 _LIST_ROWS = (
     "SELECT type, id FROM callboard_actor WHERE namespace = $1 AND (type, id) > ($2, $3) ORDER BY 1, 2 LIMIT $4"
 )
@@ -87,8 +80,7 @@ _COLUMNS = "id, name, due_ms, period_ms, payload, token, schedule, attempts, unf
 _sql = partial(render_sql, text="convert_from(decode('{}', 'hex'), 'UTF8')", binary="decode('{}', 'hex')")
 
 
-@define
-class _Request:
+class _Request(msgspec.Struct):
     """One store operation, with the fields that `callboard_batch` expects."""
 
     kind: str
@@ -98,6 +90,20 @@ class _Request:
     state: bytes | None = None
     changes: Sequence[ReminderChange] = ()
     name: str | None = None
+    is_update: bool = False
+    """It only replaces the state, and `callboard_update` has not skipped it yet."""
+
+
+class _Update(msgspec.Struct):
+    """A request to `callboard_update`. `start` (from 1) and `size` locate its state among those of the batch."""
+
+    number: int
+    type: str
+    id: str
+    fence: int
+    expected: int | None
+    start: int
+    size: int
 
 
 def _parse_dsn(dsn: str) -> SplitResult:
@@ -459,6 +465,7 @@ class PostgresStore(StateStore):
         check_commit(commit)
         kind, expected = "delete" if commit.delete else "commit", commit.expected_version
         request = _Request(kind, commit.key, commit.fence, expected, commit.value, commit.reminders)
+        request.is_update = commit.value is not None and not commit.reminders
         row = await self._access(request, commit.size_bytes)
         if row["outcome"] == "conflict":
             raise make_conflict_error(commit.key, row["version"], expected)
@@ -552,6 +559,8 @@ class PostgresStore(StateStore):
         deadline_s = 0.0
         while True:
             row = await (self._batcher.submit(request, size_bytes) if batched else self._execute_alone(request))
+            if row is _UPDATED:
+                return row
             if row["outcome"] == "locked" and not self._lock_waits.exhausted:
                 with self._lock_waits.hold():
                     if await self._can_spare_connection():
@@ -606,15 +615,10 @@ class PostgresStore(StateStore):
         import asyncpg
 
         try:
-            # In a transaction, a failed attempt could keep its row lock during the next statement (see `schema`).
-            if (
-                len(requests) == 1
-                and not connection.in_transaction
-                and (rows := await _try_update(connection, requests[0]))
-            ):
-                return rows
-            fields = _encode_requests(requests)
-            states = b"".join([each.state for each in requests if each.state])
+            namespace = requests[0].key.namespace
+            if not waits and all(each.is_update and each.key.namespace == namespace for each in requests):
+                return await _update_states(connection, namespace, requests)
+            fields, states = _encode_requests(requests), _join_states(requests)
             return await connection.fetch("SELECT * FROM callboard_batch($1, $2, $3)", fields, states, waits)
         except asyncpg.PostgresError as error:
             rejected = error.severity_en == "ERROR" or isinstance(error, asyncpg.DataError)  # by server or driver
@@ -697,27 +701,35 @@ class PostgresStore(StateStore):
             pool.close()
 
 
-async def _try_update(connection: _Session, request: _Request) -> Any:
-    """Try the fast path for a commit that changes only the state.
+async def _update_states(connection: _Session, namespace: str, requests: list[_Request]) -> list[object]:
+    """Run a batch that only replaces states as one UPDATE, which costs much less than `callboard_batch`."""
+    rows, start = [], 1
+    for number, each in enumerate(requests):
+        size = len(each.state or b"")
+        rows.append(_Update(number, each.key.actor_type, each.key.actor_id, each.fence, each.expected, start, size))
+        start += size
+    fields, states = _encode_fields(rows, requests[0].key), _join_states(requests)
+    written = await connection.fetch("SELECT * FROM callboard_update($1, $2, $3)", namespace, fields, states)
+    outcomes: list[object] = [_UPDATED] * len(requests)
+    if len(written) < len(requests):
+        for number in set(range(len(requests))).difference(*written):
+            outcomes[number], requests[number].is_update = _SKIPPED, False
+    return outcomes
 
-    For a single caller, this takes half the database time of `callboard_batch`.
 
-    Returns:
-        The result row, or no rows if the request needs `callboard_batch`.
-    """
-    if request.kind != "commit" or request.changes:
-        return ()
-    key = request.key
-    return await connection.fetch(
-        _UPDATE_STATE, key.namespace, key.actor_type, key.actor_id, request.state, request.expected, request.fence
-    )
+def _join_states(requests: list[_Request]) -> bytes:
+    return b"".join([each.state for each in requests if each.state])
 
 
 def _encode_requests(requests: list[_Request]) -> str:
+    return _encode_fields(map(_describe_request, requests), requests[0].key)
+
+
+def _encode_fields(fields: Iterable[object], key: ActorKey) -> str:
     try:
-        return _encode_json(list(map(_describe_request, requests))).decode()
+        return _encode_json(list(fields)).decode()
     except (TypeError, ValueError, OverflowError) as error:
-        raise RolledBackError(StoreError(f"{requests[0].key}: {error}")) from None
+        raise RolledBackError(StoreError(f"{key}: {error}")) from None
 
 
 def _describe_request(request: _Request) -> dict[str, object]:

@@ -12,7 +12,7 @@ from callboard.host.stores.base import REMINDERS_PER_ACTOR_MAX, TOKEN_REQUIRED
 
 FORMAT = 1
 """The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
-REVISION = 1
+REVISION = 2
 """Raise this with each change to `FUNCTIONS`. Older hosts will call the new functions, so keep them compatible."""
 PLANNER_SETTINGS = {"enable_seqscan": "off", "jit": "off"}
 """Sessions cache their plans, so a scan that suited a small table would stay while the table grows. A scan that cannot
@@ -218,6 +218,32 @@ transaction has more than 64. `unchanged` is a success in which no reminder chan
 
 `deferred` is a load that has recorded its token, but whose result is too large to send under row locks. The host gets
 it from `callboard_read`, which takes none. Older hosts do not know this outcome, and do not set `may_defer`."""
+_UPDATE_FUNCTION = f"""
+CREATE OR REPLACE FUNCTION callboard_update(actor_namespace TEXT, requests JSON, states BYTEA) RETURNS SETOF INTEGER
+LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET enable_memoize = off
+    SET lock_timeout = {_BATCH_LOCK_TIMEOUT_MS} AS $$
+DECLARE generation BIGINT := callboard_floor_of(actor_namespace) >> 32;
+BEGIN
+    RETURN QUERY UPDATE callboard_actor a
+        SET value = substr(states, request.start, request.size), version = request.expected + 1, used_ms = DEFAULT
+        FROM json_to_recordset(requests) AS request (
+            number INTEGER, type TEXT, id TEXT, fence BIGINT, expected BIGINT, start INTEGER, size INTEGER
+        ), LATERAL (
+            SELECT b.tableoid, b.ctid FROM callboard_actor b
+            WHERE (b.namespace, b.type, b.id, b.version) = (actor_namespace, request.type, request.id, request.expected)
+                AND CASE request.fence WHEN 0 THEN NOT (SELECT callboard_requires_token(actor_namespace))
+                    ELSE b.fence = request.fence AND request.fence >> 32 = generation END
+            FOR UPDATE SKIP LOCKED
+        ) locked
+        -- Joined by its key, a table that is still small could be read in full, by a plan that outlives its growth.
+        WHERE a.tableoid = locked.tableoid AND a.ctid = locked.ctid
+        RETURNING request.number;
+END $$;
+"""  # noqa: S608
+"""`callboard_update` replaces many states with one UPDATE, and returns the numbers of the requests that it applied.
+
+It writes a row only if it is unlocked and already has the request's version and token, so it neither waits for another
+batch nor decides on an error. The host sends the other requests to `callboard_batch`, in a new transaction."""
 _HISTORY_FUNCTIONS = """
 CREATE OR REPLACE FUNCTION callboard_system_id() RETURNS TEXT LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
@@ -377,6 +403,7 @@ BEGIN
     ) SELECT count(*) INTO forgotten FROM removed;
 END $$;
 {_BATCH_FUNCTIONS}
+{_UPDATE_FUNCTION}
 """  # noqa: S608
 """Replacing these locks no table, so it can happen while other hosts serve.
 
