@@ -49,10 +49,12 @@ async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_durable_calls_share_commits(tmp_path: Path) -> None:
     find_postgres()  # the benchmark itself would go on without it
-    measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold"], runs=1, seconds=0.2)
+    measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold", "awaiting"], runs=1, seconds=0.2)
     postgres, _sqlite = measured.values()
-    (ours,), (row_lock,), _ = postgres["cold actors"]
-    assert 0 < (ours.commits or 0) < 1 <= (row_lock.commits or 0)
+    (ours,), (row_lock,), (orm,), _ = postgres["cold actors"].values()
+    assert 0 < (ours.commits or 0) < 1 <= min(row_lock.commits or 0, orm.commits or 0)
+    assert ours.cpu_us.keys() - orm.cpu_us.keys() == {"host", "replica"}
+    assert list(postgres["with an await"]) == ["callboard"]
     assert len(plot_throughput(measured).axes) == 2
 
 

@@ -1,9 +1,13 @@
 """Compare durable actor calls with a row lock and a single UPDATE.
 
+The row lock runs with asyncpg alone, and through SQLAlchemy's ORM (not on
+SQLite). Two workloads without state show the cost of a call itself.
+
 Starts a replica, a host and PostgreSQL with fsync. For `remote`, toxiproxy
 delays the database's responses by 2 ms. This process runs 64 callers. Each
 contender may use 10 connections. Runs alternate between the contenders, and
 the tables show medians. `spread` is the widest range of any contender's runs.
+CPU times cover the callers, PostgreSQL and, for callboard, host and replica.
 """
 
 from __future__ import annotations
@@ -14,8 +18,8 @@ import os
 import random
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, closing
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -23,12 +27,22 @@ from typing import Any
 import asyncpg
 import click
 import psutil
-from attrs import frozen
+from attrs import Factory, frozen
 from rich.console import Console
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from callboard.host import Router
 from harness.benchmarks.durable import actors
-from harness.benchmarks.durable.report import Results, Run, plot_throughput, render_tables
+from harness.benchmarks.durable.report import (
+    ORM_LOCK,
+    OURS,
+    ROW_LOCK,
+    UPDATE,
+    Results,
+    Run,
+    plot_throughput,
+    render_tables,
+)
 from harness.benchmarks.durable.workloads import (
     CONNECTIONS,
     INITIAL_ROWS,
@@ -36,6 +50,7 @@ from harness.benchmarks.durable.workloads import (
     WORKLOADS,
     Actors,
     Contender,
+    OrmLock,
     RowLock,
     SingleUpdate,
     SqliteLock,
@@ -59,8 +74,10 @@ class Database:
 
     title: str
     address: str
-    baselines: Sequence[Contender]
+    baselines: Mapping[str, Contender]
     monitor: Any = None
+    processes: Mapping[str, int] = Factory(dict)
+    """The id of the server's main process, under the name `database`."""
 
     async def count_commits(self) -> int:
         """Return the number of PostgreSQL transactions that have written so far."""
@@ -72,7 +89,7 @@ async def start_database(stack: AsyncExitStack, name: str, directory: Path) -> D
     """Start one of `DATABASES`. Raises MissingProgramError without PostgreSQL or toxiproxy."""
     if name == "sqlite":
         files = [stack.enter_context(closing(kind(directory / kind.__name__))) for kind in (SqliteLock, SqliteUpdate)]
-        return Database("SQLite", str(directory / "state.db"), files)
+        return Database("SQLite", str(directory / "state.db"), dict(zip((ROW_LOCK, UPDATE), files, strict=True)))
     server = stack.enter_context(PostgresServer(durable=True))
     dsn, direct = server.dsn("postgres"), f"{HOST}:{server.port}"
     monitor = await asyncpg.connect(dsn)
@@ -97,15 +114,27 @@ async def start_database(stack: AsyncExitStack, name: str, directory: Path) -> D
             await connection.execute("SELECT")
             round_trips.append(time.perf_counter() - started)
     title = f"{name} PostgreSQL ({median(round_trips) * 1000:.1f} ms round trip)"
-    return Database(title, dsn, [RowLock(pool), SingleUpdate(pool)], monitor)
+    engine = create_async_engine(dsn.replace("://", "+asyncpg://"), pool_size=CONNECTIONS)
+    stack.push_async_callback(engine.dispose)
+    baselines = {ROW_LOCK: RowLock(pool), ORM_LOCK: OrmLock(engine), UPDATE: SingleUpdate(pool)}
+    return Database(title, dsn, baselines, monitor, {"database": psutil.Process(monitor.get_server_pid()).ppid()})
 
 
-async def run_once(contender: Contender, workload: Workload, seconds: float, database: Database, host: Process) -> Run:
-    """Run a workload for `seconds`, and until the last call has returned."""
+def read_cpu_s(pid: int) -> float:
+    """Return the CPU time of a process and its children, including those that have exited."""
+    parent = psutil.Process(pid)
+    total_s = sum(parent.cpu_times()[:4])
+    for child in parent.children():
+        with suppress(psutil.NoSuchProcess):
+            total_s += sum(child.cpu_times()[:2])
+    return total_s
+
+
+async def run_once(
+    contender: Contender, workload: Workload, seconds: float, database: Database, processes: Mapping[str, int]
+) -> Run:
+    """Run a workload for `seconds`, and until the last call has returned. `processes` work for the callers."""
     latencies: list[float] = []
-
-    async def read_meters() -> tuple[float, ...]:
-        return await database.count_commits(), time.process_time(), sum(psutil.Process(host.pid).cpu_times()[:2])
 
     async def call_repeatedly() -> None:
         while (now := time.perf_counter()) < started + seconds:
@@ -113,28 +142,38 @@ async def run_once(contender: Contender, workload: Workload, seconds: float, dat
             await (contender.read(key) if random.random() < workload.read_share else contender.write(workload, key))
             latencies.append(time.perf_counter() - now)
 
-    before, started = await read_meters(), time.perf_counter()
+    commits, before = await database.count_commits(), {name: read_cpu_s(pid) for name, pid in processes.items()}
+    started, caller_s = time.perf_counter(), time.process_time()
     await asyncio.gather(*(call_repeatedly() for _ in range(workload.callers)))
     elapsed, calls = time.perf_counter() - started, len(latencies)
-    commits, caller_s, host_s = ((end - start) / calls for start, end in zip(before, await read_meters(), strict=True))
+    cpu_s = {"caller": time.process_time() - caller_s}
+    cpu_s |= {name: read_cpu_s(pid) - before[name] for name, pid in processes.items()}
+    commits = await database.count_commits() - commits
     latencies.sort()
     p50_ms, p99_ms = (latencies[calls * percent // 100] * 1000 for percent in (50, 99))
-    return Run(calls / elapsed, p50_ms, p99_ms, commits if database.monitor else None, caller_s * 1e6, host_s * 1e6)
+    cpu_us = {name: used_s / calls * 1e6 for name, used_s in cpu_s.items()}
+    return Run(calls / elapsed, p50_ms, p99_ms, commits / calls if database.monitor else None, cpu_us)
 
 
 async def compare(
-    ours: Actors, workload: Workload, database: Database, host: Process, *, runs: int, seconds: float
-) -> list[list[Run]]:
-    """Activate the actors, warm up, and return each contender's runs."""
+    ours: Actors, workload: Workload, database: Database, processes: Mapping[str, int], *, runs: int, seconds: float
+) -> dict[str, list[Run]]:
+    """Activate the actors, warm up, and return each contender's runs. `processes` are callboard's own."""
     for first in range(0, workload.keys, 100):
         await asyncio.gather(*(ours.write(workload, str(key)) for key in range(workload.keys)[first : first + 100]))
-    contenders: list[tuple[Contender, list[Run]]] = [(each, []) for each in (ours, *database.baselines)]
-    for contender, _ in contenders:
-        await run_once(contender, workload, seconds / 5, database, host)
+    contenders = {OURS: ours, **(database.baselines if workload.is_durable else {})}
+
+    async def run(name: str, duration_s: float) -> Run:
+        used = {**database.processes, **(processes if name == OURS else {})}
+        return await run_once(contenders[name], workload, duration_s, database, used)
+
+    for name in contenders:
+        await run(name, seconds / 5)
+    measured: dict[str, list[Run]] = {name: [] for name in contenders}
     for number in range(runs):
-        for contender, measured in reversed(contenders) if number % 2 else contenders:
-            measured.append(await run_once(contender, workload, seconds, database, host))
-    return [measured for _, measured in contenders]
+        for name in reversed(contenders) if number % 2 else contenders:
+            measured[name].append(await run(name, seconds))
+    return measured
 
 
 async def measure(
@@ -153,9 +192,10 @@ async def measure(
                 host = await start_host(stack, cluster, name, database, directory)
                 router = await stack.enter_async_context(Router(cluster=cluster.addresses[0], namespace=name))
                 ours, results = Actors(router.client), {}
+                own = {"host": host.pid, "replica": cluster.servers[0].pid}
                 for number, workload in enumerate((WORKLOADS[each] for each in workloads), 1):
                     click.echo(f"{name} [{number}/{len(workloads)}] {workload.title}", err=True)
-                    results[workload.title] = await compare(ours, workload, database, host, runs=runs, seconds=seconds)
+                    results[workload.title] = await compare(ours, workload, database, own, runs=runs, seconds=seconds)
                 measured[database.title] = results
                 console.print("", *render_tables(database.title, results))
     return measured

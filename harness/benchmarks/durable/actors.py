@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import sys
 from dataclasses import dataclass, field
@@ -36,6 +37,21 @@ class Basket:
     def count(self) -> int:
         """Return the total quantity."""
         return sum(line.quantity for line in self.lines)
+
+
+class Echo(Actor):
+    """An actor without state, which shows the cost of a call itself."""
+
+    @method
+    async def echo(self, value: int) -> int:
+        """Return the argument."""
+        return value
+
+    @method
+    async def pause(self, value: int) -> int:
+        """Suspend once, and return the argument."""
+        await asyncio.sleep(0)
+        return value
 
 
 class Counter(Actor):
@@ -75,7 +91,7 @@ class Cart(Actor):
 async def serve(cluster: str, namespace: str, database: str) -> None:
     """Run a host with default settings."""
     store = PostgresStore(database) if database.startswith("postgresql:") else SqliteStore(Path(database))
-    actors = [Counter, HotCounter, Cart]
+    actors = [Echo, Counter, HotCounter, Cart]
     async with Host(listen="127.0.0.1:0", cluster=cluster, namespace=namespace, actors=actors, store=store) as host:
         print("serving", flush=True)
         await host.serve_until_signal()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from statistics import median
 from typing import TypeAlias
 
@@ -13,7 +13,7 @@ from rich.table import Table
 from harness.benchmarks.plots import COLORS
 from harness.tools.documents import make_terminal_table
 
-CONTENDERS = ("callboard", "row lock", "single UPDATE")
+CONTENDERS = OURS, ROW_LOCK, ORM_LOCK, UPDATE = "callboard", "row lock", "ORM lock", "UPDATE"
 
 
 @frozen
@@ -24,45 +24,66 @@ class Run:
     p50_ms: float
     p99_ms: float
     commits: float | None
-    caller_cpu_us: float
-    host_cpu_us: float
+    cpu_us: Mapping[str, float]
+    """By process: caller and database, and for callboard also host and replica."""
 
 
-Results: TypeAlias = Mapping[str, list[list[Run]]]
-"""For each workload's title, the runs of each of `CONTENDERS`."""
+Results: TypeAlias = Mapping[str, Mapping[str, list[Run]]]
+"""For each workload's title, the runs of those `CONTENDERS` that can run it."""
 
 
-def _format_median(runs: list[Run], field: str, style: str) -> str:
-    values = [getattr(run, field) for run in runs]
-    return "-" if None in values else format(median(values), style)
+_DETAILS: dict[str, tuple[Callable[[Run], float | None], str]] = {
+    "p50 ms": (lambda run: run.p50_ms, ".2f"),
+    "p99 ms": (lambda run: run.p99_ms, ".1f"),
+    "commits": (lambda run: run.commits, ".2f"),
+    "caller µs": (lambda run: run.cpu_us["caller"], ",.0f"),
+    "host µs": (lambda run: run.cpu_us["host"], ",.0f"),
+    "database µs": (lambda run: run.cpu_us.get("database"), ",.0f"),
+}
 
 
-def render_tables(database: str, results: Results) -> tuple[Table, Table]:
-    """Return the comparison of throughput, and the cost of callboard's calls."""
-    throughput, costs = [], []
-    styles = {"p50_ms": ".2f", "p99_ms": ".1f", "commits": ".2f", "caller_cpu_us": ".0f", "host_cpu_us": ".0f"}
+def _format_median(runs: list[Run] | None, read: Callable[[Run], float | None], style: str = ",.0f") -> str:
+    values = [value for value in map(read, runs or ()) if value is not None]
+    return format(median(values), style) if values else "-"
+
+
+def render_tables(database: str, results: Results) -> list[Table]:
+    """Return the comparisons of throughput and of CPU time, and the details of callboard's calls."""
+    names = [name for name in CONTENDERS if any(name in contenders for contenders in results.values())]
+    throughput, speedups, cpu, details = [], [], [], []
     for title, contenders in results.items():
-        rates = [[run.calls_per_s for run in runs] for runs in contenders]
-        ours, *others = medians = [median(each) for each in rates]
-        spread = max((max(each) - min(each)) / median(each) for each in rates)
-        ratios = (f"{ours / other:.2f}" for other in others)
-        throughput.append((title, *(f"{rate:,.0f}" for rate in medians), *ratios, f"{spread:.0%}"))
-        costs.append((title, *(_format_median(contenders[0], *each) for each in styles.items())))
-    compared = ("calls/s", "callboard", "row lock", "UPDATE", "x lock", "x UPDATE", "spread")
-    per_call = ("per actor call", "p50 ms", "p99 ms", "commits", "caller CPU µs", "host CPU µs")
-    return make_terminal_table(database, compared, throughput), make_terminal_table("", per_call, costs)
+        rates = {name: [run.calls_per_s for run in runs] for name, runs in contenders.items()}
+        spread = max((max(each) - min(each)) / median(each) for each in rates.values())
+        medians = (_format_median(contenders.get(name), lambda run: run.calls_per_s) for name in names)
+        ratios = (f"{median(rates[OURS]) / median(rates[name]):.2f}" if name in rates else "-" for name in names[1:])
+        throughput.append((title, *medians, f"{spread:.0%}"))
+        speedups.append((title, *ratios))
+        totals = (_format_median(contenders.get(name), lambda run: sum(run.cpu_us.values())) for name in names)
+        cpu.append((title, *totals))
+        details.append((title, *(_format_median(contenders[OURS], *column) for column in _DETAILS.values())))
+    return [
+        make_terminal_table(database, ("calls/s", *names, "spread"), throughput),
+        make_terminal_table("", ("callboard's calls/s divided by", *names[1:]), speedups),
+        make_terminal_table("", ("CPU µs per call, all processes", *names), cpu),
+        make_terminal_table("", ("per actor call", *_DETAILS), details),
+    ]
 
 
 def plot_throughput(databases: Mapping[str, Results]) -> Figure:
     """Draw one bar chart for each database."""
-    figure = Figure(figsize=(2 + 4 * len(databases), 5), layout="constrained")
+    figure = Figure(figsize=(2 + 4 * len(databases), 6.5), layout="constrained")
     panels = figure.subplots(1, len(databases), sharex=True, sharey=True, squeeze=False)[0]
     for axes, (database, results) in zip(panels, databases.items(), strict=True):
         for index, name in enumerate(CONTENDERS):
-            rates = [[run.calls_per_s for run in contenders[index]] for contenders in results.values()]
+            found = {
+                row + 0.21 * (list(each).index(name) - (len(each) - 1) / 2): each[name]
+                for row, each in enumerate(results.values())
+                if name in each
+            }
+            if not (rates := [[run.calls_per_s for run in runs] for runs in found.values()]):
+                continue
             ranges = [[abs(end(each) - median(each)) for each in rates] for end in (min, max)]
-            rows = [row + 0.27 * (index - 1) for row in range(len(rates))]
-            bars = axes.barh(rows, list(map(median, rates)), 0.25, xerr=ranges, color=COLORS[index], label=name)
+            bars = axes.barh([*found], list(map(median, rates)), 0.2, xerr=ranges, color=COLORS[index], label=name)
             axes.bar_label(bars, fmt="{:,.0f}", padding=3, fontsize=8)
         axes.set_yticks(range(len(results)), list(results))
         axes.set_title(database, fontsize=10)
@@ -70,5 +91,5 @@ def plot_throughput(databases: Mapping[str, Results]) -> Figure:
         axes.margins(x=0.15)
         axes.spines[["top", "right"]].set_visible(False)
     panels[0].invert_yaxis()
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
     return figure

@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import random
 import sqlite3
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
 from attrs import frozen
+from sqlalchemy import BigInteger
+from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
 
 from callboard.host import Client
 from callboard.util.permits import Permits
-from harness.benchmarks.durable.actors import Basket, Cart, Counter, HotCounter
+from harness.benchmarks.durable.actors import Basket, Cart, Counter, Echo, HotCounter
 
 # ruff: noqa: S608 - table names are constants
 
@@ -31,10 +35,17 @@ class Workload:
     """Closed-loop callers that choose uniformly among `keys` keys. With 0 keys, each call creates a new one."""
 
     title: str
-    actor: type[Counter | Cart]
+    actor: type[Counter | Cart | Echo]
     keys: int = KEYS
     read_share: float = 0
     callers: int = 64
+    call: Callable[[Any], Awaitable[object]] = lambda actor: actor.add()
+    """Makes a call that is not a read, given the actor's proxy."""
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the calls use the database, and so have an equivalent in SQL."""
+        return self.actor is not Echo
 
     @property
     def table(self) -> str:
@@ -49,6 +60,8 @@ WORKLOADS = {
     "reads": Workload("90% reads", Cart, read_share=0.9),
     "cold": Workload("cold actors", Counter, keys=0),
     "single": Workload("single caller", Counter, callers=1),
+    "stateless": Workload("stateless", Echo, call=lambda actor: actor.echo(1)),
+    "awaiting": Workload("with an await", Echo, call=lambda actor: actor.pause(1)),
 }
 
 
@@ -82,7 +95,7 @@ class Actors(Contender):
 
     @override
     async def write(self, workload: Workload, key: str) -> None:
-        await self.client.actor(workload.actor, key).add()
+        await workload.call(self.client.actor(workload.actor, key))
 
     @override
     async def read(self, key: str) -> int:
@@ -118,6 +131,42 @@ class RowLock(Contender):
         stored = await self._pool.fetchval("SELECT v FROM cart WHERE id = $1", key)
         self._queue.release()
         return _decode_basket(stored).count()
+
+
+class _Row(DeclarativeBase):
+    id: Mapped[str] = mapped_column(primary_key=True)
+
+
+class _CounterRow(_Row):
+    __tablename__ = "counter"
+    v: Mapped[int] = mapped_column(BigInteger)
+
+
+class _CartRow(_Row):
+    __tablename__ = "cart"
+    v: Mapped[bytes]
+
+
+class OrmLock(Contender):
+    """`RowLock` as most applications write it: with a session of SQLAlchemy's ORM for each request."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._sessions = async_sessionmaker(engine)
+        self._queue = Permits("connections", CONNECTIONS)
+
+    @override
+    async def write(self, workload: Workload, key: str) -> None:
+        kind: Any = _CartRow if workload.table == "cart" else _CounterRow
+        async with self._queue.reserve(), self._sessions.begin() as session:
+            row = await session.get(kind, key, with_for_update=True) if workload.keys else None
+            if row is None:
+                session.add(row := kind(id=key))
+            row.v = _add(workload.table, row.v)
+
+    @override
+    async def read(self, key: str) -> int:
+        async with self._queue.reserve(), self._sessions() as session:
+            return _decode_basket((await session.get_one(_CartRow, key)).v).count()
 
 
 class SingleUpdate(RowLock):
