@@ -179,18 +179,19 @@ class Caller:
         await self.record_operation(function, f"Tickets/{actor_id}", None, read, Perturbation.READER)
 
     async def _enter(self, actor_id: str) -> None:
-        """Make several calls together, so that they queue up and share a commit."""
+        """Make several calls together, so that they queue up and share a commit, and then one that commits alone."""
         turnstile = self.client.actor(Turnstile, actor_id)
 
         async def enter(ending: str) -> None:
             caller = Caller(self.world, self.client, self.random, self.patient)
-            call = partial(turnstile.enter_in_task if self.random.random() < 0.2 else turnstile.enter, ending)
+            call = partial(turnstile.enter_in_task if self.random.random() < 0.25 else turnstile.enter, ending)
             _, newest = await caller.record_operation("enter", f"Turnstile/{actor_id}", None, call)
             self._check_seen_is_stored(actor_id, newest or "", "Turnstile")
 
         async with asyncio.TaskGroup() as calls:
             for ending in self.random.choices(["writes", "reads", "raises"], [4, 1, 1], k=4):
                 calls.create_task(enter(ending))
+        await enter("writes")
 
     def _check_seen_is_stored(self, actor_id: str, seen: str, actor_type: str = "Tickets") -> None:
         """Check `SeenIsStored` at the moment the caller receives a ticket."""
