@@ -39,7 +39,7 @@ async def run_scenario(name: str) -> None:
     if not scenario.bug:
         await scenario.run(cluster)
         return
-    cluster.conditions = dict.fromkeys((*REPLICAS, *HOSTS, CALLER), scenario.bug)
+    cluster.patches = dict.fromkeys((*REPLICAS, *HOSTS, CALLER), scenario.bug)
     try:
         await scenario.run(cluster)
     except CheckError as error:

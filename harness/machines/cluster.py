@@ -27,6 +27,7 @@ from callboard.util.addresses import TLS_VARIABLES, join_host_port
 from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import ADMIN, ENVIRONMENT, Condition, Process, wait_until
 from harness.machines.history import CheckError, History
+from harness.machines.launcher import LEASE_LOST, WATCHING
 from harness.machines.network import ZONE, Network, find_tool, run
 
 REPLICAS = ("r0", "r1", "r2")
@@ -35,7 +36,6 @@ CALLER = "web"
 NAMESPACE, WORKLOAD = "shop", "app"
 GRPC_PORT, RAFT_PORT, HEALTH_PORT = 50005, 8201, 8080
 WAIT_S = 120
-LEASE_POLL_S = 0.25
 
 
 class Cluster:
@@ -43,14 +43,14 @@ class Cluster:
 
     Attributes:
         variables: The environment that hosts, the router and commands have in common.
-        conditions: By machine, the condition of `harness.machines.launcher` under which its program runs.
+        patches: By machine, a patch from `harness.machines.launcher` with which its program runs.
     """
 
     def __init__(self, directory: Path, network: Network, title: str) -> None:
         self.directory = directory
         self.network = network
         self.variables = {"CALLBOARD_ADDRESS": ",".join(f"{name}.{ZONE}:{GRPC_PORT}" for name in REPLICAS)}
-        self.conditions: dict[str, str] = {}
+        self.patches: dict[str, str] = {}
         self.processes: dict[str, Process] = {}
         self._title = title
 
@@ -84,7 +84,7 @@ class Cluster:
         files = dict(zip(TLS_VARIABLES, map(str, self._find_files(role)), strict=True))
         return self.variables | files | {"PYTHONPATH": f"{ENVIRONMENT['PYTHONPATH']}:{self.directory / 'shop'}"}
 
-    def start(self, name: str, variables: Mapping[str, str] | None = None) -> Process:
+    def start(self, name: str) -> Process:
         """Start the program of a machine, and return its process."""
         if name in REPLICAS:
             peers = ",".join(f"{each}={each}.{ZONE}:{RAFT_PORT}" for each in REPLICAS)
@@ -97,9 +97,8 @@ class Cluster:
             command, environment = ["harness.machines.caller"], self.build_environment("client")
         else:
             command, environment = ["app"], self.build_environment("host")
-        if name in self.conditions:
-            command = ["harness.machines.launcher", self.conditions[name], *command]
-        environment |= variables or {}
+        if patches := ",".join(filter(None, ["watch_lease" if name in HOSTS else None, self.patches.get(name)])):
+            command = ["harness.machines.launcher", patches, *command]
         process = self.network.create_process(name, name, [sys.executable, "-m", *command], environment)
         self.processes[name] = process
         process.start()
@@ -163,9 +162,9 @@ class Cluster:
             raise CheckError(f"callboard {arguments[0]} failed:\n{done.stdout}{done.stderr}")
         return done.stdout
 
-    def _dial(self, address: str, expects: ServingIdentity = ANY_REPLICA) -> GrpcChannel:
+    def _dial(self, address: str) -> GrpcChannel:
         certificates = CertificateReloader(TlsFiles(*self._find_files("operator")))
-        return GrpcChannel(address, message_bytes=1 << 20, certificates=certificates, expects=expects)
+        return GrpcChannel(address, message_bytes=1 << 20, certificates=certificates)
 
     async def _ask_leader(self) -> admin_pb2.ListMembersReply:
         replies = []
@@ -207,31 +206,18 @@ class Cluster:
         Raises:
             CheckError: A write was lost, an actor went unserved for too long, or a host lost its lease.
         """
-        members, leases = await self.list_members(), Counter[bool]()
-        watchers = [asyncio.ensure_future(self._watch_lease(each, leases)) for each in members.values()]
-        since_s = time.time()
-        try:
-            yield
-            await asyncio.sleep(then_s)
-        finally:
-            for each in watchers:
-                each.cancel()
-            await asyncio.wait(watchers)
+        await self.wait(lambda: all(each[-1:] == [WATCHING] for each in self._read_leases()), "all hosts have leases")
+        leases, since_s = self._read_leases(), time.time()
+        yield
+        await asyncio.sleep(then_s)
         summary = self.read_history().check(since_s, time.time())
-        if keeps_leases and (leases[False] or not leases[True] or await self.list_members() != members):
-            raise CheckError(f"{title}: a host lost its lease ({leases[False]} of {leases.total()} samples had none)")
+        if keeps_leases and self._read_leases() != leases:
+            raise CheckError(f"{title}: a host lost its lease ({summary})")
         self.say(f"{title}: {summary}")
 
-    async def _watch_lease(self, address: str, leases: Counter[bool]) -> None:
-        channel = self._dial(address, HostIdentity(NAMESPACE, WORKLOAD))
-        try:
-            while True:
-                with suppress(StatusError):
-                    reply = await channel.unary("/callboard.actors.v1.Actors/Health", b"", timeout_ms=2000)
-                    leases[actors_pb2.HostHealth.FromString(reply).has_lease] += 1
-                await asyncio.sleep(LEASE_POLL_S)
-        finally:
-            await channel.close()
+    def _read_leases(self) -> list[list[str]]:
+        logs = (self.processes[name].log_path.read_text().splitlines() for name in HOSTS)
+        return [[line for line in log if line in {WATCHING, LEASE_LOST}] for log in logs]
 
     @asynccontextmanager
     async def dropping(self, machine: str, *matches: str) -> AsyncIterator[None]:

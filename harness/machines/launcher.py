@@ -1,4 +1,4 @@
-"""Runs a Python module under an unusual condition: python -m harness.machines.launcher CONDITION MODULE ARGUMENTS..."""
+"""Runs a Python module with patches: python -m harness.machines.launcher PATCH,... MODULE ARGUMENTS..."""
 
 from __future__ import annotations
 
@@ -7,9 +7,33 @@ import runpy
 import sys
 import threading
 from collections.abc import Coroutine
+from itertools import cycle
 from typing import Any
 
 from callboard import host
+
+WATCHING, LEASE_LOST = "the host has a lease", "the lease has lapsed"
+LEASE_POLL_S = 0.05
+
+
+def watch_lease() -> None:
+    """Print a line whenever a host gains or loses its lease."""
+    serve = host.Host.serve_until_signal
+
+    async def watch(own: host.Host) -> None:
+        for line, has_lease in cycle([(WATCHING, True), (LEASE_LOST, False)]):
+            while (own.membership.get_contact()[1] != 0) != has_lease:  # noqa: ASYNC110 - expiry is not an event
+                await asyncio.sleep(LEASE_POLL_S)
+            print(line, flush=True)
+
+    async def serve_and_watch(self: host.Host) -> None:
+        watching = asyncio.ensure_future(watch(self))
+        try:
+            await serve(self)
+        finally:
+            watching.cancel()
+
+    host.Host.serve_until_signal = serve_and_watch  # type: ignore[method-assign]
 
 
 def occupy_threads() -> None:
@@ -39,6 +63,8 @@ def send_no_keepalives() -> None:
 
 
 if __name__ == "__main__":
-    _, condition, *sys.argv = sys.argv
-    {each.__name__: each for each in (occupy_threads, ignore_peers, send_no_keepalives)}[condition]()
+    _, patches, *sys.argv = sys.argv
+    for patch in (watch_lease, occupy_threads, ignore_peers, send_no_keepalives):
+        if patch.__name__ in patches.split(","):
+            patch()
     runpy.run_module(sys.argv[0], run_name="__main__")

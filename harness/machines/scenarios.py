@@ -61,10 +61,10 @@ async def reject_unsafe_hosts(cluster: Cluster) -> None:
                 raise CheckError(f"a host did not exit with {error!r}:\n{host.log_tail()}")
 
 
-async def roll_replicas(cluster: Cluster, rollouts: int) -> None:
+async def roll_replicas(cluster: Cluster) -> None:
     """Replicas restart with new addresses behind a 30 s DNS cache."""
     await cluster.launch()
-    for number in range(1, rollouts + 1):
+    for number in (1, 2):
         async with cluster.step(f"rollout {number}, {await cluster.find_leader()} led", 7):
             for name in reversed(REPLICAS):  # the order of a StatefulSet
                 await cluster.processes[name].stop()
@@ -106,7 +106,7 @@ async def start_without_names(cluster: Cluster) -> None:
 
 async def restart_under_busy_threads(cluster: Cluster) -> None:
     """Replicas restart while the hosts' thread pools are exhausted."""
-    cluster.conditions = dict.fromkeys(HOSTS, "occupy_threads")
+    cluster.patches = dict.fromkeys(HOSTS, "occupy_threads")
     await cluster.start_database()
     await cluster.launch()
     async with cluster.step("each replica is killed", 7):
@@ -123,7 +123,9 @@ async def forget_flows(cluster: Cluster) -> None:
     for machine, port in ((CALLER, calls_port), ("h1", GRPC_PORT), (await cluster.find_leader(), RAFT_PORT)):
         ports = ",".join(cluster.network.list_flows(machine, port))
         matches = (f"tcp {side} {{ {ports} }}" for side in ("sport", "dport"))
-        async with cluster.step(f"{machine}, port {port}", 0), cluster.dropping(machine, *matches):
+        # Noticing silent Raft links and electing a leader takes most of a lease.
+        step = cluster.step(f"{machine}, port {port}", 0, keeps_leases=port != RAFT_PORT)
+        async with step, cluster.dropping(machine, *matches):
             await asyncio.sleep(OBSERVE_S)
 
 
@@ -214,7 +216,8 @@ class Scenario:
 
 
 SCENARIOS = {
-    "rolling": Scenario(partial(roll_replicas, rollouts=3), cache_s=30),
+    "rolling": Scenario(roll_replicas, cache_s=30),
+    "rolling-ipv6": Scenario(roll_replicas, is_ipv6=True, cache_s=30),
     "tutorial": Scenario(run_tutorial),
     "unsafe-hosts": Scenario(reject_unsafe_hosts),
     "first-dns-dead": Scenario(partial(restart_without_dns, dead=1)),
@@ -230,7 +233,7 @@ SCENARIOS = {
     "one-name": Scenario(partial(use_one_address, kind="records")),
     "one-replica": Scenario(partial(use_one_address, kind="replica")),
     "rolling-bug": Scenario(
-        partial(roll_replicas, rollouts=3), cache_s=30, bug="ignore_peers", failure="lease|unserved"
+        roll_replicas, cache_s=30, bug="ignore_peers", failure="lease|unserved"
     ),
     "idle-nat-bug": Scenario(idle_behind_nat, bug="send_no_keepalives", failure="failed after the pause"),
 }

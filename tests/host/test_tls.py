@@ -50,7 +50,7 @@ async def test_a_host_starts_only_with_its_own_certificate(
     tls = ca.write(tmp_path, name)
     with pytest.raises(TlsFileError, match=f"certificate.pem {reason}"):
         await Host(
-            listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], name="h1", store=MemoryStore(), tls=tls
+            namespace="default", cluster="127.0.0.1:1", actors=[Cart], name="h1", store=MemoryStore(), tls=tls
         ).start()
 
 
@@ -66,7 +66,7 @@ async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
 
 def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority, tmp_path: Path) -> None:
     with pytest.raises(TlsFileError, match="identifies client elsewhere/x, not client default/NAME"):
-        Router(cluster="127.0.0.1:1", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
+        Router(cluster="127.0.0.1:1", namespace="default", tls=ca.write(tmp_path, ClientIdentity("elsewhere", "x")))
 
 
 @pytest.mark.slow
