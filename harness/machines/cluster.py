@@ -10,18 +10,16 @@ import ssl
 import subprocess
 import sys
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import aiohttp
 import click
 
-from callboard.protos.generated import actors_pb2, admin_pb2
+from callboard.protos.generated import admin_pb2
 from callboard.transport import StatusError
 from callboard.transport.grpc_transport import GrpcChannel
-from callboard.transport.identity import ANY_REPLICA, HostIdentity, ServingIdentity
 from callboard.transport.tls import CertificateReloader, TlsFiles
 from callboard.util.addresses import TLS_VARIABLES, join_host_port
 from harness.cluster.postgres import find_postgres

@@ -232,8 +232,6 @@ SCENARIOS = {
     "one-balancer": Scenario(partial(use_one_address, kind="balancer")),
     "one-name": Scenario(partial(use_one_address, kind="records")),
     "one-replica": Scenario(partial(use_one_address, kind="replica")),
-    "rolling-bug": Scenario(
-        roll_replicas, cache_s=30, bug="ignore_peers", failure="lease|unserved"
-    ),
+    "rolling-bug": Scenario(roll_replicas, cache_s=30, bug="ignore_peers", failure="lease|unserved"),
     "idle-nat-bug": Scenario(idle_behind_nat, bug="send_no_keepalives", failure="failed after the pause"),
 }

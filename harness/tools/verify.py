@@ -102,7 +102,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("traces", "trace validation against the specification", 29, traces),
         Part("bugs", "every seeded bug is caught", 25, [bugs]),
         Part("rehearsal", "upgrades, lost disks and restores under load", 5, ["harness.runbooks.rehearsal"]),
-        Part("machines", "network faults on several machines", 14, [machines]),
+        Part("machines", "network faults on several machines", 15, [machines]),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
