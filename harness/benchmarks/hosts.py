@@ -1,4 +1,4 @@
-"""Measure the cost of lease renewals from many hosts on three replicas.
+"""Measure the cost of lease renewals from many hosts on three replicas, and how the hosts survive replica crashes.
 
 Each host runs the real protocol on its own connection, but serves no calls. To fit on one machine, the hosts share two
 processes, use a lightweight gRPC client, and decode each table once per process.
@@ -6,11 +6,15 @@ processes, use a lightweight gRPC client, and decode each table once per process
 Every second, `--churn` hosts are replaced; they alternately crash and leave gracefully. The cost per renewal is a
 replica's CPU time above idle, divided by the acknowledged renewals. Bytes count host-replica messages. Leader changes
 count from the first join and should be zero.
+
+Then a follower, the other follower and the leader are killed, 20 s apart. Each restarts after 5 s. "Least left" is the
+shortest time that any lease had left; with less than 2 s, a host admits no calls.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import json
 import logging
@@ -18,6 +22,9 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Self, TypeVar
 
 import click
@@ -26,17 +33,21 @@ from rich.console import Console
 from rich.table import Table
 
 from callboard.cli.dependent import wrap_command
+from callboard.cli.types import DurationMs
 from callboard.core.hosts import host as host_protocol
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
 from callboard.core.hosts.host_events import Ended, EndReason
+from callboard.core.hosts.leases import NEVER_MS
 from callboard.core.hosts.tables import changed_types, find_former_owners, patch
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, HostRecord
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host.runtime.driver import HostRunner
 from callboard.protos import convert
 from callboard.protos.convert import decode_delta
 from callboard.protos.generated import host_pb2
-from callboard.system import System
+from callboard.system import Clock, System
+from callboard.transport.listener import raise_descriptor_limit
+from harness.cluster.etcd import EtcdCluster
 from harness.cluster.load_client import LoadTransport
 from harness.cluster.no_actors import NoActors
 from harness.cluster.processes import Cluster, ProcessError, ServerProcess, wait_until
@@ -52,9 +63,24 @@ LEAVE_MS = 10_000
 KEPT_MAX = 64
 JOIN_S = 600.0
 SETTLE_S = 20.0
-"""Time for startup activity to subside."""
-REST_S = 20.0
-"""Duration of the idle measurement."""
+"""The longest wait for startup activity to subside, and the longest idle measurement."""
+CRASHES = ("follower", "follower", "leader")
+APART_S = 20.0
+RESTART_S = 5.0
+
+lease_option = click.option(
+    "--lease",
+    "handoff",
+    type=DurationMs("6s", "10m"),
+    default="6s",
+    show_default=True,
+    callback=lambda _context, _option, lease_ms: HandoffSettings().lengthen(lease_ms),
+)
+
+
+def choose_slot_bits(hosts: int) -> int:
+    """Return the slot bits for `SLOTS_PER_HOST`."""
+    return min(SLOT_BITS_MAX, max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * hosts - 1).bit_length()))
 
 
 # -- the hosts -----------------------------------------------------------------------------------------------------
@@ -63,17 +89,32 @@ REST_S = 20.0
 class CountingHost(NoActors):
     """Counts what happens to the host's lease."""
 
-    def __init__(self, numbers: Counter[str]) -> None:
+    def __init__(self, numbers: Counter[str], clock: Clock | None = None) -> None:
         self.numbers = numbers
+        self._clock = clock or System().clock
+        self._expires_ms = self._least_left_ms = NEVER_MS
+        self._streams = 0
+
+    def take_least_left_ms(self) -> int:
+        """Return the shortest time that the lease had left since the last call."""
+        least_ms, self._least_left_ms = self._least_left_ms, NEVER_MS
+        return max(0, min(least_ms, self._expires_ms - self._clock.now_ms()))
 
     def load(self) -> host_pb2.Load:
         """Report a rising turn count, like a busy host."""
         return host_pb2.Load(actors=100, turns=time.monotonic_ns() // 1_000_000)
 
     def apply_effect(self, effect: ConnectionEffect) -> None:
-        """Count renewals and expired leases."""
+        """Count renewals, redials and expired leases."""
         super().apply_effect(effect)
-        self.numbers["renewals"] += isinstance(effect, LeaseRenewed)
+        if isinstance(effect, LeaseRenewed):
+            now_ms = self._clock.now_ms()
+            self._least_left_ms = min(self._least_left_ms, self._expires_ms - now_ms)
+            self._expires_ms = now_ms + (self.runner.protocol.lease_remaining_ms(now_ms) or 0)
+            self.numbers["renewals"] += 1
+        if (streams := self.runner.connection.streams_ended) > self._streams:
+            self.numbers["redials"] += streams - self._streams
+            self._streams = streams
         self.numbers["leases lost"] += isinstance(effect, Ended) and effect.reason is EndReason.LEASE
 
 
@@ -92,17 +133,26 @@ def memoize(compute: Callable[..., Found]) -> Callable[..., Found]:
     return find
 
 
-async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
-    """Run `hosts` hosts. After a line arrives on stdin, replace `churn` of them per second."""
-    logging.getLogger("callboard.host.runtime.stalls").setLevel(logging.ERROR)  # every host would report the same stall
+def share_table_work() -> None:
+    """Memoize the table computations of all hosts in this process."""
     convert.decode_delta = memoize(decode_delta)
     for function in (patch, find_former_owners, changed_types):
         setattr(host_protocol, function.__name__, memoize(function))
+
+
+async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
+    """Run `hosts` hosts. After a line arrives on stdin, replace `churn` of them per second."""
+    logging.getLogger("callboard.host.runtime.stalls").setLevel(logging.ERROR)  # every host would report the same stall
+    logging.getLogger("callboard.host.runtime.driver").setLevel(logging.ERROR)  # or the same crash
+    raise_descriptor_limit()
+    share_table_work()
+    gc.freeze()
+    gc.set_threshold(100_000)  # real hosts do not share a garbage collector
     counts, numbers = Counter[str](), itertools.count()
     system, members = System(transport=LoadTransport(counts)), []
 
     async def join() -> None:
-        slots, name = CountingHost(counts), f"host-{part}-{next(numbers)}"
+        slots, name = CountingHost(counts, system.clock), f"host-{part}-{next(numbers)}"
         record = HostRecord(name, f"{name}:7301", ("Cart",), process="-")
         runner = slots.runner = HostRunner(
             cluster=addresses,
@@ -128,9 +178,10 @@ async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: floa
 
     async def report() -> None:
         while True:
-            print(
-                json.dumps({**counts, "members": len(members), "cpu_ms": int(1000 * time.process_time())}), flush=True
-            )
+            at = Counter(runner.connection.address for runner, _ in members)
+            least_ms = min((slots.take_least_left_ms() for _, slots in members), default=NEVER_MS)
+            totals = {**counts, **at, "members": len(members), "cpu_ms": int(1000 * time.process_time())}
+            print(json.dumps([totals, least_ms]), flush=True)
             await asyncio.sleep(1)
 
     reporting = asyncio.ensure_future(report())
@@ -158,7 +209,8 @@ class Fleet:
 
     process: asyncio.subprocess.Process
     numbers: Counter[str] = field(factory=Counter)
-    """The most recently reported counters."""
+    """The most recently reported counters, including the number of hosts at each replica's address."""
+    least_left_ms: int = NEVER_MS
 
     @classmethod
     async def start(cls, addresses: Sequence[str], part: int, hosts: int, churn: float) -> Self:
@@ -172,7 +224,8 @@ class Fleet:
         """Read counter updates, and raise `ProcessError` if the process exits."""
         assert self.process.stdout is not None
         while line := await self.process.stdout.readline():
-            self.numbers = Counter(json.loads(line))
+            totals, least_ms = json.loads(line)
+            self.numbers, self.least_left_ms = Counter(totals), min(self.least_left_ms, least_ms)
         raise ProcessError(f"a host process exited with code {await self.process.wait()}")
 
     def begin_churn(self) -> None:
@@ -201,13 +254,50 @@ class Sample:
         return {name: (cpu_s - before.cpu_s[name]) / seconds for name, cpu_s in self.cpu_s.items()}
 
 
-async def measure(hosts: int, seconds: float, churn: float) -> Table:
-    """Start replicas and hosts, and measure their resource use for `seconds`."""
-    bits = min(SLOT_BITS_MAX, max(SLOT_BITS_DEFAULT, (SLOTS_PER_HOST * hosts - 1).bit_length()))
-    async with Cluster(flags=("--slot-bits", str(bits))) as cluster, asyncio.TaskGroup() as following:
-        await asyncio.sleep(SETTLE_S)
+@frozen
+class Crash:
+    """What one replica fault cost. `spread` is the number of hosts at each replica before it."""
+
+    fault: str
+    replica: str
+    spread: dict[str, int]
+    numbers: Counter[str]
+    least_left_ms: int
+    elections: int
+
+
+async def crash(cluster: Cluster, fleets: Sequence[Fleet], fault: str, spared: str) -> Crash:
+    """Kill and restart the leader, or the busiest follower other than `spared`, and watch the hosts for `APART_S`."""
+    leader = await cluster.leader()
+    epoch, before = (await leader.status()).epoch, Sample.take(fleets, ()).numbers
+    followers = [each for each in cluster.servers if each is not leader and each.name != spared]
+    victim = leader if fault == "leader" else max(followers, key=lambda each: before[each.address])
+    click.echo(f"killing {victim.name}, a {fault} with {before[victim.address]} hosts", err=True)
+    for fleet in fleets:
+        fleet.least_left_ms = NEVER_MS
+    victim.kill()
+    await asyncio.sleep(RESTART_S)
+    await victim.start_again()
+    await asyncio.sleep(APART_S - RESTART_S)
+    return Crash(
+        fault,
+        victim.name,
+        {each.name: before[each.address] for each in cluster.servers},
+        Sample.take(fleets, ()).numbers - before,
+        min(fleet.least_left_ms for fleet in fleets),
+        (await (await cluster.leader()).status()).epoch - epoch,
+    )
+
+
+async def measure(
+    cluster: Cluster, hosts: int, seconds: float, churn: float, faults: Sequence[str]
+) -> tuple[Table, list[Crash]]:
+    """Start the replicas and hosts, measure their resource use for `seconds`, and then crash replicas."""
+    settle_s = min(SETTLE_S, seconds)
+    async with cluster, asyncio.TaskGroup() as following:
+        await asyncio.sleep(settle_s)
         rest = Sample.take([], cluster.servers)
-        await asyncio.sleep(REST_S)
+        await asyncio.sleep(settle_s)
         rest_load = Sample.take([], cluster.servers).load_since(rest)
         epoch = (await cluster.servers[0].status()).epoch
         share = [len(range(part, hosts, PROCESSES)) for part in range(PROCESSES)]
@@ -218,7 +308,7 @@ async def measure(hosts: int, seconds: float, churn: float) -> Table:
         joined = lambda: sum(fleet.numbers["members"] for fleet in fleets) >= hosts  # noqa: E731
         took_s = await wait_until(joined, deadline_s=JOIN_S, what=f"{hosts} hosts have joined")
         click.echo(f"{hosts} hosts joined within {took_s:.1f} s", err=True)
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(settle_s)
         leader = await cluster.leader()
         for fleet in fleets:
             fleet.begin_churn()
@@ -233,11 +323,29 @@ async def measure(hosts: int, seconds: float, churn: float) -> Table:
         ]
         table = render_table(hosts, after.at_s - before.at_s, after.numbers - before.numbers, rows)
         table.caption = f"leader changes: {epochs}; {table.caption}"
+        crashes: list[Crash] = []
+        for fault in faults:
+            crashes.append(await crash(cluster, fleets, fault, crashes[-1].replica if crashes else ""))
         for fleet, task in zip(fleets, tasks, strict=True):
             task.cancel()
             fleet.process.kill()
             await fleet.process.wait()
-    return table
+    return table, crashes
+
+
+def render_crashes(title: str, crashes: Sequence[Crash]) -> Table:
+    """Render one row for each fault."""
+    rows = [
+        (
+            each.fault,
+            " ".join(f"[{count}]" if name == each.replica else str(count) for name, count in each.spread.items()),
+            *map(str, (each.numbers["leases lost"], f"{each.least_left_ms / 1000:.1f} s")),
+            *map(str, (each.numbers["redials"], each.elections)),
+        )
+        for each in crashes
+    ]
+    headings = ("fault", "hosts per replica", "leases lost", "least left", "redials", "elections")
+    return make_terminal_table(title, headings, rows, words=2)
 
 
 def render_table(
@@ -268,14 +376,36 @@ def render_table(
 @click.option("--hosts", default=300, show_default=True, type=click.IntRange(2, 20_000))
 @click.option("--seconds", default=60.0, show_default=True, type=click.FloatRange(1))
 @click.option("--churn", default=0.0, show_default=True, type=click.FloatRange(0, 100), help="Hosts replaced a second.")
+@lease_option
+@click.option("--engine", type=click.Choice(["pysyncobj", "etcd"]), default="pysyncobj", show_default=True)
+@click.option("--crashes", default=len(CRASHES), show_default=True, type=click.IntRange(0, len(CRASHES)))
 @click.option("--part", type=int, hidden=True)
 @click.argument("addresses", nargs=-1, metavar="")
-def main(hosts: int, seconds: float, churn: float, part: int | None, addresses: tuple[str, ...]) -> None:
-    """Measure, and print the table."""
+def main(
+    *,
+    hosts: int,
+    seconds: float,
+    churn: float,
+    handoff: HandoffSettings,
+    engine: str,
+    crashes: int,
+    part: int | None,
+    addresses: tuple[str, ...],
+) -> None:
+    """Measure, and print the tables."""
     if part is not None:
         asyncio.run(run_fleet(addresses, part, hosts, churn))
         return
-    Console().print(asyncio.run(measure(hosts, seconds, churn)))
+    flags = [f"--slot-bits={choose_slot_bits(hosts)}", f"--lease={handoff.lease_ms}ms"]
+    flags.append(f"--failure-timeout={handoff.failure_timeout_ms}ms")
+    with ExitStack() as stack:
+        if engine == "etcd":
+            flags += stack.enter_context(EtcdCluster(Path(stack.enter_context(TemporaryDirectory())), 3)).flags
+        cluster = Cluster(engine=engine, flags=flags)
+        table, found = asyncio.run(measure(cluster, hosts, seconds, churn, CRASHES[:crashes]))
+    Console().print(table)
+    if found:
+        Console().print(render_crashes(f"Replica crashes: {engine}, lease {handoff.lease_ms / 1000:g} s", found))
 
 
 if __name__ == "__main__":

@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
 from typing import Any, cast
 
 from callboard.transport import Code, StatusError
@@ -135,7 +137,7 @@ class LoadCall(asyncio.Protocol):
 
 
 class LoadTransport(GrpcTransport):
-    """A gRPC transport that uses `LoadCall` for client streams."""
+    """A gRPC transport that uses `LoadCall` for all client calls."""
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
@@ -144,4 +146,15 @@ class LoadTransport(GrpcTransport):
         """See `Transport`."""
         channel = GrpcChannel(address, **options)
         channel.stream = lambda method: LoadCall(address, method, self._counts)  # type: ignore[method-assign]
+        channel.unary = partial(self._call, address)  # type: ignore[method-assign]
         return channel
+
+    async def _call(self, address: str, method: str, request: bytes, *, timeout_ms: int) -> bytes:
+        with closing(LoadCall(address, method, self._counts)) as call:
+            try:
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await call.write(request)
+                    await call.end_writing()
+                    return await call.read() or b""
+            except TimeoutError:
+                raise StatusError(Code.DEADLINE_EXCEEDED, "Deadline Exceeded") from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,10 +22,12 @@ async def test_call_benchmark_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_host_cost_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "SETTLE_S", 0)
-    monkeypatch.setattr(hosts, "REST_S", 0.1)
-    monkeypatch.setattr(hosts, "Cluster", partial(Cluster, 1, "memory"))
-    table = await hosts.measure(hosts=4, seconds=2, churn=2)
+    monkeypatch.setattr(hosts, "SETTLE_S", 0.1)
+    monkeypatch.setattr(hosts, "RESTART_S", 0)
+    monkeypatch.setattr(hosts, "APART_S", 0.1)
+    table, (crash,) = await hosts.measure(Cluster(1), hosts=4, seconds=2, churn=2, faults=["leader"])
+    assert crash.elections >= 1
+    assert hosts.render_crashes("", [crash]).row_count == 1
     assert table.row_count == 1
     assert "hosts replaced: " in str(table.caption)
 

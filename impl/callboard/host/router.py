@@ -169,10 +169,12 @@ class TableWatch:
             return None
         try:
             async with TimeLimit(WATCH_SILENCE_S):
-                return await find_replica(addresses, self.view, self._system, self._certificates)
+                address, channel = await find_replica(addresses, self.view, self._system, self._certificates)
         except TimeoutError:
             self._warn_of_no_contact()
             return None
+        await channel.close()
+        return address
 
     def _warn_of_no_contact(self) -> None:
         if self._contact_throttle.record_failure(asyncio.get_running_loop().time()):

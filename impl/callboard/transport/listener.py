@@ -18,6 +18,8 @@ from callboard.util.log_throttle import NotYetError
 
 logger = logging.getLogger(__name__)
 
+ACCEPTS_PER_PASS = 1
+"""A TLS handshake blocks the event loop for milliseconds, and a commit needs many passes of that loop."""
 DESCRIPTORS_RESERVED = 256
 """File descriptors that a replica reserves for its log, peer links and HTTP. gRPC clients cannot use them."""
 
@@ -176,7 +178,7 @@ class Listener:
         self._listening = bind(flag, host, port)
         for listener in self._listening:
             listener.setblocking(False)
-            listener.listen(1024)
+            listener.listen(socket.SOMAXCONN)
             self._resume(listener)
 
     def trust(self, address: object) -> None:
@@ -199,8 +201,7 @@ class Listener:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        # Accept in small batches so that established connections are not starved.
-        for _ in range(8):
+        for _ in range(ACCEPTS_PER_PASS):
             try:
                 connection, address = listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):

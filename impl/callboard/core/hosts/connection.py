@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from attrs import define, evolve, field, frozen
 
-from callboard.core.hosts.host import HELLO_REPEAT_MS, HostProtocol
+from callboard.core.hosts.host import HELLO_REPEAT_MS, JITTER_PER_HOST_MS, HostProtocol
 from callboard.core.hosts.host_events import (
     Connected,
     Disconnected,
@@ -65,6 +65,14 @@ class ReplicaFound:
 
 
 @frozen
+class Redirected:
+    """The replica has more than its share of hosts, and the one at `address` has less."""
+
+    connection: int
+    address: str
+
+
+@frozen
 class StoreAwaited:
     """A welcome arrived. `WelcomeReceived` follows once its ownership record is in the state store."""
 
@@ -86,7 +94,7 @@ class Failed:
     reason: str
 
 
-StreamEvent = Connected | Disconnected | ReplicaFound | StoreAwaited | ClusterNamed | MessageFromLeader
+StreamEvent = Connected | Disconnected | ReplicaFound | Redirected | StoreAwaited | ClusterNamed | MessageFromLeader
 ConnectionEvent = HostEvent | StreamEvent | Failed
 
 
@@ -103,7 +111,7 @@ class Dial:
 
 @frozen
 class Probe:
-    """Cancel earlier probes and probe these replicas concurrently. Report the first response as `ReplicaFound`."""
+    """Cancel earlier probes and probe these replicas, in this order. Report the first response as `ReplicaFound`."""
 
     connection: int
     addresses: tuple[str, ...]
@@ -148,12 +156,14 @@ class Stream:
     """The state of one stream to a replica.
 
     Attributes:
+        queue_ms: How long the hello may have to wait behind other hosts that are reconnecting.
         unanswered_ms: When the host started waiting for a response.
         give_up_ms: When to abandon the stream. Set only while other replicas are being probed.
     """
 
     connection: int
     dialled_ms: int
+    queue_ms: int = 0
     unanswered_ms: int | None = None
     heard_ms: int = 0
     give_up_ms: int | None = None
@@ -189,8 +199,8 @@ class Connection:
     """Whether the application wants to stop the host."""
     _stream: Stream | None = field(init=False, default=None)
     _dial_ms: int = field(init=False, default=0)
-    _found: str = field(init=False, default="")
-    """The replica to dial next, because it responded to a probe."""
+    target: str = field(init=False, default="")
+    """The replica to dial next, because it responded to a probe or a redirect named it."""
     _pause_ms: int = field(init=False, default=FIRST_PAUSE_MS)
     _silent_replicas: int = field(init=False, default=0)
     """The number of unresponsive replicas abandoned since the last renewal reply."""
@@ -251,12 +261,23 @@ class Connection:
                 self._on_stream_event(event, stream, now_ms)
         self._leave_silent_replica(now_ms)
         if self._stream is None and not self.has_left and now_ms >= self._dial_ms:
-            self.address, self._found = self._found or self.replicas.next(avoid=self.address), ""
-            self._stream = Stream(self.streams_ended + 1, now_ms)
+            self._stream = Stream(self.streams_ended + 1, now_ms, 0 if self.target else self._compute_queue_ms(now_ms))
+            self.address, self.target = self.target or self.replicas.next(avoid=self.address), ""
             self._effects.append(Dial(self._stream.connection, self.address))
         self._due_ms = self._next_due_ms()
         effects, self._effects = self._effects, []
         return effects
+
+    def _compute_queue_ms(self, now_ms: int) -> int:
+        """Return how long to let the hosts of a crashed replica queue at the next one.
+
+        Probing sooner would add connections to that queue. Half of the lease is kept for finding another replica.
+        """
+        hosts = 0 if self.host.view is None else len(self.host.view.hosts)
+        left_ms = self.host.lease_remaining_ms(now_ms)
+        return min(
+            JITTER_PER_HOST_MS * hosts, (self.host.settings.failure_timeout_ms if left_ms is None else left_ms) // 2
+        )
 
     def _next_due_ms(self) -> int:
         host_ms = self.host.next_deadline_ms()
@@ -319,8 +340,14 @@ class Connection:
                     self._on_cluster_replaced(now_ms)
             case ReplicaFound(_, address):
                 if stream.give_up_ms is not None:
-                    self._found, self._pause_ms = address, FIRST_PAUSE_MS
+                    self.target, self._pause_ms = address, FIRST_PAUSE_MS
                     self._abandon(stream)
+            case Redirected(_, address):
+                # An unknown address may be unreachable from here, as behind a NAT or a proxy.
+                if not self.is_stopping:
+                    self.target = address if address in self.replicas.addresses else ""
+                    self._pause_ms = FIRST_PAUSE_MS
+                    self._effects.append(EndStream(f"redirected to {address}, which has fewer hosts"))
             case StoreAwaited():
                 stream.is_welcomed = True
                 self._restart_wait(stream, None)
@@ -402,9 +429,8 @@ class Connection:
         if not stream.is_welcomed:  # a hello needs no quorum check, and part of the lease is already used up
             wait_ms = max(wait_ms // 2, REPLY_TIMEOUT_MIN_MS)
         longer = min(self._silent_replicas, TIMEOUT_DOUBLINGS_MAX)
-        return (
-            stream.unanswered_ms + max(wait_ms << longer, self._backoff_ms) + self.host.compute_jitter_ms(wait_ms // 2)
-        )
+        least_ms = max(wait_ms << longer, self._backoff_ms, 0 if stream.is_welcomed else stream.queue_ms)
+        return stream.unanswered_ms + least_ms + self.host.compute_jitter_ms(wait_ms // 2)
 
     def _leave_silent_replica(self, now_ms: int) -> None:
         stream = self._stream
@@ -418,7 +444,8 @@ class Connection:
         else:
             stream.give_up_ms = now_ms + round(GIVE_UP_MS * (1 + self.random()))
             self._backoff_ms = round(probe_backoff_ms(self.host.view) * (1 - self.random() / 2))
-            self._effects.append(Probe(stream.connection, others))
+            first = int(self.host.jitter * len(others))  # so that hosts spread over the other replicas
+            self._effects.append(Probe(stream.connection, others[first:] + others[:first]))
 
     def _restart_wait(self, stream: Stream, since_ms: int | None) -> None:
         if stream.give_up_ms is not None:

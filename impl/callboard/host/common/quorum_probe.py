@@ -1,34 +1,51 @@
-"""Finds a replica that is in contact with a quorum by asking several concurrently."""
+"""Finds a replica that is in contact with a quorum by asking several."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from callboard.core.hosts.leases import PROBE_HOLD_MS, probe_backoff_ms
 from callboard.core.state.table_view import TableView
+from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.system import System
-from callboard.transport import Code, StatusError
+from callboard.transport import Channel, Code, StatusError
 from callboard.transport.tls import CertificateReloader
+from callboard.util.futures import TimeLimit
 
 AWAIT_QUORUM = "/callboard.host.v1.Placement/AwaitQuorum"
 SLACK_MS = 500
 """Time allowed for a response on top of PROBE_HOLD_MS. Only an overloaded replica takes longer."""
 RETRY_PAUSE_S = 2.0
+HEAD_START_PER_HOST_S = 0.003
+"""The other hosts of a silent replica are probing too, and each of their connections delays the response."""
 
 
 async def find_replica(
     addresses: Sequence[str], view: TableView | None, system: System, certificates: CertificateReloader | None
-) -> str:
-    """Return the first of `addresses` whose replica confirms a quorum. Keeps trying until it is cancelled.
+) -> tuple[str, Channel]:
+    """Find a replica that confirms a quorum. Keeps trying until it is cancelled.
 
-    `view` is the caller's newest table, which tells the size of the cluster.
+    As in Happy Eyeballs (RFC 8305), each probe starts when the one before it has failed or had its head start.
+
+    Args:
+        addresses: The replicas to probe, in order.
+        view: The caller's newest table, which tells the size of the cluster.
+        system: The transport, clock and randomness.
+        certificates: Credentials for mutual TLS.
+
+    Returns:
+        The replica's address, and an open channel to it that the caller must close.
     """
     long_pause_s = max(RETRY_PAUSE_S, probe_backoff_ms(view) / 1000)
+    head_start_s = 0 if view is None else HEAD_START_PER_HOST_S * len(view.hosts)
+    found: dict[str, Channel] = {}
+    changed = asyncio.Event()
 
-    async def probe(address: str) -> str:
+    async def probe(address: str) -> None:
         while True:
-            channel = system.transport.dial(address, message_bytes=1024, certificates=certificates)
+            channel = system.transport.dial(address, message_bytes=MESSAGE_BYTES_MAX, certificates=certificates)
             started_ms = system.clock.now_ms()
             try:
                 await channel.unary(AWAIT_QUORUM, b"", timeout_ms=PROBE_HOLD_MS + SLACK_MS)
@@ -36,16 +53,35 @@ async def find_replica(
                 is_unaccepted = not error.sent and system.clock.now_ms() - started_ms >= SLACK_MS
                 pause_s = long_pause_s if is_unaccepted or error.code is Code.DEADLINE_EXCEEDED else RETRY_PAUSE_S
             else:
-                return address
+                found[address] = channel
+                return
             finally:
-                await channel.close()
+                changed.set()
+                if found.get(address) is not channel:
+                    await channel.close()
             await asyncio.sleep(pause_s * system.random.uniform(0.5, 1))
 
-    probes = [asyncio.ensure_future(probe(address)) for address in addresses]
+    probes: list[asyncio.Task[None]] = []
     try:
-        await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
-        return next(each for each in probes if each.done()).result()
+        try:
+            for address in addresses:
+                changed.clear()
+                probes.append(asyncio.ensure_future(probe(address)))
+                with suppress(TimeoutError):
+                    async with TimeLimit(head_start_s):
+                        await changed.wait()
+                if found:
+                    break
+            done, _ = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
+            for each in done:
+                each.result()
+        finally:
+            for each in probes:
+                each.cancel()
+            await asyncio.gather(*probes, return_exceptions=True)
+        while len(found) > 1:
+            await found.popitem()[1].close()
+        return found.popitem()
     finally:
-        for each in probes:
-            each.cancel()
-        await asyncio.gather(*probes, return_exceptions=True)
+        for channel in found.values():
+            await channel.close()

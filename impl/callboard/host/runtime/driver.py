@@ -29,6 +29,7 @@ from callboard.core.hosts.connection import (
     LeaseRenewed,
     Left,
     Probe,
+    Redirected,
     ReplicaFound,
     StoreAwaited,
     Welcomed,
@@ -62,7 +63,7 @@ from callboard.host.stores.ownership import check_ownership, find_ownership, rec
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.system import System
-from callboard.transport import Code, StatusError, StreamCall
+from callboard.transport import Channel, Code, StatusError, StreamCall
 from callboard.transport.tls import CertificateReloader
 from callboard.util.addresses import add_advice
 from callboard.util.changes import ChangeNotifier
@@ -153,6 +154,8 @@ class HostRunner:
         self._outgoing: asyncio.Queue[list[host_pb2.HostMessage]] | None = None
         """Messages to write to the stream; None once it ends."""
         self._probing: asyncio.Task[None] | None = None
+        self._probed: dict[str, Channel] = {}
+        """The open channel of the probe that found `connection.target`, by address, until a stream uses it."""
         self._ending = ""
         """Why this host last ended a stream itself."""
         self._has_joined = self._skips_drain = self._is_stopped = False
@@ -243,6 +246,8 @@ class HostRunner:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        while self._probed:
+            await self._probed.popitem()[1].close()
 
     def _prefetch(self) -> None:
         """Resolve the names of all replicas, so that a failover is not the first lookup of one."""
@@ -346,8 +351,12 @@ class HostRunner:
             self._stream_task.cancel()
 
     async def _probe(self, probe: Probe) -> None:
-        address = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
+        address, channel = await find_replica(probe.addresses, self.protocol.view, self._system, self._certificates)
         self.handle(ReplicaFound(probe.connection, address))
+        if self.connection.target == address and not self._probed:
+            self._probed[address] = channel  # saves the replica a second handshake
+        else:
+            await channel.close()
 
     async def _run_stream(self, dial: Dial, outgoing: asyncio.Queue[list[host_pb2.HostMessage]]) -> Disconnected:
         """Open a stream to a replica, process its messages, and return why it ended."""
@@ -359,7 +368,9 @@ class HostRunner:
             if self._ownership is not None:
                 is_replaced = parse_claim(ownership.owner) != parse_claim(self._ownership.owner)
                 self._has_lost_store = is_replaced or parse_owner_cluster(ownership) != self.cluster_id
-        channel = self._system.transport.dial(
+        if self._probed and dial.address not in self._probed:
+            await self._probed.popitem()[1].close()
+        channel = self._probed.pop(dial.address, None) or self._system.transport.dial(
             dial.address, message_bytes=convert.MESSAGE_BYTES_MAX, certificates=self._certificates
         )
         call = channel.stream(HOST_STREAM)
@@ -382,6 +393,8 @@ class HostRunner:
                     event = await self._take_ownership(event)
                 if event is not None:
                     self.handle(event)
+                elif message.redirect:
+                    self.handle(Redirected(dial.connection, message.redirect))
             return Disconnected(dial.connection, "the replica ended the stream")
         except StatusError as error:
             # A host that has lost its store stays up, not ready, so that `take-store` alone brings it back.

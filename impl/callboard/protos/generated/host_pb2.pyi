@@ -98,8 +98,13 @@ class ServerMessage(_message.Message):
     GRANTS_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    REDIRECT_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """sent before rejecting or redirecting a hello with a different cluster ID"""
+    redirect: _builtins.str
+    """The advertised address of a replica with fewer hosts. The host closes this stream and dials that address, or its
+    next one if it does not know that address.
+    """
     @_builtins.property
     def welcome(self) -> Global___Welcome: ...
     @_builtins.property
@@ -119,12 +124,13 @@ class ServerMessage(_message.Message):
         grants: Global___Grants | None = ...,
         gone: Global___Gone | None = ...,
         cluster_id: _builtins.str = ...,
+        redirect: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "redirect", b"redirect", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "gone", b"gone", "grants", b"grants", "message", b"message", "redirect", b"redirect", "reply", b"reply", "table", b"table", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone", "cluster_id"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "table", "reply", "grants", "gone", "cluster_id", "redirect"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

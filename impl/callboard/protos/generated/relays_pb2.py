@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from callboard.protos.generated import host_pb2 as host__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0crelays.proto\x12\x13\x63\x61llboard.relays.v1\x1a\nhost.proto\"l\n\x0cProbeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\x16\n\x0esender_address\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x10\n\x08vouch_ms\x18\x05 \x01(\r\"M\n\nProbeReply\x12\x0b\n\x03\x66it\x18\x01 \x01(\x08\x12\x32\n\x05peers\x18\x02 \x03(\x0b\x32#.callboard.relays.v1.ReplicaAddress\"5\n\x0eReplicaAddress\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"C\n\nKnownLevel\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\r\n\x05level\x18\x02 \x01(\r\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"\x07\n\x05Noted\"1\n\x05Parts\x12(\n\x05parts\x18\x01 \x03(\x0b\x32\x19.callboard.relays.v1.Part\"\x8b\x01\n\x04Part\x12\x0e\n\x06stream\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0c\n\x04text\x18\x04 \x01(\t\x12\x10\n\x08repeated\x18\x05 \x01(\x04\x12%\n\x04load\x18\x06 \x01(\x0b\x32\x17.callboard.host.v1.Load\x12\r\n\x05\x66lush\x18\x07 \x01(\x08\"p\n\x0eRelayedMessage\x12/\n\x07message\x18\x01 \x01(\x0b\x32\x1e.callboard.host.v1.HostMessage\x12\x19\n\x11repeated_by_relay\x18\x02 \x01(\x08\x12\x12\n\ncluster_id\x18\x03 \x01(\t2M\n\x06Relays\x12\x43\n\x05Relay\x12\x1a.callboard.relays.v1.Parts\x1a\x1a.callboard.relays.v1.Parts(\x01\x30\x01\x32P\n\x07Upgrade\x12\x45\n\x06Report\x12\x1f.callboard.relays.v1.KnownLevel\x1a\x1a.callboard.relays.v1.Noted2Y\n\x06Probes\x12O\n\x05Probe\x12!.callboard.relays.v1.ProbeRequest\x1a\x1f.callboard.relays.v1.ProbeReply(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0crelays.proto\x12\x13\x63\x61llboard.relays.v1\x1a\nhost.proto\"l\n\x0cProbeRequest\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0e\n\x06sender\x18\x02 \x01(\t\x12\x16\n\x0esender_address\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x10\n\x08vouch_ms\x18\x05 \x01(\r\"c\n\nProbeReply\x12\x0b\n\x03\x66it\x18\x01 \x01(\x08\x12\x32\n\x05peers\x18\x02 \x03(\x0b\x32#.callboard.relays.v1.ReplicaAddress\x12\x14\n\x0chost_streams\x18\x03 \x01(\r\"5\n\x0eReplicaAddress\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"C\n\nKnownLevel\x12\x12\n\nreplica_id\x18\x01 \x01(\t\x12\r\n\x05level\x18\x02 \x01(\r\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"\x07\n\x05Noted\"1\n\x05Parts\x12(\n\x05parts\x18\x01 \x03(\x0b\x32\x19.callboard.relays.v1.Part\"\x8b\x01\n\x04Part\x12\x0e\n\x06stream\x18\x01 \x01(\x04\x12\x0f\n\x07message\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0c\n\x04text\x18\x04 \x01(\t\x12\x10\n\x08repeated\x18\x05 \x01(\x04\x12%\n\x04load\x18\x06 \x01(\x0b\x32\x17.callboard.host.v1.Load\x12\r\n\x05\x66lush\x18\x07 \x01(\x08\"p\n\x0eRelayedMessage\x12/\n\x07message\x18\x01 \x01(\x0b\x32\x1e.callboard.host.v1.HostMessage\x12\x19\n\x11repeated_by_relay\x18\x02 \x01(\x08\x12\x12\n\ncluster_id\x18\x03 \x01(\t2M\n\x06Relays\x12\x43\n\x05Relay\x12\x1a.callboard.relays.v1.Parts\x1a\x1a.callboard.relays.v1.Parts(\x01\x30\x01\x32P\n\x07Upgrade\x12\x45\n\x06Report\x12\x1f.callboard.relays.v1.KnownLevel\x1a\x1a.callboard.relays.v1.Noted2Y\n\x06Probes\x12O\n\x05Probe\x12!.callboard.relays.v1.ProbeRequest\x1a\x1f.callboard.relays.v1.ProbeReply(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,23 +35,23 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PROBEREQUEST']._serialized_start=49
   _globals['_PROBEREQUEST']._serialized_end=157
   _globals['_PROBEREPLY']._serialized_start=159
-  _globals['_PROBEREPLY']._serialized_end=236
-  _globals['_REPLICAADDRESS']._serialized_start=238
-  _globals['_REPLICAADDRESS']._serialized_end=291
-  _globals['_KNOWNLEVEL']._serialized_start=293
-  _globals['_KNOWNLEVEL']._serialized_end=360
-  _globals['_NOTED']._serialized_start=362
-  _globals['_NOTED']._serialized_end=369
-  _globals['_PARTS']._serialized_start=371
-  _globals['_PARTS']._serialized_end=420
-  _globals['_PART']._serialized_start=423
-  _globals['_PART']._serialized_end=562
-  _globals['_RELAYEDMESSAGE']._serialized_start=564
-  _globals['_RELAYEDMESSAGE']._serialized_end=676
-  _globals['_RELAYS']._serialized_start=678
-  _globals['_RELAYS']._serialized_end=755
-  _globals['_UPGRADE']._serialized_start=757
-  _globals['_UPGRADE']._serialized_end=837
-  _globals['_PROBES']._serialized_start=839
-  _globals['_PROBES']._serialized_end=928
+  _globals['_PROBEREPLY']._serialized_end=258
+  _globals['_REPLICAADDRESS']._serialized_start=260
+  _globals['_REPLICAADDRESS']._serialized_end=313
+  _globals['_KNOWNLEVEL']._serialized_start=315
+  _globals['_KNOWNLEVEL']._serialized_end=382
+  _globals['_NOTED']._serialized_start=384
+  _globals['_NOTED']._serialized_end=391
+  _globals['_PARTS']._serialized_start=393
+  _globals['_PARTS']._serialized_end=442
+  _globals['_PART']._serialized_start=445
+  _globals['_PART']._serialized_end=584
+  _globals['_RELAYEDMESSAGE']._serialized_start=586
+  _globals['_RELAYEDMESSAGE']._serialized_end=698
+  _globals['_RELAYS']._serialized_start=700
+  _globals['_RELAYS']._serialized_end=777
+  _globals['_UPGRADE']._serialized_start=779
+  _globals['_UPGRADE']._serialized_end=859
+  _globals['_PROBES']._serialized_start=861
+  _globals['_PROBES']._serialized_end=950
 # @@protoc_insertion_point(module_scope)

@@ -58,8 +58,11 @@ class ProbeReply(_message.Message):
 
     FIT_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
+    HOST_STREAMS_FIELD_NUMBER: _builtins.int
     fit: _builtins.bool
     """to lead"""
+    host_streams: _builtins.int
+    """a replica with more than its share redirects hosts to those with fewer"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAddress]: ...
     def __init__(
@@ -67,10 +70,11 @@ class ProbeReply(_message.Message):
         *,
         fit: _builtins.bool = ...,
         peers: _abc.Iterable[Global___ReplicaAddress] | None = ...,
+        host_streams: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "peers", b"peers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fit", b"fit", "host_streams", b"host_streams", "peers", b"peers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

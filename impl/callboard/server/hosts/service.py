@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from itertools import islice
 from weakref import WeakValueDictionary
 
 from callboard.consensus.interface import ProposalError
 from callboard.core.hosts.leases import watch_heartbeat_ms, watch_timeout_ms
+from callboard.core.hosts.spreading import plan_redirects
 from callboard.core.state.records import NAME_LENGTH_MAX
 from callboard.core.state.slot_records import HostNamespace
 from callboard.protos import convert
@@ -23,6 +24,7 @@ from callboard.server.hosts.stream import HostSender, HostStream, LeaderContact,
 from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
+from callboard.server.leader.port_probes import PortProber
 from callboard.server.leader_address import UnknownLeaderAddressError
 from callboard.server.logs import get_logger
 from callboard.server.rejected_callers import RejectedCallers
@@ -46,19 +48,12 @@ CLOSES_PER_SECOND = 10
 The limit prevents a reconnect storm when no replica has a quorum. If one does, the remaining hosts find it by probing.
 """
 NO_QUORUM = Status(Code.UNAVAILABLE, "no leader is known: this replica cannot reach a quorum")
-DIRECT_HOSTS_MAX = 10
-"""Hosts beyond this number are redirected to followers, since relayed hosts cost the leader less CPU time."""
 REDIRECTS_PER_SECOND = 20
-"""Maximum redirect rate.
-
-New streams are expensive for a relay, so the rate drops to zero while all followers are saturated or unfit, and then
-rises by one each second.
-"""
+"""Limits the CPU time that the target spends on new connections."""
 GATHERED_PART_OF_TICK = 0.4
 """Fraction of a tick for which a relay batches unchanged renewals. The leader replies only once per tick."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
 SHUTTING_DOWN = Status(Code.UNAVAILABLE, "this replica is shutting down")
-TOO_MANY_HOSTS = Status(Code.UNAVAILABLE, "the leader has too many direct hosts: connect to a follower")
 
 
 class HostService:
@@ -75,7 +70,7 @@ class HostService:
         contact: LeaderContact,
         admissions: AdmissionQueue,
         probes: QuorumProbes,
-        has_fit_peer: Callable[[], bool],
+        peers: PortProber,
         tls: CertificateReloader | None,
     ) -> None:
         self._group = group
@@ -91,8 +86,9 @@ class HostService:
         self._contact = contact
         self._admissions = admissions
         self._probes = probes
-        self._has_fit_peer = has_fit_peer
-        self._redirect_rate = REDIRECTS_PER_SECOND
+        self._peers = peers
+        self._answering: set[str] = set()
+        """The peers that answered probes when `_redirected` was last cleared."""
         self._no_route = ""
         """Why a stream last found no route to the leader."""
         self._unrouted = 0
@@ -104,7 +100,6 @@ class HostService:
 
         Removed members are remembered too, because each futile redirect could cost a host its lease.
         """
-        self._redirect_timer: asyncio.TimerHandle | None = None
         self.watches = Watches()
         self._watch_permits = Permits("watches", self._settings.streams_max)
 
@@ -125,12 +120,14 @@ class HostService:
         self._probes.close()
 
     def check_streams(self) -> None:
-        """Report streams that wait for a leader, and close some if there is no quorum. Call this once a second."""
+        """Report streams that wait for a leader, and close or redirect some. Call this once a second."""
         if self._unrouted:
             self._contact.record_failure(self._no_route)
         if self._host_streams and not self._group.reaches_quorum():
             for host_stream in islice(self._host_streams, CLOSES_PER_SECOND):
                 host_stream.end(NO_QUORUM)
+        else:
+            self._spread_hosts()
 
     def leader_changed(self, leader: str) -> None:
         """Reroute the streams that were relayed to a previous leader."""
@@ -140,9 +137,7 @@ class HostService:
             host_stream.leader_changed(leader)
 
     async def close(self) -> None:
-        """Stop redirecting hosts and close all relays."""
-        if self._redirect_timer is not None:
-            self._redirect_timer.cancel()
+        """Close all relays."""
         for leader in list(self._leaders.values()):
             await leader.close()
 
@@ -278,8 +273,6 @@ class HostService:
         if leader_epoch is not None and not leader_epoch.closed:
             runner = await _get_runner(leader_epoch, hello.namespace)
             if isinstance(runner, LeaderRunner):
-                if self._redirect_timer is None and len(self._group.replica_ids()) > 1:
-                    self._redirect_timer = asyncio.get_running_loop().call_later(1, self._shed_hosts)
                 return LocalRoute(runner, to_host)
             if runner is None:
                 self._contact.record_failure(f"namespace {hello.namespace} could not be created yet")
@@ -317,22 +310,24 @@ class HostService:
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
         return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
 
-    def _redirect(self, host_stream: HostStream, status: Status) -> None:
-        self._redirected[host_stream.host] = None
-        if len(self._redirected) > self._settings.streams_max:
-            del self._redirected[next(iter(self._redirected))]
-        host_stream.end(status)
-
-    def _shed_hosts(self) -> None:
-        """Redirect excess direct hosts to followers by closing their streams, at a limited rate."""
-        self._redirect_timer = None
-        own = [each for each in self._host_streams if each.is_direct]
-        others = [each for each in own if each.host not in self._redirected][: max(0, len(own) - DIRECT_HOSTS_MAX)]
-        self._redirect_rate = min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if self._has_fit_peer() else 0
-        for host_stream in others[: self._redirect_rate]:
-            self._redirect(host_stream, TOO_MANY_HOSTS)
-        if len(others) > self._redirect_rate:
-            self._redirect_timer = asyncio.get_running_loop().call_later(1, self._shed_hosts)
+    def _spread_hosts(self) -> None:
+        """Redirect hosts beyond this replica's share, and publish how many it has."""
+        own, leader, loads = self._group.replica_id, self._group.leader_id(), self._peers.list_loads()
+        self._peers.host_streams = len(self._host_streams)
+        if loads.keys() != self._answering:  # hosts that came back from a crashed replica may return to it
+            self._answering = set(loads)
+            self._redirected.clear()
+        if leader is None:
+            return
+        streams = {name: load.host_streams for name, load in loads.items() if load.is_fit}
+        members = sum(len(each.members) for each in self._group.state.host_namespaces.values())
+        targets = plan_redirects(own, leader, {**streams, own: len(self._host_streams)}, members, REDIRECTS_PER_SECOND)
+        movable = (each for each in self._host_streams if each.is_settled and each.host not in self._redirected)
+        for target, host_stream in zip(targets, movable, strict=False):
+            self._redirected[host_stream.host] = None
+            if len(self._redirected) > self._settings.streams_max:
+                del self._redirected[next(iter(self._redirected))]
+            host_stream.redirect(loads[target].address)
 
     # -- relayed streams ---------------------------------------------------------------------------------
 

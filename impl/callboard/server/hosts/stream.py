@@ -49,6 +49,11 @@ class HostSender:
         self._flushed = asyncio.Event()
         self._flushed.set()
 
+    @property
+    def has_reply(self) -> bool:
+        """Whether the leader has replied to a renewal."""
+        return bool(self._reply)
+
     def send(self, payload: bytes) -> None:
         """Deliver an encoded ServerMessage unless the route has ended."""
         if not self._status.done():
@@ -213,9 +218,13 @@ class HostStream:
         return ("", "") if self._hello is None else (self._hello.namespace, self._hello.name)
 
     @property
-    def is_direct(self) -> bool:
-        """Whether the host is connected to the leader itself."""
-        return isinstance(self._route, LocalRoute)
+    def is_settled(self) -> bool:
+        """Whether the leader is answering the host's renewals, and no slots are moving to or from it."""
+        return self._route is not None and self._renewal is not None and self._to_host.has_reply
+
+    def redirect(self, address: str) -> None:
+        """Ask the host to reconnect to another replica."""
+        self._send(host_pb2.ServerMessage(redirect=address).SerializeToString())
 
     def end(self, status: Status) -> None:
         """Close the stream with a status. The first call wins."""
@@ -293,6 +302,9 @@ class HostStream:
                 self._digests[message.table.to_version] = message.table.digest
                 while len(self._digests) > 64:
                     self._digests.pop(next(iter(self._digests)))
+        self._send(payload)
+
+    def _send(self, payload: bytes) -> None:
         try:
             self._outbox.put(payload)
         except asyncio.QueueFull:

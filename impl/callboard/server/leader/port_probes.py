@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from attrs import define
+from attrs import define, frozen
 
 from callboard.consensus.interface import EngineStatus
 from callboard.protos.generated import relays_pb2
@@ -41,6 +41,15 @@ REDIAL_S = 5.0
 """gRPC keeps a silently dropped connection for as long as the kernel does."""
 
 
+@frozen
+class PeerLoad:
+    """What a peer said in its last reply. A follower whose event loop is saturated is not fit."""
+
+    address: str
+    host_streams: int
+    is_fit: bool
+
+
 @define
 class _Peer:
     """A connected replica."""
@@ -51,6 +60,8 @@ class _Peer:
     """How much longer it vouches for this replica's port; None while it may not know the address."""
     is_fit: bool = False
     """Whether it answered the last probe and reported no problem."""
+    host_streams: int | None = None
+    """From its last reply; None while there is no stream to it."""
     silent_s: float = float("inf")
     """Time since it last answered a probe."""
 
@@ -83,6 +94,8 @@ class PortProber:
         self._is_fit = is_fit
         self._peers: dict[str, _Peer] = {}
         self._peer_expiry_s = 0.0
+        self.host_streams = 0
+        """The number of hosts connected to this replica, to report to peers."""
         self.unreachable = False
         """True from when no connected peer vouches for this replica's port until one does."""
 
@@ -100,9 +113,13 @@ class PortProber:
         leader = self._peers.get(self._group.leader_id() or "")
         return leader is not None and leader.is_fit
 
-    def has_fit_peer(self) -> bool:
-        """Whether another replica reported no problem in its last reply. A follower also reports saturation."""
-        return any(peer.is_fit for peer in self._peers.values())
+    def list_loads(self) -> dict[str, PeerLoad]:
+        """Return the load of each peer that answers probes, by replica ID."""
+        return {
+            name: PeerLoad(peer.address, peer.host_streams, peer.is_fit)
+            for name, peer in self._peers.items()
+            if peer.host_streams is not None and peer.address
+        }
 
     def advance(self, elapsed_s: float, status: EngineStatus, tasks: asyncio.TaskGroup) -> None:
         """Age the probe results, update `unreachable`, and keep one probe task per connected peer."""
@@ -143,7 +160,7 @@ class PortProber:
                 try:
                     with suppress(StatusError, TimeoutError), closing(channel.stream(f"/{SERVICE}/Probe")) as call:
                         await self._probe_until_lost(name, address, call)  # the target reports any problem
-                    self._peers[name].is_fit = False
+                    self._peers[name].is_fit, self._peers[name].host_streams = False, None
                 finally:
                     await channel.close()
             await asyncio.sleep(LEADER_INTERVAL_MS / 1000)
@@ -175,7 +192,7 @@ class PortProber:
         return decode_message(relays_pb2.ProbeReply, payload)
 
     def _record_reply(self, peer: _Peer, reply: relays_pb2.ProbeReply) -> None:
-        peer.silent_s = 0.0
+        peer.silent_s, peer.host_streams = 0.0, reply.host_streams
         for known in reply.peers:
             if known.replica_id == self._group.replica_id:
                 peer.expect_probes()
@@ -207,7 +224,7 @@ class PortProber:
             sender.address = request.sender_address
             if request.vouch_ms:
                 sender.vouches_s, self.unreachable = request.vouch_ms / 1000, False
-        reply = relays_pb2.ProbeReply(fit=self._is_fit())
+        reply = relays_pb2.ProbeReply(fit=self._is_fit(), host_streams=self.host_streams)
         for name, peer in self._peers.items():
             if peer.address:
                 reply.peers.add(replica_id=name, address=peer.address)
