@@ -2,7 +2,8 @@
 
 Runs three callboard replicas and, if DAPR_PLACEMENT is set, three Dapr placement replicas, alternating under the same
 load on this machine. Time counts from the start of the last sidecar. CPU time is summed over the replicas; memory is
-the highest peak. Like daprd 1.18, each sidecar has its own connection and acknowledges every order.
+the highest peak. Leader changes are reported for each run, and should be zero. Like daprd 1.18, each sidecar has its
+own connection and acknowledges every order.
 
 Dapr 1.18.3 serves health checks on all interfaces, ignoring --healthz-listen-address. Everything else listens on
 127.0.0.1.
@@ -77,6 +78,11 @@ class Measurement:
         return sum(server.cpu_seconds() for server in self.cluster.servers)
 
 
+async def read_epoch(cluster: Cluster) -> int:
+    """Return the leader's epoch, which grows by one with each leader change."""
+    return (await (await cluster.leader()).status()).epoch
+
+
 async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, Cost]:
     """Measure all steps on fresh clusters of callboard, or of Dapr's `binary` if given."""
     costs: dict[str, Cost] = {}
@@ -86,9 +92,12 @@ async def measure(binary: Path | None, sidecars: int, types: int) -> dict[str, C
             try:
                 step.fleet.join([0])  # until the replicas have a leader
                 await step.fleet.wait_for_agreement(DEADLINE_S)
+                epoch = 0 if binary else await read_epoch(cluster)
                 step.begin()
                 step.fleet.join(range(1, sidecars), within_s)
                 await step.end(what)
+                if not binary:
+                    click.echo(f"  {what}: {await read_epoch(cluster) - epoch} leader changes", err=True)
                 if within_s and step.costs[what].seconds < DEADLINE_S:
                     step.begin()
                     step.fleet.join([sidecars])

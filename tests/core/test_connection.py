@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from callboard.core.hosts.connection import (
     LeaseRenewed,
     Left,
     Probe,
+    Redirected,
     ReplicaFound,
     StoreAwaited,
     Welcomed,
@@ -140,6 +142,28 @@ class Driver:
 
 
 # ---- C1: one stream at a time
+
+
+@pytest.mark.parametrize(("named", "dialed"), [("r3:1", "r3:1"), ("r2:1", "r2:1"), ("stranger:1", "r2:1")])
+def test_redirect_leads_only_to_known_addresses(named: str, dialed: str) -> None:
+    driver = Driver()
+    driver.join()
+    driver.event(Redirected(driver.number, named))
+    assert driver.of(EndStream)
+    driver.end()
+    assert driver.dial().address == dialed
+
+
+@pytest.mark.parametrize(("hosts", "patience_ms"), [(2, 1000), (200, 2000), (1000, 2975)])
+def test_displaced_host_waits_its_turn(hosts: int, patience_ms: int) -> None:
+    """It allows 10 ms for each host that may be ahead of it, but keeps half of its lease."""
+    driver = Driver()
+    driver.join()
+    driver.connection.host.view = Mock(hosts=range(hosts), version=0, digest=b"")
+    driver.reply()
+    driver.end()
+    driver.connect()
+    assert driver.silent_for(Probe) == patience_ms
 
 
 def test_a_host_dials_replicas_in_turn_with_backoff() -> None:

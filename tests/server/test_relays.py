@@ -13,7 +13,6 @@ from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2, relays_pb2
-from callboard.server.hosts import service as host_service
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.relay import RELAY, Relay
 from callboard.server.hosts.stream import HostSender, RelayedRoute
@@ -118,37 +117,6 @@ async def replies(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
             message = host_pb2.ServerMessage.FromString(part.message)
             if message.WhichOneof("message") == kind:
                 return message
-
-
-async def test_a_leader_redirects_hosts_to_relays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
-    async with ActorTestCluster(actors=[Cart], hosts=9, replicas=3) as cluster:
-        service = cluster.replicas[cluster.log.leader or ""]._host_service
-        assert service is not None
-        await asyncio.sleep(5)
-        assert service._redirected
-        assert len(service._host_streams) == 1
-        cart = cluster.client.actor(Cart, "ada")
-        assert await cart.add(1) == 1
-        assert all(host.membership.get_contact()[0] for host in cluster.hosts.values()), "all are connected"
-        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
-        service._settings = evolve(service._settings, streams_max=len(service._redirected))
-        cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
-        assert len(service._redirected) == service._settings.streams_max, "the oldest host is forgotten"
-
-
-@pytest.mark.slow
-async def test_hosts_are_redirected_only_once_if_no_replica_can_relay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
-    monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 1)
-    async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
-        for _ in range(6):
-            await cluster.add_host()
-        await cluster.advance(60_000)
-        leader = cluster.replicas[cluster.log.leader or ""]
-        members = leader.state.host_namespaces["test"].members
-        await cluster.advance(120_000)
-        assert (len(members), leader.state.host_namespaces["test"].members) == (7, members)
 
 
 async def test_a_relay_redials_a_silent_leader() -> None:

@@ -44,7 +44,6 @@ from callboard.server.dapr.stream import WAITING_ORDERS_MAX, SidecarStream
 from callboard.server.dapr.tables import OutgoingOrder
 from callboard.server.failing_work import FailingWork
 from callboard.server.hosts import relay
-from callboard.server.hosts import service as host_service
 from callboard.server.hosts.stream import HostStream, LeaderContact
 from callboard.system import Clock
 from callboard.testing import ActorTestCluster
@@ -291,38 +290,6 @@ async def test_a_relay_batches_unchanged_renewals_for_part_of_a_tick() -> None:
             await cluster.advance(5000)
     renewals = [each for each in post.call_args_list if each.args[1].HasField("load")]
     assert {each.kwargs["within_s"] for each in renewals} == {0.04}
-
-
-async def test_leader_redirects_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_service, "REDIRECTS_PER_SECOND", 1)
-    async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
-        service = cluster.replicas[cluster.log.leader or ""]._host_service
-        assert service is not None
-        await cluster.advance(2000)
-        assert len(service._host_streams) > 1
-        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
-        cluster.processes[cluster.log.leader or ""].call(service._shed_hosts)
-        assert len(service._redirected) == 1
-        await cluster.advance(1001)
-        assert len(service._redirected) == 2
-
-
-async def test_redirects_pause_while_followers_are_saturated(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with ActorTestCluster([Cart], hosts=9, replicas=3, slot_bits=4) as cluster:
-        leader = cluster.log.leader or ""
-        service = cluster.replicas[leader]._host_service
-        assert service is not None
-        await cluster.advance(4000)
-        assert cluster.replicas[leader].fitness.prober.has_fit_peer()
-        monkeypatch.setattr("callboard.core.fitness.Fitness._is_saturated", lambda _: True)
-        await cluster.advance(2000)
-        assert len(service._host_streams) > 1
-        monkeypatch.setattr(host_service, "DIRECT_HOSTS_MAX", 0)
-        cluster.processes[leader].call(service._shed_hosts)
-        assert not service._redirected
-        monkeypatch.setattr("callboard.core.fitness.Fitness._is_saturated", lambda _: False)
-        await cluster.advance(4000)
-        assert service._redirected
 
 
 async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from itertools import chain
 
 from attrs import frozen
 
+from callboard.cli.doctor.fleet_rules import check_leases, check_slot_counts
 from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
@@ -112,6 +113,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         _check_clocks,
         _check_versions,
         _check_backups,
+        _check_fleet_size,
     )
     findings = [finding for rule in quorum_rules for finding in rule(found)]
     if found.unconfirmed and not findings:
@@ -428,6 +430,13 @@ def _check_backups(found: DiagnosticReport) -> Iterator[Finding]:
             "Check the log of your backup job. To take a backup now:",
             "callboard backup FILE",
         )
+
+
+def _check_fleet_size(found: DiagnosticReport) -> Iterator[Finding]:
+    if not _is_closed(found):
+        namespaces = _find_newest(found).namespaces
+        yield from check_leases(namespaces)
+        yield from check_slot_counts(namespaces, found.members)
 
 
 def _check_certificates(found: DiagnosticReport) -> Iterator[Finding]:

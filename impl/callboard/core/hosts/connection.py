@@ -204,6 +204,9 @@ class Connection:
     _pause_ms: int = field(init=False, default=FIRST_PAUSE_MS)
     _silent_replicas: int = field(init=False, default=0)
     """The number of unresponsive replicas abandoned since the last renewal reply."""
+    _probe_ranks: dict[str, int] = field(init=False, factory=dict)
+    """Orders the probes until the next renewal reply: a replica that redirected the host comes first, and abandoned
+    ones last. Otherwise the host could alternate between two replicas that confirm a quorum but cannot relay."""
     _backoff_ms: int = field(init=False, default=0)
     """Minimum delay before the next probe. Reset to 0 once replies are on time."""
     _failed_attempts: list[Disconnected] = field(init=False, factory=list)
@@ -346,7 +349,7 @@ class Connection:
                 # An unknown address may be unreachable from here, as behind a NAT or a proxy.
                 if not self.is_stopping:
                     self.target = address if address in self.replicas.addresses else ""
-                    self._pause_ms = FIRST_PAUSE_MS
+                    self._pause_ms, self._probe_ranks = FIRST_PAUSE_MS, {self.address: -1}
                     self._effects.append(EndStream(f"redirected to {address}, which has fewer hosts"))
             case StoreAwaited():
                 stream.is_welcomed = True
@@ -389,7 +392,7 @@ class Connection:
             case WelcomeReceived() if self.over is None:
                 self._effects.append(Welcomed(self._add_cluster_id(self.host.build_hello())))
             case ReplyReceived():
-                self._silent_replicas = 0
+                self._silent_replicas, self._probe_ranks = 0, {}
                 sent_ms = self.host.oldest_unanswered_ms
                 if sent_ms is None:
                     self._backoff_ms = 0
@@ -445,7 +448,8 @@ class Connection:
             stream.give_up_ms = now_ms + round(GIVE_UP_MS * (1 + self.random()))
             self._backoff_ms = round(probe_backoff_ms(self.host.view) * (1 - self.random() / 2))
             first = int(self.host.jitter * len(others))  # so that hosts spread over the other replicas
-            self._effects.append(Probe(stream.connection, others[first:] + others[:first]))
+            ordered = sorted(others[first:] + others[:first], key=lambda each: self._probe_ranks.get(each, 0))
+            self._effects.append(Probe(stream.connection, tuple(ordered)))
 
     def _restart_wait(self, stream: Stream, since_ms: int | None) -> None:
         if stream.give_up_ms is not None:
@@ -455,6 +459,7 @@ class Connection:
     def _abandon(self, stream: Stream) -> None:
         self._restart_wait(stream, None)
         self._silent_replicas += 1
+        self._probe_ranks[self.address] = stream.connection
         self._effects.append(EndStream(NO_ANSWER))
 
     def _on_disconnected(self, end: Disconnected, stream: Stream, now_ms: int) -> None:

@@ -1,0 +1,43 @@
+"""Tests doctor's advice for fleets that have outgrown their lease or their slots."""
+
+from __future__ import annotations
+
+import pytest
+
+from callboard.cli.doctor.replica_rules import diagnose
+from callboard.cli.doctor.reports import DiagnosticReport, Finding, ReplicaReport
+from callboard.protos.generated import admin_pb2, host_pb2
+
+
+def namespace(hosts: int, lease_s: int = 6, name: str = "shop", policy: str = "exclusive") -> admin_pb2.NamespaceStatus:
+    settings = host_pb2.Settings(lease_ms=1000 * lease_s)
+    return admin_pb2.NamespaceStatus(name=name, policy=policy, members=hosts, slot_bits=10, settings=settings)
+
+
+def examine(*namespaces: admin_pb2.NamespaceStatus, types: tuple[str, ...] = ()) -> list[Finding]:
+    """Diagnose a healthy cluster, whose namespace `shop` has one host for each of `types`."""
+    reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", leading=True, namespaces=namespaces)
+    members = [admin_pb2.Member(namespace="shop", host=host_pb2.HostDescription(actor_types=[each])) for each in types]
+    return diagnose(DiagnosticReport([ReplicaReport("r1:1", reply)], members=members))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "lease_s", "advice"),
+    [(300, 4, None), (301, 6, "12s"), (1000, 12, None), (1001, 12, "30s"), (5000, 30, "1m0s"), (9000, 60, None)],
+)
+def test_lease_follows_the_fleet(hosts: int, lease_s: int, advice: str | None) -> None:
+    commands = [each.command for each in examine(namespace(hosts, lease_s))]
+    assert commands == ([f"callboard namespace set shop --lease {advice}"] if advice else [])
+
+
+def test_hosts_of_all_namespaces_count() -> None:
+    assert not examine(namespace(200), namespace(200, name="dapr", policy="barrier"))
+    (finding,) = examine(namespace(200), namespace(200, name="lamps", policy="eventual"))
+    assert "Namespace shop has a lease of 6s, but the cluster has 400 hosts" in finding.what
+
+
+def test_slots_are_counted_per_type() -> None:
+    assert not examine(namespace(682, 12), types=("Cart", "User") * 341)
+    (finding,) = examine(namespace(342, 12), types=("Cart",) * 342)
+    assert "only 1,024 slots for the 342 hosts of Cart" in finding.what
+    assert "--slot-bits 11" in finding.remedy
