@@ -154,7 +154,20 @@ def test_redirect_leads_only_to_known_addresses(named: str, dialed: str) -> None
     assert driver.dial().address == dialed
 
 
-@pytest.mark.parametrize(("hosts", "patience_ms"), [(2, 1000), (200, 2000), (1000, 2975)])
+@pytest.mark.parametrize(
+    ("hosts", "since_renewal_ms", "delay_ms"), [(2, 0, 50), (50, 0, 500), (1000, 0, 1333), (1000, 1000, 333)]
+)
+def test_redials_follow_the_renewal_order(hosts: int, since_renewal_ms: int, delay_ms: int) -> None:
+    driver = Driver()
+    driver.join()
+    driver.connection.host.view = Mock(hosts=range(hosts), version=0, digest=b"")
+    driver.reply()
+    driver.now_ms += since_renewal_ms
+    driver.end()
+    assert driver.silent_for(Dial) == delay_ms
+
+
+@pytest.mark.parametrize(("hosts", "patience_ms"), [(2, 1000), (200, 2000), (1000, 2333)])
 def test_displaced_host_waits_its_turn(hosts: int, patience_ms: int) -> None:
     """It allows 10 ms for each host that may be ahead of it, but keeps half of its lease."""
     driver = Driver()

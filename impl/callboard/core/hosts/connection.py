@@ -468,12 +468,14 @@ class Connection:
         self._restart_wait(stream, None)
         self._stream = None
         self.streams_ended += 1
+        paced_ms = 0 if self.target else self.host.compute_redial_delay_ms(now_ms)
         self._forward_to_host(end, now_ms)
         lasted = stream.is_welcomed and now_ms - stream.dialled_ms > LONGEST_PAUSE_MS
         was_former = self.address in self.replicas.former
         if self.replicas.follow(end.moved_to) or lasted:
             self._pause_ms = FIRST_PAUSE_MS
-        self._dial_ms = now_ms + round((FIRST_PAUSE_MS if was_former else self._pause_ms) * (1 - self.random() / 2))
+        pause_ms = round((FIRST_PAUSE_MS if was_former else self._pause_ms) * (1 - self.random() / 2))
+        self._dial_ms = now_ms + max(pause_ms, paced_ms)
         if not was_former:
             self._pause_ms = max(FIRST_PAUSE_MS, min(2 * self._pause_ms, LONGEST_PAUSE_MS))
         if not stream.is_welcomed:

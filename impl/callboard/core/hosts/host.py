@@ -280,6 +280,17 @@ class HostProtocol:
         hosts = 0 if self.view is None else len(self.view.hosts)
         return int(self.jitter * min(limit_ms, JITTER_PER_HOST_MS * hosts))
 
+    def compute_redial_delay_ms(self, now_ms: int) -> int:
+        """Return how long to wait after losing a stream, so that a crashed replica's hosts do not all dial together.
+
+        Those whose renewal is due first dial first, and none waits past that time.
+        """
+        if self.view is None or not self._may_renew() or self._leaving or self.oldest_unanswered_ms is not None:
+            return 0
+        every_ms = renew_every_ms(self.policy, self.settings)
+        window_ms = min(every_ms, JITTER_PER_HOST_MS * len(self.view.hosts))
+        return max(0, self._renew_due_ms - now_ms) * window_ms // every_ms
+
     def next_deadline_ms(self) -> int | None:
         """Return when the next `Tick` is due, or None if no timer is pending."""
         if self.phase is HostPhase.OVER:
