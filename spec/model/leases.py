@@ -11,7 +11,7 @@ host's lease but not for the leader's wait, so the wait includes an extra millis
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from math import ceil
 
@@ -77,6 +77,17 @@ def is_valid(times: Times) -> bool:
     return times.lease_ms > times.drain_ms + times.margin_ms + 2 * times.tick_ms and (
         times.failure_timeout_ms >= wait_ms(times)
     )
+
+
+def lengthen(times: Times, lease_ms: int) -> Times | None:
+    """Return the settings after an operator asks for a lease, or None if it is shorter than the current one.
+
+    The failure timeout exceeds the lease wait by as much as before.
+    """
+    if lease_ms < times.lease_ms:
+        return None
+    longer = replace(times, lease_ms=lease_ms)
+    return replace(longer, failure_timeout_ms=wait_ms(longer) + times.failure_timeout_ms - wait_ms(times))
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from fractions import Fraction
+
 import pytest
 from attrs import evolve
+from hypothesis import given
+from hypothesis import strategies as st
 
 from callboard.core.hosts.host import HostProtocol
 from callboard.core.hosts.messages import Welcome
@@ -17,6 +21,7 @@ from callboard.host.stores.ownership import record_lease, set_ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
+from spec.model import leases as model
 from tests.core.log_driver import LogDriver
 from tests.core.test_state_stores import host
 from tests.host.stores.test_ownership import live
@@ -39,6 +44,20 @@ async def join(store: MemoryStore, found: StoreOwnership, wanted: StoreOwnership
     """Act on a first welcome, as a host that read `found` for its hello."""
     protocol = HostProtocol("shop", Policy.EXCLUSIVE, HostRecord("h", "h:1", (), "p", store_floor=found))
     return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), wanted))
+
+
+@given(st.lists(st.integers(1, 100_000), max_size=4))
+def test_settings_match_the_model(leases_ms: list[int]) -> None:
+    log = LogDriver()
+    first = log.namespace.settings
+    rho = Fraction(first.rate_error_ppm, 10**6)
+    times = model.Times(first.lease_ms, first.drain_ms, first.margin_ms, first.tick_ms, rho, first.failure_timeout_ms)
+    for lease_ms in leases_ms:
+        longer = model.lengthen(times, lease_ms)
+        assert log.add(ConfigureNamespace("shop", lease_ms)).succeeded is (longer is not None)
+        times, settings = longer or times, log.namespace.settings
+        assert (settings.lease_ms, settings.failure_timeout_ms) == (times.lease_ms, times.failure_timeout_ms)
+        assert model.is_valid(times)
 
 
 async def test_hosts_keep_serving() -> None:

@@ -347,7 +347,7 @@ class Connection:
                     self._abandon(stream)
             case Redirected(_, address):
                 # An unknown address may be unreachable from here, as behind a NAT or a proxy.
-                if not self.is_stopping:
+                if stream.is_welcomed and not self.is_stopping:
                     self.target = address if address in self.replicas.addresses else ""
                     self._pause_ms, self._probe_ranks = FIRST_PAUSE_MS, {self.address: -1}
                     self._effects.append(EndStream(f"redirected to {address}, which has fewer hosts"))
