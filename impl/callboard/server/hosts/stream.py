@@ -50,6 +50,11 @@ class HostSender:
         self._flushed = asyncio.Event()
         self._flushed.set()
 
+    @property
+    def has_reply(self) -> bool:
+        """Whether the leader has replied to a renewal."""
+        return bool(self._reply)
+
     def send(self, payload: bytes) -> None:
         """Deliver an encoded ServerMessage unless the route has ended."""
         if not self._status.done():
@@ -224,9 +229,13 @@ class HostStream:
         return ("", "") if self._hello is None else (self._hello.namespace, self._hello.name)
 
     @property
-    def is_direct(self) -> bool:
-        """Whether the host is connected to the leader itself."""
-        return isinstance(self._route, LocalRoute)
+    def is_settled(self) -> bool:
+        """Whether the leader is answering the host's renewals, and no slots are moving to or from it."""
+        return self._route is not None and self._renewal is not None and self._to_host.has_reply
+
+    def redirect(self, address: str) -> None:
+        """Ask the host to reconnect to another replica."""
+        self._send(host_pb2.ServerMessage(redirect=address).SerializeToString())
 
     def end(self, status: Status) -> None:
         """Close the stream with a status. The first call wins."""
@@ -306,7 +315,7 @@ class HostStream:
                 self._digests[message.table.to_version] = message.table.digest
                 while len(self._digests) > 64:
                     self._digests.pop(next(iter(self._digests)))
-        self._put(payload)
+        self._send(payload)
         if is_welcome:
             self.send_replicas()
 
@@ -319,9 +328,9 @@ class HostStream:
             listed = self._directory.get(self._hello.addresses_given)
             if listed is not None and listed is not self._listed:
                 self._listed = listed
-                self._put(host_pb2.ServerMessage(replicas=listed).SerializeToString())
+                self._send(host_pb2.ServerMessage(replicas=listed).SerializeToString())
 
-    def _put(self, payload: bytes) -> None:
+    def _send(self, payload: bytes) -> None:
         try:
             self._outbox.put(payload)
         except asyncio.QueueFull:
