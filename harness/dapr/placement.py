@@ -31,7 +31,7 @@ class DaprPlacement(ServerProcess):
             *("--metrics-listen-address", HOST, "--metrics-port", str(ports.metrics)),
         ]
 
-    async def ready(self, _tls: object = None, **_options: bool) -> bool:
+    async def ready(self, _tls: object = None, *, awaits_peers: bool = True) -> bool:  # noqa: ARG002
         """Return whether the replica is healthy. Raises ProcessError if the process has exited."""
         _ = self.pid
         with suppress(aiohttp.ClientError, TimeoutError):

@@ -42,7 +42,7 @@ def test_redirect_drops_learned_addresses() -> None:
     assert list(replicas.addresses) == ["x", "a"]
     replicas.learn(["x", "y", "z"])
     assert not replicas.follow(("x",))
-    assert (replicas.addresses, replicas.former) == (("x", "y", "z", "a"), {"a"})
+    assert (replicas.addresses, replicas.former) == (("x", "y", "z", "a"), frozenset("a"))
 
 
 @pytest.mark.parametrize("seed", REPLICAS[:2])
