@@ -64,8 +64,7 @@ def main(
     console = make_console(stderr=output != "table")
     try:
         if printed is not None:
-            cfg = load_suite(spec.resolve(), modules).config(printed).read()
-            click.echo(f"{cfg.render()}CHECK_DEADLOCK {str(cfg.deadlock).upper()}")
+            click.echo(load_suite(spec.resolve(), modules).config(printed).read().render_file(), nl=False)
             return
         tools = find_tools()
         for note in tools.notes:

@@ -1,6 +1,7 @@
 """Loads the manifests, tla/*/MODULE.toml, which list each module's configs, mutants and expected results.
 
 The config named MODULE is the file MODULE.cfg. A variant, MODULE_Variant, overrides parts of it in its `cfg` field.
+A file MODULE_Variant.cfg is a generated copy for people who run TLC themselves; the runner does not read it.
 """
 
 from __future__ import annotations
@@ -206,10 +207,8 @@ def _check_suite(suite: Suite) -> None:
         names[config.name] = config.source
         _check_files(config)
     for path in sorted(suite.directory.glob("*/*.cfg")):
-        if path.stem not in names or "_" in path.stem:
-            raise TlaError(
-                f"{path} is in no manifest: add it, or move it out of {suite.directory.name}/. Variants need no file"
-            )
+        if path.stem not in names:
+            raise TlaError(f"{path} is in no manifest: add it, or move it out of {suite.directory.name}/")
     seen: set[tuple[str, str]] = set()
     for mutant in suite.mutants:
         where = f"{mutant.source}: mutant {mutant.name!r}"

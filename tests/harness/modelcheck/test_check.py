@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from harness.modelcheck.tools import find_tools
 
 CHECK = Path(__file__).parents[3] / "tla" / "check"
 
@@ -44,6 +47,16 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
     done = check(tmp_path, *arguments.split())
     assert (done.returncode, done.stdout) == (2, "")
     assert complaint in done.stderr
+
+
+@pytest.mark.slow
+def test_the_plain_command_in_the_readme_works(tmp_path: Path) -> None:
+    command = re.findall(r"```\n(java .*?)```", CHECK.with_name("README.md").read_text(), re.DOTALL)[0]
+    for name in ("tla", ".venv"):
+        (tmp_path / name).symlink_to(CHECK.parents[1] / name)
+    command = command.replace("java", shlex.quote(str(find_tools().java)), 1)
+    done = subprocess.run(["bash", "-c", command], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "Invariant SingleActivation is violated" in done.stdout
 
 
 @pytest.mark.slow

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
+from harness.modelcheck.cfgfile import parse_cfg
 from harness.modelcheck.counts import update_counts
 from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.plan import plan
 from harness.modelcheck.tools import TlaError
 
 SPECS = Path(__file__).parent / "specs"
+TLA = Path(__file__).parents[3] / "tla"
 
 
 def load_changed(tmp_path: Path, file: str, old: str, new: str) -> None:
@@ -86,9 +89,30 @@ def test_a_cfg_in_no_manifest_is_rejected(tmp_path: Path) -> None:
         load_suite(directory)
 
 
+def test_counterexample_files_match_the_manifests() -> None:
+    """To update a file, run `python -m harness.modelcheck --cfg NAME`."""
+    configs = [each for each in load_suite(TLA).configs if each.kind == "counterexample"]
+    expected = {each.source.with_name(f"{each.name}.cfg"): each.read().render_file() for each in configs}
+    assert {path: path.read_text(encoding="utf-8") for path in TLA.rglob("*_*.cfg")} == expected
+    for each in configs:
+        written, registered = parse_cfg(each.read().render_file()), each.read()
+        assert (written.render().split(), written.deadlock) == (registered.render().split(), registered.deadlock)
+
+
+def test_counterexamples_in_readmes_have_files() -> None:
+    readmes = [TLA.with_name("README.md"), *TLA.rglob("README.md")]
+    named = {name for path in readmes for name in re.findall(r"\w+_Bad[A-Z]\w*", path.read_text(encoding="utf-8"))}
+    assert set() < named <= {path.stem for path in TLA.rglob("*.cfg")}
+
+
+def test_no_cfg_needs_a_newer_tlc() -> None:
+    """Replace the keyword with the line `cfgfile.NO_DEADLOCK`."""
+    assert [path for path in TLA.rglob("*.cfg") if "CHECK_DEADLOCK" in path.read_text(encoding="utf-8")] == []
+
+
 def test_a_property_counts_only_where_something_can_break_it() -> None:
     """A mutant breaks it, or a run without fairness, which every liveness config has beside it."""
-    suite = load_suite(Path(__file__).parents[3] / "tla")
+    suite = load_suite(TLA)
     broken = {(mutant.source.parent, mutant.killed_by) for mutant in suite.mutants}
     for config in suite.configs:
         idle = {each for each in config.properties if (config.source.parent, each) not in broken}
@@ -98,14 +122,14 @@ def test_a_property_counts_only_where_something_can_break_it() -> None:
 
 
 def test_the_projects_own_manifests_and_mutants_apply() -> None:
-    suite = load_suite(Path(__file__).parents[3] / "tla")
+    suite = load_suite(TLA)
     tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}))
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 
 def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
     checked: dict[bool, set[tuple[str, str]]] = {True: set(), False: set()}
-    for config in load_suite(Path(__file__).parents[3] / "tla").configs:
+    for config in load_suite(TLA).configs:
         if not config.violates and config.simulate is None:
             checked[bool(config.read().names("VIEW"))] |= {(config.module, name) for name in config.properties}
     assert checked[True] - checked[False] == set()
@@ -113,7 +137,6 @@ def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
 
 @pytest.mark.slow
 def test_each_module_can_be_checked_alone() -> None:
-    tla = Path(__file__).parents[3] / "tla"
-    for manifest in tla.rglob("*.toml"):
-        suite = load_suite(tla, [manifest.stem])
+    for manifest in TLA.rglob("*.toml"):
+        suite = load_suite(TLA, [manifest.stem])
         assert all(suite.config(mutant.config) for mutant in suite.mutants)
