@@ -148,12 +148,14 @@ class MembershipWorkload:
     @asynccontextmanager
     async def _open_session(self, replica: str, name: str, incarnation: int) -> AsyncIterator[StreamCall]:
         """Open a host's stream and send its hello, once: a repeated hello could join again after an eviction."""
+        # Nothing listens there. Simulated replicas are on several machines, and reject a loopback address.
+        address = f"{HOST if self.transport is None else 'member'}:1"
         hello = host_pb2.Hello(
             protocol_version=PROTOCOL_VERSION,
             namespace=MEMBERS,
             policy=self.policy,
             name=name,
-            host=host_pb2.HostDescription(address=f"{HOST}:1", actor_types=["Member"], weight=1),
+            host=host_pb2.HostDescription(address=address, actor_types=["Member"], weight=1),
             process=f"token-{name}",
             incarnation=incarnation,
             connection=2 if incarnation else 1,

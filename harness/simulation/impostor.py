@@ -41,7 +41,7 @@ async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
         namespace=victim.namespace,
         policy=victim.policy,
         name=name,
-        host=host_pb2.HostDescription(address="127.0.0.1:1", actor_types=["Lie"], weight=100),
+        host=host_pb2.HostDescription(address="impostor:1", actor_types=["Lie"], weight=100),
         process="a guess",
         incarnation=victim.incarnation,
         connection=HIGH,
