@@ -254,8 +254,8 @@ async def measure(
     cluster: ModelCluster, hosts: int, costs: Costs, faults: Sequence[str], apart_s: float
 ) -> list[Crash]:
     """Start the fleet, and inject the faults one after another. Followers take turns."""
-    await cluster.start(0)
     with patch.object(service, "REDIRECTS_PER_SECOND", hosts):  # shortens the setup
+        await cluster.start(0)
         await asyncio.gather(*[cluster.add_host() for _ in range(hosts)])
         await asyncio.sleep(7)
     cluster.begin_costs(costs)

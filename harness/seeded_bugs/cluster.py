@@ -14,7 +14,7 @@ from callboard.core.dapr.events import Round
 from callboard.core.hosts.known_hosts import KnownHost, Liveness
 from callboard.core.hosts.leader import LeaderProtocol
 from callboard.core.state import snapshot
-from callboard.core.state.slot_records import HostNamespace
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace
 from callboard.host.runtime import driver
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
@@ -49,11 +49,13 @@ def snapshots_omit_leaving_hosts(patched: pytest.MonkeyPatch) -> None:
 
 @bug("GoneImpliesLeaseExpired", "SingleActivation", needs=Scope.CLUSTER)
 def leader_waits_for_the_earlier_lease(patched: pytest.MonkeyPatch) -> None:
-    """After the lease has grown, the leader keeps the timeouts with which its epoch began."""
+    """After the lease has grown, leaders still use the timeouts with which the namespace began."""
     original = Liveness.follow
+    first: dict[str, HandoffSettings] = {}
 
     def follow(self: Liveness, namespace: HostNamespace, now_ms: int) -> list[KnownHost]:
-        return original(self, evolve(namespace, settings=self.namespace.settings), now_ms)
+        settings = first.setdefault(namespace.cluster_id, namespace.settings)
+        return original(self, evolve(namespace, settings=settings), now_ms)
 
     patched.setattr(Liveness, "follow", follow)
 

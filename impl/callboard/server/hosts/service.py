@@ -51,7 +51,8 @@ The limit prevents a reconnect storm when no replica has a quorum. If one does, 
 """
 NO_QUORUM = Status(Code.UNAVAILABLE, "no leader is known: this replica cannot reach a quorum")
 REDIRECTS_PER_SECOND = 20
-"""Limits the CPU time that the target spends on new connections."""
+"""The highest redirect rate. New streams are expensive, and could keep an overloaded cluster from recovering, so the
+rate halves each second while a peer is saturated or unfit, and otherwise rises by one (AIMD, as in TCP)."""
 GATHERED_PART_OF_TICK = 0.4
 """Fraction of a tick for which a relay batches unchanged renewals. The leader replies only once per tick."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION})
@@ -89,6 +90,7 @@ class HostService:
         self._admissions = admissions
         self._probes = probes
         self._peers = peers
+        self._redirect_rate = REDIRECTS_PER_SECOND
         self._answering: set[str] = set()
         """The peers that answered probes when `_redirected` was last cleared."""
         self._no_route = ""
@@ -332,11 +334,15 @@ class HostService:
         if loads.keys() != self._answering:  # hosts that came back from a crashed replica may return to it
             self._answering = set(loads)
             self._redirected.clear()
+        is_calm = all(load.is_fit for load in loads.values())
+        self._redirect_rate = (
+            min(self._redirect_rate + 1, REDIRECTS_PER_SECOND) if is_calm else self._redirect_rate // 2
+        )
         if leader is None:
             return
         streams = {name: load.host_streams for name, load in loads.items() if load.is_fit}
         members = sum(len(each.members) for each in self._group.state.host_namespaces.values())
-        targets = plan_redirects(own, leader, {**streams, own: len(self._host_streams)}, members, REDIRECTS_PER_SECOND)
+        targets = plan_redirects(own, leader, {**streams, own: len(self._host_streams)}, members, self._redirect_rate)
         movable = (each for each in self._host_streams if each.is_settled and each.host not in self._redirected)
         for target, host_stream in zip(targets, movable, strict=False):
             self._redirected[host_stream.host] = None
