@@ -26,6 +26,7 @@ MODULES = {
     "lookup": "query",
     "handoff": "namespaces",
     "cancel": "namespaces",
+    "move": "namespaces",
     "drain": "namespaces",
     "cordon": "namespaces",
     "uncordon": "namespaces",

@@ -455,6 +455,35 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
+@click.option("--to", "host", metavar="HOST", required=True, type=Name(), help="The new owner.")
+@_NAMESPACE
+@_REQUEST_ID
+@query_options
+def move(
+    actor_type: str, actor_id: str, *, host: str, namespace: str, request_id: str | None, output: str, **options: Any
+) -> None:
+    """Move an actor or an owned key to another host.
+
+    The whole slot moves, with all other actors in it, and HOST gives its least loaded slot in exchange. Running turns
+    finish first. This is not a pin: balancing or a change of hosts may move the slot again. It needs policy exclusive.
+    """
+    request = admin_pb2.MoveActorRequest(
+        namespace=namespace,
+        actor_type=actor_type,
+        actor_id=actor_id,
+        host=host,
+        request_id=_ensure_request_id(request_id),
+    )
+    done = (
+        f"{actor_type}/{actor_id} is moving to {host}, with its whole slot.\n"
+        "It is not pinned: balancing or a change of hosts may move it again."
+    )
+    _print_change(_change("MoveActor", request, options), done, output)
+
+
+@click.command()
+@click.argument("actor_type", metavar="TYPE", type=Name())
+@click.argument("actor_id", metavar="ID", type=Name())
 @_NAMESPACE
 @query_options
 def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:

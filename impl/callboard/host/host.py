@@ -465,7 +465,7 @@ class Host:
         self.client.follow(view, leave_ms, is_debugged=self.membership.is_debugged)
 
     def report_load(self) -> host_pb2.Load:
-        """Return the load report that replicas show to operators."""
+        """Return the load report for operators and the balancer."""
         moved = [
             host_pb2.MovedTurn(actor_type=kind, actor_id=actor_id, method=method, runs_ms=runs_ms)
             for kind, actor_id, method, runs_ms in self.runtime.handoff.list_moved_turns()
@@ -481,6 +481,7 @@ class Host:
             turns=turns,
             moved=moved,
             keys=keys,
+            usage=self.runtime.usage.report(),
             problems=self.runtime.describe_problems(),
         )
 

@@ -14,6 +14,7 @@ import msgspec
 from attrs import evolve, fields_dict
 from google.protobuf.message import Message
 
+from callboard.core.hosts.balancer import LISTED_MAX, Report, SlotLoads
 from callboard.core.hosts.host_events import (
     GoneReceived,
     GrantsReceived,
@@ -127,6 +128,32 @@ def from_message(record_class: type[_Record], message: Message) -> _Record:
         return msgspec.convert(message, record_class, from_attributes=True)
     except msgspec.ValidationError as error:
         raise ValueError(f"{message.DESCRIPTOR.name}: {error}") from None
+
+
+def decode_usage(usage: host_pb2.Usage, slots: int) -> Report:
+    """Decode a host's load for the balancer.
+
+    Returns:
+        The report.
+
+    Raises:
+        ValueError: The report is inconsistent, too long, or names a slot that is not below `slots`.
+    """
+
+    def decode(loads: host_pb2.SlotLoads) -> SlotLoads:
+        what = f"usage of {loads.actor_type:.60}"
+        if not len(loads.slots) == len(loads.loads) <= LISTED_MAX:
+            raise ValueError(
+                f"{what} has {len(loads.slots)} slots and {len(loads.loads)} loads; the limit is {LISTED_MAX}"
+            )
+        if max(loads.slots, default=0) >= slots:
+            raise ValueError(f"{what} names slot {max(loads.slots)}, but there are only {slots}")
+        if sum(loads.loads) > loads.total:
+            raise ValueError(f"{what} has total {loads.total}, but its slots have {sum(loads.loads)}")
+        return SlotLoads(loads.total, dict(zip(loads.slots, loads.loads, strict=True)), loads.all_keys)
+
+    keys, cpu = ({each.actor_type: decode(each) for each in loads} for loads in (usage.keys, usage.cpu))
+    return Report(usage.version, keys, cpu, usage.lasting_cpu if usage.HasField("lasting_cpu") else None)
 
 
 def build_description(host: HostRecord) -> host_pb2.HostDescription:

@@ -29,6 +29,9 @@ class Metrics:
         self.removals = self._make_counter(
             "callboard_namespace_removals", "Hosts that this leader removed", ("namespace", "cause")
         )
+        self.swaps = self._make_counter(
+            "callboard_namespace_swaps", "Slot swaps under this leader", ("namespace", "cause")
+        )
         self.rejected_callers = self._make_counter("callboard_refused_callers", "Rejected connections and calls")
         self.raft_leader_status = gauge("dapr_placement_raft_leader_status", "1 while this replica is elected")
         self.hosts_not_acking = gauge(
@@ -65,7 +68,14 @@ class Metrics:
         """Remove all series of a deleted namespace."""
         for gauge in (self.runtimes, self.actor_runtimes):
             gauge.remove_by_labels({"host_namespace": name})
-        for metric in (self.joins, self.removals, self.hosts_not_acking, self.cut_streams, self.round_seconds):
+        for metric in (
+            self.joins,
+            self.removals,
+            self.swaps,
+            self.hosts_not_acking,
+            self.cut_streams,
+            self.round_seconds,
+        ):
             metric.remove_by_labels({"namespace": name})
 
     def exposition(self) -> bytes:

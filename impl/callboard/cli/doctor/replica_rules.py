@@ -105,6 +105,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         check_hosts,
         _check_rejected_callers,
         _check_reported_problems,
+        _check_hot_actors,
         _check_missing_hosts,
         _check_receivers,
         _check_slots,
@@ -532,6 +533,14 @@ def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
         yield Finding(
             f"{problem[0].upper()}{problem[1:]}.",
             "Look for the cause in the log of that host or, after a crash, of the lost hosts.",
+        )
+
+
+def _check_hot_actors(found: DiagnosticReport) -> Iterator[Finding]:
+    for text in found.handoff.hot_actors[:FINDINGS_MAX] if found.handoff is not None else ():
+        yield Finding(
+            escape_unprintable(f"{text[0].upper()}{text[1:]}."),
+            "Moving it would not help. Split it into several actors, or make its turns cheaper.",
         )
 
 

@@ -17,7 +17,15 @@ from attrs import Factory, define, field, frozen
 from attrs.validators import ge
 
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, AutoDrain, Cause, HandoffSettings, HostMark, HostRecord
+from callboard.core.state.slot_records import (
+    SLOT_BITS_DEFAULT,
+    AutoDrain,
+    Cause,
+    HandoffSettings,
+    HostMark,
+    HostRecord,
+    SlotSwap,
+)
 from callboard.core.state.versions import Policy
 
 ENCODING_VERSION = 3
@@ -189,6 +197,22 @@ class CommitHostBatch:
 
 
 @frozen
+class SwapSlots:
+    """Apply all swaps as one version change, or none of them.
+
+    Attributes:
+        version: The wire version of the tables that the swaps were chosen for. The command is rejected at any other,
+            so a leader of any epoch may propose it.
+        at_s: The leader's Unix time.
+    """
+
+    namespace: str
+    version: int
+    swaps: tuple[SlotSwap, ...] = ()
+    at_s: int = field(default=0, validator=ge(0))
+
+
+@frozen
 class TakeStore:
     """Allow a namespace to take over its hosts' state store from the cluster that owns it.
 
@@ -312,6 +336,7 @@ Command = (
     | ConfirmEpoch
     | AnnounceService
     | TakeStore
+    | SwapSlots
     | AwaitState
     | EndGroup
     | TakeState

@@ -47,6 +47,7 @@ from callboard.core.state.commands import (
     Request,
     RequestId,
     StartEpoch,
+    SwapSlots,
     TakeState,
     TakeStore,
 )
@@ -185,7 +186,14 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
             return move(state, command)
         case RaiseFeatureLevel() as command:
             return _raise_feature_level(state, command)
-        case CommitHostBatch() | ConfirmClear() | RemoveTombstones() | RaiseFences() | TakeStore() as command:
+        case (
+            CommitHostBatch()
+            | ConfirmClear()
+            | RemoveTombstones()
+            | RaiseFences()
+            | SwapSlots()
+            | TakeStore() as command
+        ):
             return _apply_host_command(state, command)
         case ConfirmEpoch() as command:
             return state, _reject_epoch(state, command.epoch) or CommandResult(ResultCode.OK, state.epoch)
@@ -342,7 +350,8 @@ def _apply_sidecar_command(state: ReplicatedState, command: CommitBatch) -> tupl
 
 
 def _apply_host_command(
-    state: ReplicatedState, command: CommitHostBatch | ConfirmClear | RemoveTombstones | RaiseFences | TakeStore
+    state: ReplicatedState,
+    command: CommitHostBatch | ConfirmClear | RemoveTombstones | RaiseFences | SwapSlots | TakeStore,
 ) -> tuple[ReplicatedState, CommandResult]:
     namespace = state.host_namespaces.get(command.namespace)
     if isinstance(command, CommitHostBatch):
@@ -362,6 +371,8 @@ def _apply_host_command(
             after, result = slot_membership.remove_tombstones(namespace, command)
         case RaiseFences():
             after, result = slot_membership.raise_fences(namespace, command)
+        case SwapSlots():
+            after, result = slot_membership.swap_slots(namespace, command)
     if after is namespace:
         return state, result
     return evolve(state, host_namespaces={**state.host_namespaces, command.namespace: after}), result

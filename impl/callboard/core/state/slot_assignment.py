@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from attrs import frozen
 
@@ -66,6 +66,14 @@ def assign(
         _make_room(receivers, keeps, len(owners))
     free = _give_up(owners, keeps, counts)
     _assign_free_slots(owners, free, receivers, caps, keeps)
+    return _build_table(before, owners, version)
+
+
+def exchange(before: SlotTable, pairs: Iterable[tuple[int, int]], version: int) -> SlotTable:
+    """Return the table with the owners of each pair of slots exchanged. Both bounds on slot counts still hold."""
+    owners = list(before.owners)
+    for one, other in pairs:
+        owners[one], owners[other] = owners[other], owners[one]
     return _build_table(before, owners, version)
 
 

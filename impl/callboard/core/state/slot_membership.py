@@ -20,6 +20,7 @@ from callboard.core.state.commands import (
     Removal,
     RemoveTombstones,
     SlotSpan,
+    SwapSlots,
     TakeStore,
     encoded_bytes,
 )
@@ -34,19 +35,21 @@ from callboard.core.state.records import (
     ReplicatedState,
     ResultCode,
 )
-from callboard.core.state.slot_assignment import Candidate, assign, empty_table
+from callboard.core.state.slot_assignment import Candidate, assign, empty_table, exchange
 from callboard.core.state.slot_records import (
     EARLIER_HOSTS,
     NOBODY,
     SLOT_BITS_MAX,
     SLOT_BITS_MIN,
     WEIGHT_MAX,
+    Balance,
     HighWaterMark,
     HostMark,
     HostMember,
     HostNamespace,
     HostRecord,
     SlotGrants,
+    SlotMove,
     SlotTable,
     Tombstone,
 )
@@ -67,6 +70,8 @@ SPANS_MAX = 20_000
 """Maximum number of spans in one command."""
 LABELS_MAX = 32
 REASON_LENGTH_MAX = 200
+SWAPS_MAX = 128
+"""Maximum number of swaps in one command, and in a namespace's record of its latest ones."""
 
 
 def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[ReplicatedState, CommandResult]:
@@ -86,6 +91,7 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
         restored_store_id=command.restored_store_id,
         cluster_id=state.cluster_id,
         may_take_store=command.may_take_store,
+        balance=Balance.KEYS if command.policy is Policy.EXCLUSIVE else Balance.OFF,
     )
     incarnation = state.next_incarnation
     # Hosts of an earlier cluster may hold longer leases. The first host to join reports that from the store's ownership
@@ -313,6 +319,68 @@ def _record_moves(
 
 def _next_fence(namespace: HostNamespace) -> int:
     return namespace.fence + 1
+
+
+# -- swaps -----------------------------------------------------------------------------------------------
+
+
+def list_receivers(namespace: HostNamespace) -> dict[str, dict[int, int]]:
+    """Return, for each actor type, the weights of the incarnations that may receive its slots."""
+    candidates = _list_candidates(namespace)
+    distinct = {id(hosts): hosts for hosts in candidates.values()}
+    weights = {
+        key: {each.incarnation: each.weight for each in hosts if each.receives} for key, hosts in distinct.items()
+    }
+    return {kind: weights[id(hosts)] for kind, hosts in candidates.items()}
+
+
+def swap_slots(namespace: HostNamespace, command: SwapSlots) -> tuple[HostNamespace, CommandResult]:
+    """Exchange the owners of slots (`Commit` in tla/handoff/Balancing.tla). The slots then move by rule S2."""
+    if command.version != namespace.version.wire:
+        return namespace, CommandResult(ResultCode.CONFLICT, detail="the table changed meanwhile; try again")
+    problem = _find_swaps_problem(namespace, command)
+    if problem is not None:
+        return namespace, CommandResult(ResultCode.INVALID, detail=problem)
+    version, fence = namespace.version.next(), _next_fence(namespace)
+    names = {member.incarnation: member.name for member in namespace.members.values()}
+    pairs: dict[str, list[tuple[int, int]]] = {}
+    moves = list(namespace.moves)
+    for swap in command.swaps:
+        owners = namespace.tables[swap.actor_type].owners
+        pairs.setdefault(swap.actor_type, []).append((swap.slot, swap.other))
+        moves.append(SlotMove(swap, names[owners[swap.slot]], names[owners[swap.other]], version.wire, command.at_s))
+    tables, grants = dict(namespace.tables), dict(namespace.grants)
+    for kind, swapped in pairs.items():
+        tables[kind] = exchange(tables[kind], swapped, version.wire)
+        grants[kind] = _record_moves(namespace, namespace.tables[kind], tables[kind], grants[kind], fence)
+    after = evolve(namespace, version=version, fence=fence, tables=tables, grants=grants)
+    return evolve(after, moves=tuple(moves[-SWAPS_MAX:])), CommandResult(ResultCode.OK, version.wire)
+
+
+def _find_swaps_problem(namespace: HostNamespace, command: SwapSlots) -> str | None:
+    if namespace.policy is not Policy.EXCLUSIVE:
+        return f"under policy {namespace.policy.value}, a move could run an actor on two hosts"
+    if not 0 < len(command.swaps) <= SWAPS_MAX:
+        return f"{len(command.swaps)} swaps; there must be 1 to {SWAPS_MAX}"
+    # A mark need not change the version, so a host may have been cordoned since the swaps were chosen.
+    receivers = list_receivers(namespace)
+    seen: set[tuple[str, int]] = set()
+    for swap in command.swaps:
+        kind = swap.actor_type
+        if len(swap.reason) > REASON_LENGTH_MAX:
+            return f"reason has {len(swap.reason)} characters; the limit is {REASON_LENGTH_MAX}"
+        if kind not in receivers:
+            return f"no member hosts actor type {kind[:NAME_LENGTH_MAX]}"
+        owners = namespace.tables[kind].owners
+        for slot in (swap.slot, swap.other):
+            if not 0 <= slot < namespace.slots or (kind, slot) in seen:
+                return f"slot {slot} of {kind} is repeated, or not within 0 to {namespace.slots - 1}"
+            if owners[slot] not in receivers[kind]:
+                return f"slot {slot} of {kind} has no owner that may receive another"
+            seen.add((kind, slot))
+        if owners[swap.slot] == owners[swap.other]:
+            return f"slots {swap.slot} and {swap.other} of {kind} have the same owner"
+    return None
 
 
 # -- handoff ---------------------------------------------------------------------------------------------

@@ -268,6 +268,50 @@ class SlotGrants:
     pending: dict[int, tuple[int, ...]] = Factory(dict)
 
 
+class Balance(StrEnum):
+    """What the leader balances by swapping slots. Each mode includes the one before it."""
+
+    OFF = "off"
+    KEYS = "keys"
+    CPU = "cpu"
+
+
+class MoveCause(StrEnum):
+    """Why two slots were swapped."""
+
+    KEYS = "keys"
+    CPU = "cpu"
+    OPERATOR = "operator"
+
+
+@frozen
+class SlotSwap:
+    """Exchanges the owners of two slots of one actor type, so that every host keeps its number of slots.
+
+    Attributes:
+        slot: The slot that the swap is meant to move.
+        other: The slot that moves the other way.
+        reason: A clause for operators.
+    """
+
+    actor_type: str
+    slot: int
+    other: int
+    cause: MoveCause
+    reason: str
+
+
+@frozen
+class SlotMove:
+    """A swap that moved `swap.slot` from host `giver` to host `taker` in table `version`, at Unix time `at_s`."""
+
+    swap: SlotSwap
+    giver: str
+    taker: str
+    version: int
+    at_s: int
+
+
 @frozen
 class HandoffSettings:
     """A namespace's timing settings, fixed at creation.
@@ -355,6 +399,8 @@ class HostNamespace:
         restored_store_id: The store recorded in the backup that the namespace was restored from.
         cluster_id: A copy of the cluster ID, which cannot change while any namespace exists.
         may_take_store: Whether an operator has allowed taking over the next store from another cluster.
+        balance: Only policy `exclusive` allows balancing.
+        moves: The latest swaps, oldest first.
     """
 
     policy: Policy
@@ -373,6 +419,8 @@ class HostNamespace:
     cluster_id: str = ""
     may_take_store: bool = False
     drains: dict[str, AutoDrain] = Factory(dict)
+    balance: Balance = Balance.KEYS
+    moves: tuple[SlotMove, ...] = ()
 
     @property
     def store_id(self) -> str:

@@ -19,6 +19,7 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import (
     SLOT_BITS_MAX,
     AutoDrain,
+    Balance,
     HandoffSettings,
     HostHistory,
     HostMark,
@@ -26,6 +27,7 @@ from callboard.core.state.slot_records import (
     HostNamespace,
     OwnedStore,
     SlotGrants,
+    SlotMove,
     SlotTable,
     Tombstone,
 )
@@ -65,6 +67,8 @@ class StoredNamespace:
     cluster_id: str = ""
     may_take_store: bool = False
     drains: dict[str, AutoDrain] = Factory(dict)
+    balance: Balance = Balance.KEYS
+    moves: tuple[SlotMove, ...] = ()
 
 
 VERBATIM_FIELDS = tuple(each for each in fields_dict(StoredNamespace) if each not in {"actor_types", "tables"})

@@ -146,10 +146,18 @@ class Handoff:
 
     def _cancel_retained(self, grant: HeldGrant) -> None:
         """Cancel the overdue turns of moved actors, and schedule a retry in case they ignore it."""
-        for activation in self._table.list_under(grant):
+        for activation in () if self._was_swapped(grant) else self._table.list_under(grant):
             log.warning("cancelling a moved actor's turn: it took too long", turn=activation.turn_name)
             self._stats.cancelled += activation.cancel()
         self._schedule_cancellation(grant, CANCEL_RETRY_MS)
+
+    def _was_swapped(self, grant: HeldGrant) -> bool:
+        """Return whether this host got a slot in exchange. Balancing is optional, so it must not cancel a turn."""
+        protocol = self._placement.protocol
+        table = None if protocol.view is None else protocol.view.tables.get(grant.actor_type)
+        return table is not None and (protocol.incarnation, table.since[grant.slot]) in zip(
+            table.owners, table.since, strict=True
+        )
 
     def list_moved_turns(self) -> list[tuple[str, str, str, int]]:
         """Return the running turns of moved actors as (type, id, method, elapsed ms), longest first."""

@@ -43,6 +43,7 @@ from callboard.host.runtime.sweeper import Sweeper
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.runtime.timers import Timers
 from callboard.host.runtime.transaction import ActivationTransaction
+from callboard.host.runtime.usage import CpuMeter, UsageReporter
 from callboard.host.stores.base import StateStore
 from callboard.system import System
 
@@ -67,7 +68,8 @@ class Runtime:
         failures = TurnFailures(self.stats, self._warnings)
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
-        self._shedder = LoadShedder(clock, self.stats)
+        meter = CpuMeter()
+        self._shedder = LoadShedder(clock, self.stats, meter)
         sweeper = Sweeper(clock)
         self.table = ActivationTable(
             namespace=namespace,
@@ -153,6 +155,9 @@ class Runtime:
             for name, kind in kinds.items()
             if issubclass(kind.actor_class, KeyActor)
         ]
+        self.usage = UsageReporter(
+            clock, placement, meter, kinds.keys(), {each.type_name: each.keys for each in self.owned}
+        )
         self._services = ContextServices(
             clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )

@@ -22,6 +22,7 @@ from callboard.host.common.tickets import Flow, Ticket
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.fair_queue import FairQueue
 from callboard.host.runtime.store_window import StoreWindow
+from callboard.host.runtime.usage import CpuMeter
 from callboard.system import Clock
 from callboard.util.futures import fail
 
@@ -35,7 +36,8 @@ QUEUED_MS = 1_000
 class LoadShedder:
     """Owns the fair queue and the store windows of one host."""
 
-    def __init__(self, clock: Clock, stats: Stats) -> None:
+    def __init__(self, clock: Clock, stats: Stats, meter: CpuMeter) -> None:
+        self._meter = meter
         self._clock = clock
         self._stats = stats
         self._flows: defaultdict[tuple[str, str, int, bool], Flow] = defaultdict(Flow)
@@ -134,6 +136,7 @@ class LoadShedder:
 
     def record_step(self, turn: Turn, cpu_ms: int, resumed: bool) -> None:
         """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
+        self._meter.record(turn.key, cpu_ms)
         self.queue.record_step(turn.ticket, cpu_ms, resumed)
 
     def finish(self, turn: Turn) -> None:

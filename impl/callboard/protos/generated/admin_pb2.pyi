@@ -503,6 +503,7 @@ class NamespaceStatus(_message.Message):
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
     UNSERVED_TYPES_FIELD_NUMBER: _builtins.int
+    BALANCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     policy: _builtins.str
     version: _builtins.int
@@ -520,6 +521,8 @@ class NamespaceStatus(_message.Message):
     """not granted to their owners yet, over all actor types"""
     tombstones: _builtins.int
     """removed hosts that are not yet known to be gone"""
+    balance: _builtins.str
+    """off, keys or cpu"""
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """hosts whose acknowledgement the round waits for, at most 100"""
@@ -547,10 +550,11 @@ class NamespaceStatus(_message.Message):
         tombstones: _builtins.int = ...,
         settings: _host_pb2.Settings | None = ...,
         unserved_types: _abc.Iterable[_builtins.str] | None = ...,
+        balance: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_types", b"actor_types", "members", b"members", "name", b"name", "policy", b"policy", "round", b"round", "settings", b"settings", "slot_bits", b"slot_bits", "streams", b"streams", "table_bytes", b"table_bytes", "tombstones", b"tombstones", "unserved_types", b"unserved_types", "version", b"version", "waiting_for", b"waiting_for", "waiting_slots", b"waiting_slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_types", b"actor_types", "balance", b"balance", "members", b"members", "name", b"name", "policy", b"policy", "round", b"round", "settings", b"settings", "slot_bits", b"slot_bits", "streams", b"streams", "table_bytes", b"table_bytes", "tombstones", b"tombstones", "unserved_types", b"unserved_types", "version", b"version", "waiting_for", b"waiting_for", "waiting_slots", b"waiting_slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1174,6 +1178,38 @@ class RemoveHostRequest(_message.Message):
 Global___RemoveHostRequest: _TypeAlias = RemoveHostRequest  # noqa: Y015
 
 @_typing.final
+class MoveActorRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    ACTOR_TYPE_FIELD_NUMBER: _builtins.int
+    ACTOR_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    actor_type: _builtins.str
+    actor_id: _builtins.str
+    host: _builtins.str
+    """the new owner"""
+    request_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        actor_type: _builtins.str = ...,
+        actor_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "host", b"host", "namespace", b"namespace", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MoveActorRequest: _TypeAlias = MoveActorRequest  # noqa: Y015
+
+@_typing.final
 class ReplaceReplicaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1290,6 +1326,7 @@ class HandoffReply(_message.Message):
     EMPTY_NAMESPACES_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     FAULTY_FIELD_NUMBER: _builtins.int
+    HOT_ACTORS_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     members: _builtins.int
     """number of Python hosts in the requested namespaces"""
@@ -1313,6 +1350,10 @@ class HandoffReply(_message.Message):
     def faulty(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """those with `drained_for` or `fault`"""
 
+    @_builtins.property
+    def hot_actors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """describes actors that are too hot for any host, where CPU time is balanced"""
+
     def __init__(
         self,
         *,
@@ -1324,10 +1365,11 @@ class HandoffReply(_message.Message):
         empty_namespaces: _abc.Iterable[_builtins.str] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         faulty: _abc.Iterable[Global___Member] | None = ...,
+        hot_actors: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "hot_actors", b"hot_actors", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

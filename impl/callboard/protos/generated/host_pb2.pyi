@@ -507,7 +507,7 @@ class Renewal(_message.Message):
     def health(self) -> Global___HealthReport: ...
     @_builtins.property
     def load(self) -> Global___Load:
-        """informational; does not affect placement"""
+        """for operators and the balancer"""
 
     def __init__(
         self,
@@ -579,6 +579,7 @@ class Load(_message.Message):
     MOVED_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     actors: _builtins.int
     """current activations"""
     turns: _builtins.int
@@ -593,6 +594,10 @@ class Load(_message.Message):
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyCounts]: ...
+    @_builtins.property
+    def usage(self) -> Global___Usage:
+        """the leader balances a namespace only while all hosts that may receive slots report this"""
+
     def __init__(
         self,
         *,
@@ -601,14 +606,124 @@ class Load(_message.Message):
         moved: _abc.Iterable[Global___MovedTurn] | None = ...,
         problems: _abc.Iterable[_builtins.str] | None = ...,
         keys: _abc.Iterable[Global___KeyCounts] | None = ...,
+        usage: Global___Usage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "keys", b"keys", "moved", b"moved", "problems", b"problems", "turns", b"turns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actors", b"actors", "keys", b"keys", "moved", b"moved", "problems", b"problems", "turns", b"turns", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Load: _TypeAlias = Load  # noqa: Y015
+
+@_typing.final
+class Usage(_message.Message):
+    """The load in a host's slots. Actor types without any are omitted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    CPU_FIELD_NUMBER: _builtins.int
+    LASTING_CPU_FIELD_NUMBER: _builtins.int
+    HOTTEST_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """of the table that it describes"""
+    lasting_cpu: _builtins.int
+    """the lowest total in three 10 s windows; absent until they have passed"""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotLoads]:
+        """keys of @owned functions"""
+
+    @_builtins.property
+    def cpu(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotLoads]:
+        """for all other types: microseconds per second, over the last 30 s at most"""
+
+    @_builtins.property
+    def hottest(self) -> Global___HotActor:
+        """the actor that used the most CPU time in the last window"""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        keys: _abc.Iterable[Global___SlotLoads] | None = ...,
+        cpu: _abc.Iterable[Global___SlotLoads] | None = ...,
+        lasting_cpu: _builtins.int | None = ...,
+        hottest: Global___HotActor | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_lasting_cpu", b"_lasting_cpu", "hottest", b"hottest", "lasting_cpu", b"lasting_cpu"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lasting_cpu", b"_lasting_cpu", "cpu", b"cpu", "hottest", b"hottest", "keys", b"keys", "lasting_cpu", b"lasting_cpu", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__lasting_cpu: _TypeAlias = _typing.Literal["lasting_cpu"]  # noqa: Y015
+    _WhichOneofArgType__lasting_cpu: _TypeAlias = _typing.Literal["_lasting_cpu", b"_lasting_cpu"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lasting_cpu) -> _WhichOneofReturnType__lasting_cpu | None: ...
+
+Global___Usage: _TypeAlias = Usage  # noqa: Y015
+
+@_typing.final
+class SlotLoads(_message.Message):
+    """One actor type's total load, and the exact load of the host's hottest and coldest slots: at most 32 together."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_TYPE_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
+    ALL_KEYS_FIELD_NUMBER: _builtins.int
+    actor_type: _builtins.str
+    total: _builtins.int
+    all_keys: _builtins.int
+    """the length of the host's key list, which includes the keys of other hosts"""
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def loads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """one for each of `slots`"""
+
+    def __init__(
+        self,
+        *,
+        actor_type: _builtins.str = ...,
+        total: _builtins.int = ...,
+        slots: _abc.Iterable[_builtins.int] | None = ...,
+        loads: _abc.Iterable[_builtins.int] | None = ...,
+        all_keys: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_type", b"actor_type", "all_keys", b"all_keys", "loads", b"loads", "slots", b"slots", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlotLoads: _TypeAlias = SlotLoads  # noqa: Y015
+
+@_typing.final
+class HotActor(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_TYPE_FIELD_NUMBER: _builtins.int
+    ACTOR_ID_FIELD_NUMBER: _builtins.int
+    CPU_FIELD_NUMBER: _builtins.int
+    actor_type: _builtins.str
+    actor_id: _builtins.str
+    cpu: _builtins.int
+    def __init__(
+        self,
+        *,
+        actor_type: _builtins.str = ...,
+        actor_id: _builtins.str = ...,
+        cpu: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "actor_type", b"actor_type", "cpu", b"cpu"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HotActor: _TypeAlias = HotActor  # noqa: Y015
 
 @_typing.final
 class KeyCounts(_message.Message):

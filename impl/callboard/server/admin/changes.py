@@ -29,6 +29,7 @@ from callboard.core.state.commands import (
     OperatorRequest,
     RecordBackup,
     Removal,
+    SwapSlots,
     TakeStore,
 )
 from callboard.core.state.host_history import find_recent_loss
@@ -200,6 +201,22 @@ class AdminChanges:
             return CommitHostBatch(
                 leader_epoch.number, request.namespace, removals=removals, reason="operator", at_s=now_s
             )
+
+        return await self._change(request, command)
+
+    async def move_actor(self, request: admin_pb2.MoveActorRequest) -> admin_pb2.ChangeReply:
+        """Swap an actor's slot for the coldest slot of another host."""
+
+        def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
+            namespace = self._get_namespace(request.namespace)
+            if (runner := leader_epoch.leader_runners.get(request.namespace)) is None:
+                raise ReadFailed("this replica no longer leads")
+            swap = runner.balancer.plan_move(request.actor_type, request.actor_id, request.host)
+            if swap is None:
+                return admin_pb2.ChangeReply(
+                    text=f"{request.actor_type}/{request.actor_id} is already on {request.host}"
+                )
+            return SwapSlots(request.namespace, namespace.version.wire, (swap,), self._clock.wall_ms() // 1000)
 
         return await self._change(request, command)
 

@@ -102,6 +102,7 @@ class AdminService:
             "DeleteNamespace": wrap_change(admin_pb2.DeleteNamespaceRequest, changes.delete_namespace),
             "TakeStore": wrap_change(admin_pb2.TakeStoreRequest, changes.take_store),
             "MarkHost": wrap_change(admin_pb2.MarkHostRequest, changes.mark_host),
+            "MoveActor": wrap_change(admin_pb2.MoveActorRequest, changes.move_actor),
             "CancelTurn": wrap_change(admin_pb2.CancelTurnRequest, self.cancel_turn),
             "RemoveHost": wrap_change(admin_pb2.RemoveHostRequest, changes.remove_host),
             "RecordBackup": wrap_change(admin_pb2.RecordBackupRequest, changes.record_backup),
@@ -268,6 +269,7 @@ class AdminService:
                 faulty = filter(views.explain_fault, views.list_members(name, namespace, runner.leases()))
                 reply.faulty.extend(list(faulty)[: HANDOFF_MAX - len(reply.faulty)])
                 reply.problems.extend(runner.problems())
+                reply.hot_actors.extend(runner.balancer.describe_hot_actors())
                 reply.members += len(namespace.members)
                 reply.empty_namespaces.extend(() if namespace.members else (name,))
         return reply

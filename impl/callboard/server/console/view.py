@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import groupby
 
+from attrs import asdict
 from google.protobuf.json_format import MessageToDict
 
 from callboard.consensus.interface import Engine
+from callboard.core.hosts.balancer import CORE
 from callboard.core.hosts.views import PendingHandoff
 from callboard.core.state.slot_records import NOBODY, HostNamespace, SlotTable
 from callboard.protos.generated import admin_pb2
 from callboard.server.dapr import views as sidecar_views
 from callboard.server.group import GroupView
 from callboard.server.hosts import views
+from callboard.server.hosts.balancing import sum_cpu
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import list_departures
 from callboard.server.leader.manager import EpochManager
@@ -22,6 +25,8 @@ from callboard.system import Clock
 from callboard.version import VERSION
 
 Json = dict[str, object]
+
+MOVES_SHOWN = 20
 
 
 class ClusterView:
@@ -104,7 +109,9 @@ def _render_namespace(
             for each in list_departures(name, namespace, now_s)
             if any(departure.is_loss for departure in each.departures)
         ],
-        "problems": [] if runner is None else runner.problems(),
+        "problems": [] if runner is None else [*runner.problems(), *runner.balancer.describe_hot_actors()],
+        "balance": namespace.balance.value,
+        "moves": [asdict(each) for each in reversed(namespace.moves[-MOVES_SHOWN:])],
         "actor_types": actor_types,
         "unserved_types": views.list_unserved_types(namespace),
         "slots_waiting": views.count_waiting_slots(namespace, without_fence),
@@ -133,7 +140,7 @@ def _render_load(runner: LeaderRunner | None, incarnation: int) -> Json:
     if load is None:
         return {}
     keys = [{"type": each.actor_type, "running": each.running, "waiting": each.waiting} for each in load.keys]
-    return {"actors": load.actors, "turns": load.turns, "keys": keys}
+    return {"actors": load.actors, "turns": load.turns, "keys": keys, "cores": sum_cpu(load.usage) / CORE}
 
 
 def _render_table(namespace: HostNamespace, actor_type: str, without_fence: Iterable[PendingHandoff]) -> Json:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from typing import Protocol
+from typing import Any, Protocol
 
 from attrs import define, evolve, fields
 
@@ -38,13 +39,14 @@ from callboard.core.hosts.leases import NEVER_MS, reply_timeout_ms
 from callboard.core.hosts.messages import Renewal, RenewalReply, Tick
 from callboard.core.hosts.tables import TableDelta
 from callboard.core.hosts.views import LeaseState, PendingHandoff
-from callboard.core.state.commands import Command, CommitHostBatch
+from callboard.core.state.commands import Command, CommitHostBatch, EntryBudget, SwapSlots
 from callboard.core.state.records import ResultCode
-from callboard.core.state.slot_records import HostMember, HostNamespace, HostRecord
+from callboard.core.state.slot_records import HostMember, HostNamespace, HostRecord, SlotSwap
 from callboard.core.state.tracing import TraceSink
 from callboard.port_probe import PortProbe
 from callboard.protos import convert
 from callboard.protos.generated import host_pb2
+from callboard.server.hosts.balancing import Balancer
 from callboard.server.hosts.inbox import Inbox
 from callboard.server.leader.proposer import Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
@@ -158,6 +160,7 @@ class LeaderRunner:
         self._ports = PortProbe(epoch.transport, epoch.certificates, name)
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._closed = False
+        self.balancer = Balancer(name, namespace, self.load)
         self._protocol = LeaderProtocol(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
         self._dispatch(Tick())
 
@@ -239,6 +242,7 @@ class LeaderRunner:
             self._members = namespace.members
             self._loads = _retain_loads(self._members, self._loads)
             self._cancelled = {each: actors for each, actors in self._cancelled.items() if each in self._loads}
+        self.balancer.follow(namespace)
         self._dispatch(StateChanged(namespace, epoch))
 
     def close(self, code: str, text: str) -> None:
@@ -344,9 +348,7 @@ class LeaderRunner:
                 self._check_late_ms = now_ms() + reply_timeout_ms(namespace.policy, namespace.settings)
                 self._epoch.quorum_checks.request(lambda confirmed: self._on_check_ended(check_id, confirmed))
             case Propose(proposal_id, command):
-                task = asyncio.ensure_future(self._propose(proposal_id, command))
-                self._proposals.add(task)
-                task.add_done_callback(self._proposals.discard)
+                self._start_proposal(self._propose(proposal_id, command))
             case ProbePort(suspect):
                 if suspect.name not in self._probes and len(self._probes) < PROBES_MAX:
                     self._probes[suspect.name] = asyncio.ensure_future(self._probe_port(effect))
@@ -416,6 +418,20 @@ class LeaderRunner:
 
     def _on_check_ended(self, check_id: int, confirmed: bool) -> None:
         self._dispatch(QuorumConfirmed(check_id) if confirmed else QuorumCheckFailed(check_id))
+        if confirmed and not self._closed and (swaps := self.balancer.plan(self.leases)):
+            self._start_proposal(self._propose_swaps(self._protocol.namespace.version.wire, swaps))
+
+    def _start_proposal(self, proposal: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(proposal)
+        self._proposals.add(task)
+        task.add_done_callback(self._proposals.discard)
+
+    async def _propose_swaps(self, version: int, swaps: Sequence[SlotSwap]) -> None:
+        """Propose the swaps that fit into one entry. If they fail or are outdated, the next round plans again."""
+        command = SwapSlots(self.name, version, at_s=self._epoch.clock.wall_ms() // 1000)
+        fitting = EntryBudget.for_command(command, self._epoch.engine.limits.command_bytes).take(swaps)
+        with suppress(ProposalError):  # the proposer has logged it
+            await self._epoch.proposer.propose(evolve(command, swaps=fitting))
 
     async def _propose(self, proposal_id: int, command: Command) -> None:
         """Propose a command. An unknown outcome counts as a failure, and the protocol replans from current state."""

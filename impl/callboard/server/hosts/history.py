@@ -24,7 +24,7 @@ REASONS = {
 
 
 def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metrics: Metrics) -> None:
-    """Log and count the membership changes between two namespace states.
+    """Log and count the membership changes and swaps between two namespace states.
 
     Only the leader calls this, so log replay after a restart does not count anything twice.
     """
@@ -33,6 +33,12 @@ def log_and_count(name: str, before: HostNamespace, after: HostNamespace, metric
             log.warning("a host is drained automatically", namespace=name, host=host, reason=reason)
         else:
             log.info("a drained host is readmitted", namespace=name, host=host)
+    for move in after.moves:
+        if move.version > before.version.wire:
+            swap = move.swap
+            metrics.swaps.labels(name, swap.cause.value).inc()
+            slots = {"actor_type": swap.actor_type, "slot": swap.slot, "in_exchange_for": swap.other}
+            log.info("a slot was moved", namespace=name, **slots, host=move.giver, to=move.taker, reason=swap.reason)
     if before.members is after.members:
         return
     earlier, present = ({each.incarnation: each for each in state.members.values()} for state in (before, after))

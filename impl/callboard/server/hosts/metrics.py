@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from callboard.core.hosts.balancer import CORE
 from callboard.core.state.slot_records import HostFault
 from callboard.server.group import GroupView
 from callboard.server.hosts.history import list_departures, list_recent_losses
@@ -42,6 +43,16 @@ class HostNamespaceCollector(Collector):
         yield from self._collect_leader_metrics()
         yield from self._collect_host_metrics()
         yield from self._collect_faults()
+        yield from self._collect_load()
+
+    def _collect_load(self) -> Iterator[GaugeMetricFamily]:
+        busiest = _make_gauge("busiest_host_cores", "CPU time that actors use on the busiest host")
+        mean = _make_gauge("mean_host_cores", "CPU time that actors use on the average host")
+        for name, runner in sorted(self._epochs.leader_runners().items()):
+            if loads := runner.balancer.sum_cpu().values():
+                busiest.add_metric([name], max(loads) / CORE)
+                mean.add_metric([name], sum(loads) / len(loads) / CORE)
+        yield from (busiest, mean)
 
     def _collect_faults(self) -> Iterator[GaugeMetricFamily]:
         drained = _make_gauge("auto_drained_members", "Members that are drained automatically", "fault")

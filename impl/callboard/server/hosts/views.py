@@ -64,6 +64,7 @@ def build_namespace_status(
         unserved_types=list_unserved_types(namespace)[:UNSERVED_TYPES_MAX],
         tombstones=len(namespace.tombstones),
         settings=to_message(host_pb2.Settings, namespace.settings),
+        balance=namespace.balance.value,
         streams=0 if leader is None else leader.stream_count(),
     )
 

@@ -25,7 +25,7 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.records import LeaderService, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace
-from callboard.core.state.slot_records import Cause, HostNamespace
+from callboard.core.state.slot_records import Cause, HostNamespace, MoveCause
 from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import generation_at, generation_remaining_ms
 from callboard.protos.generated import admin_pb2
@@ -299,6 +299,8 @@ class LeaderEpoch:
         self._metrics.joins.labels(name)  # export 0, or Prometheus would miss the first increase
         for cause in Cause:
             self._metrics.removals.labels(name, cause.value)
+        for move_cause in MoveCause:
+            self._metrics.swaps.labels(name, move_cause.value)
         self.leader_runners[name] = LeaderRunner(name, namespace, self, limits)
 
     def close(self, code: str, text: str) -> None:

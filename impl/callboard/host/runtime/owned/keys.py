@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections import Counter
 
+from callboard.core.state.slot_records import slot_of
 from callboard.host.actor.owned import KeyQuery, collect_keys
 from callboard.host.common.errors import StoreError
 from callboard.host.common.logs import get_logger
@@ -31,6 +33,13 @@ class KeyList:
         self._invalid: set[str] = set()
         self.names: dict[str, None] = {}
         self.error = ""
+        self._counted: tuple[int, Counter[int]] | None = None
+
+    def count_by_slot(self, slot_bits: int) -> Counter[int]:
+        """Return the number of keys in each slot."""
+        if self._counted is None or self._counted[0] != slot_bits:
+            self._counted = slot_bits, Counter(slot_of(self._type_name, name, slot_bits) for name in self.names)
+        return self._counted[1]
 
     async def refresh(self) -> bool:
         """Run the query, and return whether it succeeded."""
@@ -64,4 +73,6 @@ class KeyList:
                 invalid.add(str(error))
         if new := sorted(invalid - self._invalid):
             log.warning("skipping invalid keys", type=self._type_name, count=len(new), errors=new[:10])
+        if names != self.names:
+            self._counted = None
         self.names, self._invalid = names, invalid

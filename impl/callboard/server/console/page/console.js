@@ -139,6 +139,8 @@ function render() {
   $("moves").hidden = waiting.length === 0;
   replace($("waiting"), waiting);
   if (space) rows(space, hosts);
+  $("swapped").hidden = !space?.moves?.length;
+  replace($("swaps"), (space?.moves ?? []).map(move));
   const lost = [...(space?.lost ?? []).map(lostHost), ...view.rejected.map(rejectedCaller)];
   $("losses").hidden = lost.length === 0;
   replace($("lost"), lost);
@@ -179,7 +181,7 @@ function headline(space, hosts) {
     else if (unserved.length) head = `No host serves slots of ${unserved.length === 1 ? unserved[0] : count(unserved.length, "actor type")}; all other slots are served`;
     else head = "Every slot is served";
     const kinds = count(hostedTypes(hosts).size, "actor type");
-    below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, table version ${space.version}`;
+    below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, ${space.balance ? `${BALANCES[space.balance]}, ` : ""}table version ${space.version}`;
     const vanished = (space.lost ?? []).filter((host) => host.has_vanished);
     if (vanished.length) below += `. ${vanished.length === 1 ? `${vanished[0].name} has` : `${vanished.length} hosts have`} vanished`;
     if (!view.leader) below = "A majority of the replicas must be running. Hosts serve until their leases expire.";
@@ -191,6 +193,8 @@ function headline(space, hosts) {
   $("subline").textContent = below;
   document.title = `${head} - callboard`;
 }
+
+const BALANCES = { off: "no balancing", keys: "balancing keys", cpu: "balancing keys and CPU time" };
 
 const REASONS = {
   draining: "which is draining",
@@ -250,6 +254,11 @@ function change(each) {
   return element("li", {}, element("time", { datetime: at.toISOString(), title: at.toLocaleString() }, time), element("span", {}, each.text));
 }
 
+function move({ swap, giver, taker, at_s }) {
+  const why = swap.cause === "operator" ? swap.reason : `${giver} ${swap.reason}`;
+  return change({ at_ms: 1000 * at_s, text: `Slot ${swap.slot} of ${swap.actor_type} moved from ${giver} to ${taker}: ${why}` });
+}
+
 // -- hosts -------------------------------------------------------------------------------------------------------
 
 function assignColours(hosts) {
@@ -284,7 +293,7 @@ function rows(space, hosts) {
     wantedRows.push(reuseRow(present, host.name, hostRow(host, sum, most)));
     if (host.name === open) wantedRows.push(reuseRow(present, `${host.name}/facts`, factsRow(space, host)));
   }
-  if (!shown.length) wantedRows.push(element("tr", {}, element("td", { colspan: 5 }, `No host matches “${filter}”.`)));
+  if (!shown.length) wantedRows.push(element("tr", {}, element("td", { colspan: 7 }, `No host matches “${filter}”.`)));
   wantedRows.forEach((row, at) => {
     if ($("rows").children[at] !== row) $("rows").insertBefore(row, $("rows").children[at] ?? null);
   });
@@ -313,12 +322,15 @@ function hostRow(host, sum, most) {
     share.append(bar, `${whole.format(host.slots)} (${sum ? ((100 * host.slots) / sum).toFixed(1) : 0} %)`);
   } else share.append(formatValue(host.description.actor_types));
   const [text, warns] = state(host);
+  const keys = host.keys?.length ? host.keys.reduce((total, each) => total + each.running + each.waiting, 0) : undefined;
   return element("tr", { class: host.name === chosen ? "chosen" : false },
     element("td", {}, button),
     element("td", { class: warns ? "warn" : false }, text),
     share,
     element("td", { class: "number", "data-unit": host.actors === 1 ? "actor" : "actors" }, host.actors === undefined ? "" : whole.format(host.actors)),
-    element("td", { class: "number", "data-unit": "turns/s" }, rate(host)));
+    element("td", { class: "number", "data-unit": "turns/s" }, rate(host)),
+    element("td", { class: "number", "data-unit": keys === 1 ? "key" : "keys" }, keys === undefined ? "" : whole.format(keys)),
+    element("td", { class: "number", "data-unit": "cores" }, host.cores?.toFixed(2) ?? ""));
 }
 
 function state(host) {
@@ -357,7 +369,7 @@ function factsRow(space, host) {
     ["Lease", space.lease_ms ? `${seconds(space.lease_ms)} from each renewal` : ""],
   ].filter(([, value]) => value);
   const list = element("dl", {}, ...facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]));
-  const cell = element("td", { colspan: 5 }, list);
+  const cell = element("td", { colspan: 7 }, list);
   if (space.policy !== "barrier") {
     const marked = host.marks.length > 0;
     const actions = marked ? ["uncordon"] : ["drain", "cordon"];

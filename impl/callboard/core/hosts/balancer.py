@@ -1,0 +1,276 @@
+"""Chooses slot swaps that even out the hosts' load (tla/handoff/Balancing.tla).
+
+Three kinds of load are balanced separately, and each slot counts for only one: the keys of each `@owned` type, the
+singletons of all types together, and the CPU time of all other types. A host's *share* is its part, by weight, of the
+load on the hosts that may receive the type's slots. Cordoned and draining hosts take no part.
+
+A host that is well above its share swaps a hot slot for a cold one of the least loaded host. The taker must end below
+the level at which the giver began, so each swap lowers the sorted list of levels, and balancing a steady load ends.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from heapq import nlargest
+from itertools import chain, islice, product
+from math import ceil
+from typing import ClassVar
+
+from attrs import Factory, define, field, frozen
+from typing_extensions import override
+
+from callboard.core.state.slot_membership import SWAPS_MAX, list_receivers
+from callboard.core.state.slot_records import Balance, HostNamespace, MoveCause, SlotSwap
+
+CORE = 1_000_000
+"""CPU load is in microseconds per second."""
+LISTED_MAX = 32
+"""The slots of one actor type in a report."""
+KEYS_PERCENT = 115
+"""A host may run this percentage of its share of keys, or its share rounded up."""
+LIST_SKEW = 1.05
+"""A type's keys stay put while some host lists more than this multiple of those that all hosts run."""
+BUSY = 45 * CORE // 100
+"""Below this load, calls rarely wait for the CPU, so a move would cost more than it gains."""
+CPU_START, CPU_STOP = 1.2, 1.1
+"""The multiples of its share at which a host starts and stops giving. The gap keeps noise from starting it again."""
+CPU_MARGIN = 0.9
+"""The taker must end below this fraction of the giver's level, or two hosts could pass a slot back and forth."""
+CPU_MOVED_MIN = CORE // 200
+"""The least load that is worth reactivating two slots' actors."""
+
+
+@frozen
+class SlotLoads:
+    """One host's load in one actor type: the total, and the exact load of its hottest and coldest slots.
+
+    Attributes:
+        all_keys: For an `@owned` type, the length of the host's key list, which includes the keys of other hosts.
+    """
+
+    total: int
+    slots: Mapping[int, int]
+    all_keys: int = 0
+
+
+@frozen
+class Report:
+    """A host's load under table `version`. Actor types without load are omitted.
+
+    Attributes:
+        lasting_cpu: The lowest total of several consecutive windows, or None if the host is still measuring.
+    """
+
+    version: int
+    keys: Mapping[str, SlotLoads] = Factory(dict)
+    cpu: Mapping[str, SlotLoads] = Factory(dict)
+    lasting_cpu: int | None = None
+
+
+def plan_swaps(namespace: HostNamespace, reports: Mapping[int, Report]) -> list[SlotSwap]:
+    """Return at most `SWAPS_MAX` swaps. Any prefix of them also improves the balance.
+
+    Args:
+        namespace: The tables, members and marks.
+        reports: By incarnation. Nothing moves unless every host that may receive slots has reported on this table.
+    """
+    if namespace.balance is Balance.OFF or _is_changing(namespace):
+        return []
+    receivers = list_receivers(namespace)
+    hosts = set[int]().union(*receivers.values())
+    if any(host not in reports or reports[host].version != namespace.version.wire for host in hosts):
+        return []
+    keys = _group_by_type(receivers, {host: reports[host].keys for host in sorted(hosts)})
+    found = Counter[str]()
+    for report in reports.values():
+        found.update({kind: each.total for kind, each in report.keys.items()})
+    # Hosts refresh their key lists at different times. The first to see many new keys would look overloaded.
+    agreed = [kind for kind in keys if all(each.all_keys <= LIST_SKEW * found[kind] for each in keys[kind].values())]
+    groups = [{kind: keys[kind]} for kind in agreed if found[kind] > 1]
+    groups.append({kind: keys[kind] for kind in agreed if found[kind] == 1})
+    swaps: Iterator[SlotSwap] = chain.from_iterable(_Keys(namespace, receivers, each).plan() for each in groups)
+    lasting = {host: cpu for host in hosts if (cpu := reports[host].lasting_cpu) is not None}
+    if namespace.balance is Balance.CPU and len(lasting) == len(hosts):
+        cpu_loads = _group_by_type(receivers, {host: reports[host].cpu for host in sorted(hosts)})
+        others = {kind: loads for kind, loads in cpu_loads.items() if kind not in keys}
+        swaps = chain(swaps, _Cpu(namespace, receivers, others, lasting).plan())
+    return list(islice(swaps, SWAPS_MAX))
+
+
+def find_coldest_slot(namespace: HostNamespace, actor_type: str, host: int, report: Report) -> int | None:
+    """Return the slot that a host should give in exchange for another, or None if it has none."""
+    owners, loads = namespace.tables[actor_type].owners, report.keys.get(actor_type) or report.cpu.get(actor_type)
+    listed = {} if loads is None else loads.slots
+    # Unlisted slots are no colder than the coldest listed one, but that may have moved since the report.
+    unlisted = min(listed.values(), default=0) + 0.5
+    return min(iter_owned(owners, host), key=lambda slot: listed.get(slot, unlisted), default=None)
+
+
+def iter_owned(owners: Sequence[int], host: int) -> Iterator[int]:
+    """Yield a host's slots, without a step of Python for each slot of the other hosts."""
+    slot = -1
+    with suppress(ValueError):
+        while True:
+            slot = owners.index(host, slot + 1)
+            yield slot
+
+
+def is_too_hot(cpu: int, weights: Mapping[int, int], totals: Mapping[int, int]) -> bool:
+    """Return whether an actor with this load would, by itself, overload each of the hosts in `weights`."""
+    share = sum(totals.get(host, 0) for host in weights) * max(weights.values()) / sum(weights.values())
+    return cpu >= BUSY and cpu > CPU_START * share
+
+
+def _is_changing(namespace: HostNamespace) -> bool:
+    is_leaving = any(member.host.leaving for member in namespace.members.values())
+    return is_leaving or bool(namespace.tombstones) or any(each.pending for each in namespace.grants.values())
+
+
+def _group_by_type(
+    receivers: Mapping[str, Mapping[int, int]], loads: Mapping[int, Mapping[str, SlotLoads]]
+) -> dict[str, dict[int, SlotLoads]]:
+    found: dict[str, dict[int, SlotLoads]] = {}
+    for host, by_type in loads.items():
+        for kind, each in by_type.items():
+            if host in receivers.get(kind, ()):
+                found.setdefault(kind, {})[host] = each
+    return dict(sorted(found.items()))
+
+
+@define(eq=False)
+class _Group(ABC):
+    """Actor types whose load is balanced together, and their hosts after the swaps so far."""
+
+    UNIT: ClassVar[int]
+    """Subtracted from each host's load, so that the level of a host with one more key is its present load per weight.
+
+    That is Adams's apportionment method, which never leaves a host above its share rounded up (Balinski and Young,
+    Fair Representation, 1982).
+    """
+
+    namespace: HostNamespace
+    receivers: Mapping[str, Mapping[int, int]]
+    loads: Mapping[str, Mapping[int, SlotLoads]]
+    totals: Counter[int] = field(init=False, factory=Counter)
+    kinds: dict[int, list[str]] = field(init=False, factory=dict)
+    """The actor types in which each host has load."""
+    _weights: dict[int, int] = field(init=False, factory=dict)
+    _means: dict[int, float] = field(init=False, factory=dict)
+    """Load per weight, by the identity of a type's receivers, which most types share."""
+    _unmoved: dict[tuple[str, int], dict[int, int]] = field(init=False, factory=dict)
+
+    @abstractmethod
+    def gives(self, kind: str, giver: int) -> bool:
+        """Return whether a host should give away more slots of this type."""
+
+    @abstractmethod
+    def accepts(self, kind: str, giver: int, hot: int, taker: int, cold: int) -> bool:
+        """Return whether to exchange a slot with load `hot` for one with load `cold`."""
+
+    @abstractmethod
+    def explain(self, kind: str, giver: int) -> tuple[MoveCause, str]:
+        """Return why a host gives a slot away."""
+
+    def plan(self) -> Iterator[SlotSwap]:
+        """Yield swaps, beginning with the most loaded host and its most loaded type."""
+        for kind, by_host in self.loads.items():
+            for host, each in by_host.items():
+                self.totals[host] += each.total
+                self.kinds.setdefault(host, []).append(kind)
+        for key, weights in {id(self.receivers[kind]): self.receivers[kind] for kind in self.loads}.items():
+            self._weights |= weights
+            self._means[key] = sum(self.totals[host] for host in weights) / sum(weights.values())
+        for giver in sorted(self.kinds, key=self.level, reverse=True):
+            for _, kind in sorted((-self.loads[kind][giver].total, kind) for kind in self.kinds[giver]):
+                while self.gives(kind, giver) and (choice := min(self._list_choices(kind, giver), default=None)):
+                    _, moved, hot, taker, cold = choice
+                    yield SlotSwap(kind, hot, cold, *self.explain(kind, giver))
+                    del self.list_unmoved(kind, giver)[hot], self.list_unmoved(kind, taker)[cold]
+                    self.totals.update({giver: -moved, taker: moved})
+
+    def level(self, host: int, more: int = 0) -> float:
+        """Return a host's load per weight, if it had `more`."""
+        return (self.totals[host] + more - self.UNIT) / self._weights[host]
+
+    def share(self, kind: str, host: int) -> float:
+        """Return a host's part of the load on the hosts of this type."""
+        return round(self._means[id(self.receivers[kind])] * self._weights[host], 6)  # `ceil` must not see float errors
+
+    def list_unmoved(self, kind: str, host: int) -> dict[int, int]:
+        """Return the slots that a host can still give, with their loads. Only slots of known load ever move."""
+        if (kind, host) not in self._unmoved:
+            owners, loads = self.namespace.tables[kind].owners, self.loads[kind].get(host)
+            listed = dict.fromkeys(islice(iter_owned(owners, host), LISTED_MAX), 0) if loads is None else loads.slots
+            self._unmoved[kind, host] = {slot: load for slot, load in listed.items() if owners[slot] == host}
+        return self._unmoved[kind, host]
+
+    def _list_choices(self, kind: str, giver: int) -> Iterator[tuple[float, int, int, int, int]]:
+        """Yield the acceptable swaps, each led by the higher of the two levels that it would leave."""
+        hot_slots = {load: slot for slot, load in self.list_unmoved(kind, giver).items()}
+        owners = set(self.namespace.tables[kind].owners)
+        hosts = [host for host in self.receivers[kind] if host in owners and host != giver]
+        if not hosts or not hot_slots:
+            return
+        # Trying every host would take too long. The best one for a small slot and for a large one differ by weight.
+        for taker in {min(hosts, key=partial(self.level, more=more)) for more in {self.UNIT, max(hot_slots)}}:
+            cold_slots = {load: slot for slot, load in self.list_unmoved(kind, taker).items()}
+            for hot, cold in product(hot_slots, cold_slots):
+                if hot > cold and self.accepts(kind, giver, hot, taker, cold):
+                    peak = max(self.level(giver, cold - hot), self.level(taker, hot - cold))
+                    yield peak, hot - cold, hot_slots[hot], taker, cold_slots[cold]
+
+
+@define(eq=False)
+class _Keys(_Group):
+    UNIT = 1
+
+    @override
+    def gives(self, kind: str, giver: int) -> bool:
+        share = self.share(kind, giver)
+        return self.totals[giver] > ceil(share) and 100 * self.totals[giver] > KEYS_PERCENT * share
+
+    @override
+    def accepts(self, kind: str, giver: int, hot: int, taker: int, cold: int) -> bool:
+        return self.level(taker, hot - cold) < self.level(giver)
+
+    @override
+    def explain(self, kind: str, giver: int) -> tuple[MoveCause, str]:
+        what = "keys" if len(self.loads) == 1 else "singletons"
+        return MoveCause.KEYS, f"ran {self.totals[giver]} {what}; its share was {self.share(kind, giver):.1f}"
+
+
+@define(eq=False)
+class _Cpu(_Group):
+    UNIT = 0
+
+    lasting: Mapping[int, int]
+
+    @override
+    def gives(self, kind: str, giver: int) -> bool:
+        if self.lasting[giver] < BUSY:
+            return False
+        # No swap can bring a host below its hottest slot, and shedding all the others would gain little.
+        least = max(self.share(kind, giver), self._find_hottest(giver))
+        return self.lasting[giver] > CPU_START * least and self.totals[giver] > CPU_STOP * least
+
+    @override
+    def accepts(self, kind: str, giver: int, hot: int, taker: int, cold: int) -> bool:
+        return (
+            hot >= 2 * cold + CPU_MOVED_MIN  # a smaller difference may be noise
+            and self.level(taker, hot - cold) < CPU_MARGIN * self.level(giver)
+            # A slot that would overload the taker by itself moves only to part it from an even hotter one.
+            and (hot <= CPU_START * self.share(kind, taker) or hot <= self._find_hottest(giver, rank=2))
+        )
+
+    def _find_hottest(self, host: int, rank: int = 1) -> int:
+        loads = (load for kind in self.kinds[host] for load in self.list_unmoved(kind, host).values())
+        return nlargest(rank, chain(loads, [0] * rank))[-1]
+
+    @override
+    def explain(self, kind: str, giver: int) -> tuple[MoveCause, str]:
+        used, share = self.totals[giver] / CORE, self.share(kind, giver) / CORE
+        return MoveCause.CPU, f"used {used:.2f} cores; its share was {share:.2f}"

@@ -1,0 +1,149 @@
+"""Runs the balancer on the leader, and prepares an operator's move."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from callboard.core.hosts.balancer import BUSY, CORE, Report, find_coldest_slot, is_too_hot, plan_swaps
+from callboard.core.hosts.views import LeaseState
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX, list_receivers
+from callboard.core.state.slot_records import Balance, HostMark, HostMember, HostNamespace, MoveCause, SlotSwap, slot_of
+from callboard.core.state.versions import Policy
+from callboard.protos.convert import decode_usage
+from callboard.protos.generated import host_pb2
+from callboard.server.logs import get_logger
+from callboard.util.tick_timer import now_ms
+
+log = get_logger(__name__)
+
+QUIET_MS = 30_000
+"""How long balancing waits after any other change of the table, so that it does not add moves to a rolling deploy."""
+ROUND_MS = 5_000
+HOT_ACTORS_MAX = 10
+
+
+class Balancer:
+    """Decides when to balance one namespace, for one leader epoch.
+
+    Args:
+        get_load: Returns an incarnation's latest report, if any.
+    """
+
+    def __init__(self, name: str, namespace: HostNamespace, get_load: Callable[[int], host_pb2.Load | None]) -> None:
+        self._name = name
+        self._namespace = namespace
+        self._get_load = get_load
+        self._due_ms = now_ms() + QUIET_MS
+        self._invalid: set[int] = set()
+        """The incarnations whose invalid reports have been logged under this table."""
+
+    def follow(self, namespace: HostNamespace) -> None:
+        """Adopt the namespace's new state."""
+        before, self._namespace = self._namespace, namespace
+        if namespace.version != before.version:
+            self._invalid.clear()
+            if namespace.moves == before.moves or namespace.moves[-1].swap.cause is MoveCause.OPERATOR:
+                self._due_ms = now_ms() + QUIET_MS
+
+    def plan(self, list_leases: Callable[[], Iterable[LeaseState]]) -> list[SlotSwap]:
+        """Return the swaps to propose, if a round is due."""
+        if now_ms() < self._due_ms:
+            return []
+        self._due_ms, namespace = now_ms() + ROUND_MS, self._namespace
+        usages = self._list_usages()
+        has_keys = any(usage.keys for usage in usages.values())
+        is_busy = any(usage.lasting_cpu >= BUSY for usage in usages.values())
+        if not {Balance.OFF: False, Balance.KEYS: has_keys, Balance.CPU: has_keys or is_busy}[namespace.balance]:
+            return []  # most namespaces: spare the leader the decoding
+        # A host in trouble looks idle, and would attract load. Without its report, nothing moves.
+        healthy = (each for each in list_leases() if _is_healthy(each, namespace))
+        reports = {each.incarnation: self._decode(namespace.members[each.name]) for each in healthy}
+        return plan_swaps(namespace, reports)
+
+    def plan_move(self, actor_type: str, actor_id: str, host: str) -> SlotSwap | None:
+        """Return the swap that moves an actor to `host`, or None if it is there.
+
+        Raises:
+            LookupError: The host is not a member, or does not run this actor type.
+            ValueError: The policy forbids moves, or one of the two hosts cannot take part.
+        """
+        namespace = self._namespace
+        if namespace.policy is not Policy.EXCLUSIVE:
+            policy = f"namespace {self._name} has policy {namespace.policy.value}"
+            raise ValueError(f"{policy}, under which a move could run an actor on two hosts")
+        if not actor_id:
+            raise ValueError("actor_id must be given")
+        if (taker := namespace.members.get(host)) is None:
+            raise LookupError(f"no host {host} is a member of namespace {self._name}")
+        if actor_type not in taker.host.actor_types:
+            raise LookupError(f"host {host} does not run actor type {actor_type}")
+        slot = slot_of(actor_type, actor_id, namespace.slot_bits)
+        giver = namespace.find_member(namespace.tables[actor_type].owners[slot])
+        if giver is taker:
+            return None
+        if obstacle := _find_obstacle(namespace, taker):
+            raise ValueError(f"host {host} cannot take slots: it is {obstacle}")
+        assert giver is not None, "all slots have owners while a host may receive them"
+        if obstacle := _find_obstacle(namespace, giver):
+            raise ValueError(f"the actor's host {giver.name} cannot take a slot in exchange: it is {obstacle}")
+        other = find_coldest_slot(namespace, actor_type, taker.incarnation, self._decode(taker))
+        if other is None:
+            raise ValueError(f"host {host} has no slot of {actor_type} to give in exchange: raise its weight")
+        reason = f"an operator moved {actor_id!r}"[:REASON_LENGTH_MAX]
+        return SlotSwap(actor_type, slot, other, MoveCause.OPERATOR, reason)
+
+    def sum_cpu(self) -> dict[int, int]:
+        """Return each incarnation's CPU load, in microseconds per second."""
+        return {host: sum_cpu(usage) for host, usage in self._list_usages().items()}
+
+    def describe_hot_actors(self) -> list[str]:
+        """Name the actors that are too hot for any host, if CPU time is balanced."""
+        if self._namespace.balance is not Balance.CPU:
+            return []
+        receivers, totals, usages = list_receivers(self._namespace), self.sum_cpu(), self._list_usages()
+        found = (
+            f"actor {hot.actor_type}/{hot.actor_id:.100} of namespace {self._name} is too hot for any host: "
+            f"it uses {hot.cpu / CORE:.2f} cores on {member.name}"
+            for member in self._namespace.members.values()
+            if (usage := usages.get(member.incarnation)) is not None and usage.lasting_cpu >= BUSY
+            if (weights := receivers.get((hot := usage.hottest).actor_type)) and is_too_hot(hot.cpu, weights, totals)
+        )
+        return list(islice(found, HOT_ACTORS_MAX))
+
+    def _list_usages(self) -> dict[int, host_pb2.Usage]:
+        hosts = (member.incarnation for member in self._namespace.members.values())
+        return {host: load.usage for host in hosts if (load := self._get_load(host)) is not None}
+
+    def _decode(self, member: HostMember) -> Report:
+        """Return a host's report, or one for no table if it is missing or invalid."""
+        load = self._get_load(member.incarnation)
+        try:
+            return Report(0) if load is None else decode_usage(load.usage, self._namespace.slots)
+        except ValueError as error:
+            if member.incarnation not in self._invalid:
+                self._invalid.add(member.incarnation)
+                log.warning(
+                    "an invalid report stops balancing", namespace=self._name, host=member.name, reason=str(error)
+                )
+            return Report(0)
+
+
+def sum_cpu(usage: host_pb2.Usage) -> int:
+    """Return a host's CPU load, in microseconds per second."""
+    return sum(each.total for each in usage.cpu)
+
+
+def _is_healthy(lease: LeaseState, namespace: HostNamespace) -> bool:
+    return lease.connected and lease.fault is None and lease.heard_ms < namespace.settings.lease_ms // 2
+
+
+def _find_obstacle(namespace: HostNamespace, member: HostMember) -> str | None:
+    mark = namespace.marks.get(member.name, HostMark(member.name))
+    obstacles = {
+        "shutting down": member.host.leaving,
+        "draining; see `callboard uncordon`": mark.draining,
+        "cordoned; see `callboard uncordon`": mark.cordoned,
+        "drained automatically; see `callboard doctor`": namespace.get_drain_fault(member.name) is not None,
+    }
+    return next((text for text, applies in obstacles.items() if applies), None)
