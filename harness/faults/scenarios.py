@@ -161,6 +161,21 @@ SCENARIOS = (
         tuple(on("hosts", "pause", hosts, at_s, 8) for hosts, at_s in (("h1,h2", 1), ("h2,h3", 12), ("all", 23))),
         "PostHog #76169: several paused hosts resume after their leases have expired",
     ),
+    Schedule(
+        "slots-swapped-during-faults",
+        23,
+        26,
+        (
+            on("operator", "slots_swapped", "h1", 0.5, 1),
+            on("network", "partition", "h1,c1", 3, 5, style="black_hole"),
+            on("operator", "slots_swapped", "h2", 3.2, 1),
+            on("hosts", "pause", "h2", 12, 5),
+            on("operator", "slots_swapped", "h3", 12.2, 1),
+            on("operator", "slots_swapped", "h1", 20, 1),
+            on("replicas", "kill", "leader", 20.2, 3),
+        ),
+        "Slots are swapped away from a cut-off host and a frozen one, and while the leader crashes",
+    ),
     REMOVED,
     DEFAULT,
     *(

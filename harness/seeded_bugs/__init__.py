@@ -7,6 +7,7 @@
     handoff     the lease and handoff protocol
     connection  host-to-replica connections
     drains      automatic drains of faulty hosts
+    balancing   slot swaps and the balancer
     actors      the actor runtime
     owned       functions that own keys
     client      clients and routers
@@ -28,6 +29,7 @@ from __future__ import annotations
 
 from harness.seeded_bugs import (
     actors,
+    balancing,
     barrier,
     client,
     cluster,
@@ -59,6 +61,7 @@ PARTS = (
     handoff,
     connection,
     drains,
+    balancing,
     actors,
     owned,
     client,

@@ -1,7 +1,7 @@
 """Checks log entries as replicas apply them.
 
 Covers `ReplicaAgreement`, `DurableMembership`, `LinearizableMembership`, `ApplyOnce`, `GenerationExact`,
-`FenceMonotonic`, `MinimalMovement` and `Balance`.
+`FenceMonotonic`, `MinimalMovement`, `Balance` and `SwapsKeepShares`.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from callboard.core.state.table_view import TableView, build_view
 from callboard.core.state.versions import Version
 from harness.checkers.violation import PropertyViolation
 from harness.simulation.goals import Goal
+from spec.model.balancing import SwapsKeepShares
 from spec.model.drains import DrainsWithinLimits
 
 COMPARED_EVERY = 8
@@ -207,7 +208,7 @@ class LogChecker:
         self._check_version(name, before.version.wire, after.version.wire, changed=changed)
         if changed:
             self._note_view(name, after)
-            self._check_movement(name, before, after)
+            (self._check_movement if after.moves == before.moves else self._check_swaps)(name, before, after)
         self._check_fences(name, before, after)
         if after.drains:
             self._check_drains(name, after)
@@ -258,6 +259,14 @@ class LogChecker:
         self.members[name, after.version.wire] = records
 
     # ---- who owns what
+
+    def _check_swaps(self, name: str, before: HostNamespace, after: HostNamespace) -> None:
+        marked = {each.name for each in before.marks.values() if each.cordoned or each.draining}
+        marked |= {each.name for each in before.drains.values() if each.is_active}
+        receivers = {member.incarnation for member in _list_staying(before) if member.name not in marked}
+        for kind, table in after.tables.items():
+            if not SwapsKeepShares(before.tables[kind].owners, table.owners, receivers):
+                raise PropertyViolation("SwapsKeepShares", f"{name}/{kind} after {after.moves[-1]}")
 
     def _check_movement(self, name: str, before: HostNamespace, after: HostNamespace) -> None:
         for kind, table in after.tables.items():

@@ -87,6 +87,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.engines", "--failovers 1 --seconds 0.2"),
         sized("harness.benchmarks.hosts", "--hosts 4 --seconds 5", "--hosts 1000 --seconds 120 --churn 0.2"),
         sidecars,
+        sized("harness.benchmarks.balancing", "--seconds 2"),
         sized("harness.benchmarks.deploys", "--turn 1"),
     ]
     return [

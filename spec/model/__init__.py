@@ -14,6 +14,7 @@ Suggested reading order:
     stores      which placement cluster a state store serves
     identity    which cluster a host or router belongs to
     drains      which hosts may be drained automatically
+    balancing   what a swap of slots may change
     history     which hosts have vanished
 
 The models favor clarity over speed: where the implementation keeps an index, a model rescans everything. Tests, mostly

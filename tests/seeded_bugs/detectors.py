@@ -86,6 +86,7 @@ OWN_TESTS = {
     "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
     "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
     "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
+    "any_swap_is_accepted": "tests/core/test_balancer.py",
     "sizes_are_estimated": "tests/core/test_entry_sizes.py",
     "services_admit_everybody": "tests/transport/test_contract.py",
     "callers_compare_addresses": "tests/transport/test_contract.py",

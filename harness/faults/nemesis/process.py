@@ -1,4 +1,4 @@
-"""Process faults: kill, pause, restart, clock drift and removal by an operator.
+"""Process faults: kill, pause, restart, clock drift, and removals and moves by an operator.
 
 A fault's lane selects replicas, hosts or etcd members.
 """
@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 
 from callboard.core.state.versions import Policy
@@ -20,6 +21,7 @@ from harness.cluster.hosts import HostProcess, store_locked
 from harness.cluster.processes import Process, ServerProcess, kill_all, wait_until
 from harness.cluster.programs import MissingProgramError
 from harness.faults.nemesis.registry import Course, Nemesis, NoEffectError, Number
+from harness.faults.samples import ACTOR_TYPE, SAMPLED_IDS
 from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.workload_host import NAMESPACE
 from harness.faults.world import LEADER_S, World, join_names
@@ -34,6 +36,7 @@ MEASURE_DEADLINE_S = 40.0
 TOLERANCE = 0.3
 PPM_MIN = 2000
 """The evidence of `clock_rate` compares readings that are 2 s apart, and a reading can be half a millisecond off."""
+SWAPS = 6
 SOME = ("one", "one", "majority", "all")
 ALL_LANES = {"replicas": ("leader", *SOME), "hosts": SOME, "etcd": SOME}
 
@@ -159,6 +162,34 @@ async def host_removed(spec: FaultSpec, world: World) -> Course:
 
     await wait_until(gone, what=f"{name} is removed")
     yield f"incarnation {min(removed)} of {name} is no longer a member"
+
+
+def _require_exclusive(spec: FaultSpec, schedule: Schedule) -> str:
+    if schedule.policy is not Policy.EXCLUSIVE:
+        return "this fault needs policy exclusive"
+    return _reject_web_server(spec, schedule)
+
+
+@Nemesis(hits="hosts", single=True, find_problem=_require_exclusive)
+async def slots_swapped(spec: FaultSpec, world: World) -> Course:
+    """Move sampled actors to a host, with the swap that the balancer makes. Other faults may hit either owner."""
+    (name,) = await world.pick(spec.target, list(world.cluster.hosts))
+    yield name
+    actor_ids, moved = cycle(SAMPLED_IDS), list[str]()
+
+    async def move_next() -> bool:
+        actor_id = next(actor_ids)
+        request = admin_pb2.MoveActorRequest(namespace=NAMESPACE, actor_type=ACTOR_TYPE, actor_id=actor_id, host=name)
+        with suppress(StatusError, TimeoutError):
+            leader = await world.cluster.group.leader(deadline_s=LEADER_S)
+            if admin_pb2.ChangeReply.FromString(
+                await leader.call_admin("MoveActor", request.SerializeToString())
+            ).changed:
+                moved.append(actor_id)
+        return len(moved) == SWAPS
+
+    await wait_until(move_next, what=f"{SWAPS} actors have moved to {name}")
+    yield f"the slots of {', '.join(moved)} were swapped"
 
 
 @Nemesis(

@@ -85,6 +85,7 @@ def count_exercised(cluster: Cluster) -> dict[str, int]:
         "leader changes": world.checker.state.epoch - 1,
         "snapshots installed": world.rare[DiskGoal.SNAPSHOT],
         "host tables": len(world.committed_s),
+        "swaps": len(namespace.moves) if (namespace := world.namespace()) else 0,
         "barrier tables": len(world.checker.members),
         "undecided histories": membership.verdict is Verdict.UNKNOWN,
     }

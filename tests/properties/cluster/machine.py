@@ -82,6 +82,11 @@ class ClusterMachine(RuleBasedStateMachine):
     def drain(self, host: str, then_ms: int) -> None:
         self.cluster.run(self.cluster.mark(host, "draining", True), then_ms)
 
+    @rule(away_from=hosts, then_ms=delays)
+    def move(self, away_from: str, then_ms: int) -> None:
+        """An operator moves an actor to another host, with the same swap that the balancer makes."""
+        self.cluster.run(self.cluster.move(away_from), then_ms)
+
     @rule(at=replicas, then_ms=delays)
     def read(self, at: str, then_ms: int) -> None:
         """Concurrent linearizable reads at one replica, each sent as soon as the leader has answered a write."""

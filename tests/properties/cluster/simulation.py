@@ -250,6 +250,15 @@ class Cluster:
         for each in self._find(host):
             await Operator(self.world, self.world.random("operator")).mark(each.name, what, value)
 
+    async def move(self, away_from: str) -> None:
+        namespace, givers = self.world.namespace(), {each.name for each in self._find(away_from)}
+        if namespace is None or namespace.policy is not Policy.EXCLUSIVE:
+            return
+        owners = [namespace.find_member(namespace.tables[ACTOR_TYPE].owners[slot]) for slot in self.slots]
+        actor_ids = [each for each, owner in zip(SAMPLED_IDS, owners, strict=True) if owner and owner.name in givers]
+        if actor_ids and (takers := sorted(namespace.members.keys() - givers)):
+            await change(self.world, "MoveActor", actor_type=ACTOR_TYPE, actor_id=actor_ids[0], host=takers[-1])
+
     async def read(self, at: str) -> None:
         (leader,), (replica,) = self._find("leader"), self._find(at)
 

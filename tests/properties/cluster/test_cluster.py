@@ -36,6 +36,17 @@ def test_partitioned_leader_catches_up(state: ClusterMachine) -> None:
     assert all(state.exercised[each] for each in ("requests to a minority", "leader changes", "snapshots installed"))
 
 
+@pytest.mark.slow
+def test_swaps_during_faults(state: ClusterMachine) -> None:
+    state.start("exclusive", replicas=3, seed=0)
+    state.isolate("first host", then_ms=0)
+    state.move("first host", then_ms=300)
+    state.move("last host", then_ms=300)
+    state.restart("leader", down_ms=1200, then_ms=1200)
+    state.teardown()
+    assert state.exercised["swaps"] == 2
+
+
 @pytest.mark.parametrize(("seed", "examples"), [(0, 3), pytest.param(1, 10, marks=pytest.mark.slow)])
 def test_generated_examples_pass(seed: int, examples: int) -> None:
     batch = run_batch(ClusterMachine, seed, print, examples)
@@ -51,6 +62,8 @@ def test_generated_examples_pass(seed: int, examples: int) -> None:
         ("reads_ask_no_quorum", "slow_link('last follower', 'replicas', 160, 3000)", "is not linearizable"),
         ("grant_ignores_pending", "isolate('first host', 0); remove('first host', 1200)", "SingleActivation"),
         ("hosts_miss_slot_moves", "reweight('first host', 300, 0)", "host-1 holds version"),
+        ("swaps_skip_the_handoff", "isolate('first host', 0); move('first host', 1200)", "SingleActivation"),
+        ("swaps_give_nothing_back", "move('first host', 300)", "SwapsKeepShares"),
         ("only_the_newest_watch_is_told", "wait(0)", "holds version"),
         ("rounds_skip_client_sidecars", "join('sidecar without actors', 0)", "sidecar-2"),
     ],

@@ -1,0 +1,259 @@
+"""Balancing and `callboard move` with real hosts and replicas, on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from itertools import accumulate, count, islice
+from random import Random
+from typing import Any
+
+import pytest
+
+from callboard.core.state.slot_records import HostNamespace, SlotMove, slot_of
+from callboard.core.state.versions import Policy
+from callboard.host import Actor, OwnedKey, RuntimeLimits, method, owned
+from callboard.protos.generated import admin_pb2
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
+from callboard.testing.virtual_time import Processor, compute, current_process
+from callboard.transport import StatusError
+from spec.model.balancing import list_overloaded
+
+SLOT_BITS = 10
+
+
+def get_host_name() -> str:
+    process = current_process()
+    assert process is not None
+    return process.name
+
+
+class Worker(Actor):
+    @method
+    async def work(self, ms: int) -> str:
+        compute(ms)
+        return get_host_name()
+
+    @method
+    async def sleep(self, seconds: int) -> str:
+        await asyncio.sleep(seconds)
+        return get_host_name()
+
+
+class Keys:
+    """Defines `owned` functions, and records where their keys run."""
+
+    def __init__(self) -> None:
+        self.running: dict[tuple[str, str], str] = {}
+        self.starts = self.overlaps = 0
+
+    def define(self, name: str, number: int) -> type[Actor]:
+        async def serve(key: OwnedKey) -> None:
+            self.starts += 1
+            self.overlaps += (name, key.name) in self.running
+            self.running[name, key.name] = get_host_name()
+            await key.wait_until_leaving()
+            del self.running[name, key.name]
+
+        return owned(name, keys=[str(each) for each in range(number)])(serve)
+
+    def list_overloaded(self, hosts: int, prefix: str = "") -> list[int]:
+        counts = Counter(int(host[5:]) for (name, _), host in self.running.items() if name.startswith(prefix))
+        return list_overloaded(counts, dict.fromkeys(range(1, hosts + 1), 1))
+
+
+def get_namespace(cluster: ActorTestCluster) -> HostNamespace:
+    namespace = cluster._get_namespace()
+    assert namespace is not None
+    return namespace
+
+
+def list_moves(cluster: ActorTestCluster) -> Sequence[SlotMove]:
+    return get_namespace(cluster).moves
+
+
+async def configure(cluster: ActorTestCluster, balance: str) -> None:
+    await cluster.operate("ConfigureNamespace", admin_pb2.ConfigureNamespaceRequest(namespace=NAMESPACE, balance=balance))
+
+
+async def move(cluster: ActorTestCluster, actor_id: str, host: str, actor_type: str = "Worker") -> None:
+    request = admin_pb2.MoveActorRequest(namespace=NAMESPACE, actor_type=actor_type, actor_id=actor_id, host=host)
+    await cluster.operate("MoveActor", request)
+
+
+def find_actors(cluster: ActorTestCluster, host: str, number: int = 1) -> list[str]:
+    return list(islice((each for each in map(str, count()) if cluster.owner(Worker, each) == host), number))
+
+
+class Callers:
+    """Calls actors at random times, in proportion to their weights, so that they use `cores` in total."""
+
+    def __init__(self, cluster: ActorTestCluster, weights: dict[str, float], cores: float, turn_ms: int = 40) -> None:
+        self._cluster, self._weights, self._cores, self._turn_ms = cluster, weights, cores, turn_ms
+        self._random = Random(0)
+
+    async def run(self, seconds: int) -> float:
+        """Return the busiest host's load, relative to the mean or to the hottest slot. Raises if a call fails."""
+        actor_ids, cumulative = list(self._weights), list(accumulate(self._weights.values()))
+        end_ms, calls, slots = self._cluster.clock.now_ms() + 1000 * seconds, [], Counter[int]()
+        while self._cluster.clock.now_ms() < end_ms:
+            await asyncio.sleep(self._random.expovariate(1000 * self._cores / self._turn_ms))
+            (actor_id,) = self._random.choices(actor_ids, cum_weights=cumulative)
+            slots[slot_of("Worker", actor_id, SLOT_BITS)] += 1
+            calls.append(asyncio.ensure_future(self._cluster.client.actor(Worker, actor_id).work(self._turn_ms)))
+        hosts = Counter(await asyncio.gather(*calls))
+        return max(hosts.values()) / max(len(calls) / len(self._cluster.hosts), *slots.values())
+
+
+@asynccontextmanager
+async def balancing_cpu(hosts: int) -> AsyncIterator[ActorTestCluster]:
+    async with ActorTestCluster([Worker], hosts=hosts, slot_bits=SLOT_BITS) as cluster:
+        for name in cluster.hosts:
+            cluster.processes[name].processor = Processor(0)  # a core of its own
+        await configure(cluster, "cpu")
+        yield cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("number", "hosts"), [(12, 4), (8, 8), (100, 10)])
+async def test_keys_are_balanced(number: int, hosts: int) -> None:
+    keys = Keys()
+    kinds = [keys.define("Partition", number), keys.define("Tenant", number), *(keys.define(f"Job{n}", 1) for n in range(6))]
+    async with ActorTestCluster(kinds, hosts=hosts, slot_bits=SLOT_BITS) as cluster:
+        await cluster.advance(5_000)
+        assert keys.list_overloaded(hosts, "Partition")
+        await cluster.advance(40_000)
+        assert [keys.list_overloaded(hosts, each) for each in ("Partition", "Tenant", "Job")] == [[], [], []]
+        starts = keys.starts
+        await cluster.advance(15_000)
+        assert (len(keys.running), keys.starts, keys.overlaps) == (2 * number + 6, starts, 0)
+
+
+@pytest.mark.slow
+async def test_waits_while_hosts_change() -> None:
+    async with ActorTestCluster([Keys().define("Partition", 12)], hosts=4, slot_bits=SLOT_BITS) as cluster:
+        for _ in range(2):
+            await cluster.advance(25_000)
+            await cluster.add_host()
+        await cluster.advance(25_000)
+        assert not list_moves(cluster)
+        await cluster.advance(15_000)
+        assert list_moves(cluster)
+
+
+@pytest.mark.slow
+async def test_mode_changes_while_serving() -> None:
+    keys = Keys()
+    async with ActorTestCluster([keys.define("Partition", 12)], hosts=4, replicas=3, slot_bits=SLOT_BITS) as cluster:
+        await configure(cluster, "off")
+        await cluster.kill("replica-1")
+        await cluster.advance(45_000)
+        assert not list_moves(cluster)
+        await configure(cluster, "keys")
+        await cluster.advance(10_000)
+        assert not keys.list_overloaded(4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "weights", [[1.0] * 16, [1 / rank**0.9 for rank in range(1, 1001)]], ids=["16 busy actors", "Zipf"]
+)
+async def test_skewed_load_is_balanced(weights: list[float]) -> None:
+    async with balancing_cpu(8) as cluster:
+        callers = Callers(cluster, {f"actor-{number}": each for number, each in enumerate(weights)}, 8 * 0.4)
+        assert await callers.run(30) > 1.4
+        await callers.run(60)
+        moves = list_moves(cluster)
+        assert await callers.run(90) <= 1.25
+        assert list_moves(cluster) == moves
+
+
+@pytest.mark.slow
+async def test_even_load_moves_nothing() -> None:
+    async with balancing_cpu(4) as cluster:
+        await Callers(cluster, dict.fromkeys(map(str, range(1000)), 1.0), 4 * 0.6, turn_ms=100).run(600)
+        assert not list_moves(cluster)
+
+
+@pytest.mark.slow
+async def test_burst_moves_nothing() -> None:
+    async with balancing_cpu(2) as cluster:
+        await cluster.advance(30_000)
+        await Callers(cluster, dict.fromkeys(find_actors(cluster, "host-1", 4), 1.0), 0.9).run(18)
+        await cluster.advance(30_000)
+        assert not list_moves(cluster)
+
+
+@pytest.mark.slow
+async def test_too_hot_actor_stays_and_is_named() -> None:
+    async with balancing_cpu(3) as cluster:
+        (hot,) = find_actors(cluster, "host-1")
+        await Callers(cluster, {hot: 1}, 0.8).run(50)
+        channel = cluster.network.transport("operator").dial(f"replica-1:{REPLICA_PORT}", message_bytes=1 << 20)
+        reply = admin_pb2.HandoffReply.FromString(await channel.unary(f"/{ADMIN}/Handoff", b"", timeout_ms=1000))
+        await channel.close()
+        assert not list_moves(cluster)
+        (text,) = reply.hot_actors
+        assert text.startswith(f"actor Worker/{hot} of namespace test is too hot for any host: it uses 0.")
+
+
+async def test_move_swaps_one_slot() -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        (actor_id,), before = find_actors(cluster, "host-1"), get_namespace(cluster).tables["Worker"].owners
+        for _ in range(2):
+            await move(cluster, actor_id, "host-2")
+        assert await cluster.client.actor(Worker, actor_id).work(0) == "host-2"
+        after = get_namespace(cluster).tables["Worker"].owners
+        assert sum(old != new for old, new in zip(before, after, strict=True)) == 2
+        assert [each.swap.reason for each in list_moves(cluster)] == [f"an operator moved {actor_id!r}"]
+
+
+async def test_move_leaves_other_keys_alone() -> None:
+    keys = Keys()
+    async with ActorTestCluster([keys.define("Partition", 30)], hosts=2) as cluster:
+        await cluster.advance(3_000)
+        (_, name), *_ = (key for key, host in keys.running.items() if host == "host-1")
+        staying = {key for key, host in keys.running.items() if host == "host-2"}
+        await move(cluster, name, "host-2", "Partition")
+        await cluster.advance(3_000)
+        assert {keys.running[key] for key in (*staying, ("Partition", name))} == {"host-2"}
+
+
+async def test_swap_never_cancels_a_turn() -> None:
+    async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=1_000)) as cluster:
+        (actor_id,) = find_actors(cluster, "host-1")
+        actor = cluster.client.actor(Worker, actor_id, timeout_ms=60_000)
+        call = asyncio.ensure_future(actor.sleep(10))
+        await cluster.advance(100)
+        await move(cluster, actor_id, "host-2")
+        assert (await call, await actor.sleep(0)) == ("host-1", "host-2")
+
+
+@pytest.mark.parametrize(
+    ("mark", "target", "error"),
+    [
+        ({}, ("host-9", "Worker"), "no host host-9 is a member"),
+        ({}, ("host-2", "Cart"), "host host-2 does not run actor type Cart"),
+        ({"host": "host-2", "cordoned": True}, ("host-2", "Worker"), "host-2 cannot take slots: it is cordoned"),
+        ({"host": "host-2", "draining": True}, ("host-2", "Worker"), "host-2 cannot take slots: it is draining"),
+        ({"host": "host-1", "cordoned": True}, ("host-2", "Worker"), "host-1 cannot take a slot in exchange"),
+    ],
+)
+async def test_ineligible_move_is_rejected(mark: dict[str, Any], target: tuple[str, str], error: str) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        (actor_id,) = find_actors(cluster, "host-1")
+        if mark:
+            await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, **mark))
+        with pytest.raises(StatusError, match=error):
+            await move(cluster, actor_id, *target)
+
+
+async def test_eventual_policy_has_no_moves() -> None:
+    async with ActorTestCluster([Worker], hosts=2, policy=Policy.EVENTUAL) as cluster:
+        with pytest.raises(StatusError, match="two hosts"):
+            await move(cluster, "a", "host-2")
+        with pytest.raises(StatusError, match="two hosts"):
+            await configure(cluster, "keys")
