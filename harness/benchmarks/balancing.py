@@ -137,10 +137,14 @@ def main(cores: float, seconds: int) -> None:
     first, last = (summarize(calls, each, compared_s) for each in (0, seconds - compared_s))
     rows = [(f"{name}, cores", f"{first[name]:.2f}", f"{last[name]:.2f}") for name in HOSTS]
     rows += [(f"latency {name}, ms", f"{first[name]:.1f}", f"{last[name]:.1f}") for name in ("median", "p99")]
-    console.print(make_terminal_table("balancing two hosts", ("", f"first {compared_s} s", f"last {compared_s} s"), rows))
+    console.print(
+        make_terminal_table("balancing two hosts", ("", f"first {compared_s} s", f"last {compared_s} s"), rows)
+    )
     moved = len({(each.actor_id, each.host) for each in calls if each.host}) - ACTORS
     failed, slowest_ms = sum(not each.host for each in calls), max(each.latency_ms for each in calls)
-    console.print(f"{moved} actors moved; {failed} of {len(calls):,} calls failed; the slowest took {slowest_ms:.0f} ms")
+    console.print(
+        f"{moved} actors moved; {failed} of {len(calls):,} calls failed; the slowest took {slowest_ms:.0f} ms"
+    )
     console.print(f"Plot: {plot(calls, seconds)}")
 
 

@@ -76,7 +76,9 @@ def list_moves(cluster: ActorTestCluster) -> Sequence[SlotMove]:
 
 
 async def configure(cluster: ActorTestCluster, balance: str) -> None:
-    await cluster.operate("ConfigureNamespace", admin_pb2.ConfigureNamespaceRequest(namespace=NAMESPACE, balance=balance))
+    await cluster.operate(
+        "ConfigureNamespace", admin_pb2.ConfigureNamespaceRequest(namespace=NAMESPACE, balance=balance)
+    )
 
 
 async def move(cluster: ActorTestCluster, actor_id: str, host: str, actor_type: str = "Worker") -> None:
@@ -121,7 +123,11 @@ async def balancing_cpu(hosts: int) -> AsyncIterator[ActorTestCluster]:
 @pytest.mark.parametrize(("number", "hosts"), [(12, 4), (8, 8), (100, 10)])
 async def test_keys_are_balanced(number: int, hosts: int) -> None:
     keys = Keys()
-    kinds = [keys.define("Partition", number), keys.define("Tenant", number), *(keys.define(f"Job{n}", 1) for n in range(6))]
+    kinds = [
+        keys.define("Partition", number),
+        keys.define("Tenant", number),
+        *(keys.define(f"Job{n}", 1) for n in range(6)),
+    ]
     async with ActorTestCluster(kinds, hosts=hosts, slot_bits=SLOT_BITS) as cluster:
         await cluster.advance(5_000)
         assert keys.list_overloaded(hosts, "Partition")

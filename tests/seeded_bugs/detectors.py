@@ -87,6 +87,8 @@ OWN_TESTS = {
     "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
     "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
     "any_swap_is_accepted": "tests/core/test_balancer.py",
+    "swaps_skip_the_handoff": "tests/properties/cluster/test_cluster.py",
+    "swaps_give_nothing_back": "tests/properties/cluster/test_cluster.py",
     "sizes_are_estimated": "tests/core/test_entry_sizes.py",
     "services_admit_everybody": "tests/transport/test_contract.py",
     "callers_compare_addresses": "tests/transport/test_contract.py",
