@@ -21,6 +21,7 @@ from callboard.core.state.commands import (
     CommitBatch,
     CommitHostBatch,
     CompleteRestore,
+    ConfigureNamespace,
     ConfirmClear,
     ConfirmEpoch,
     CreateHostNamespace,
@@ -40,12 +41,14 @@ from callboard.core.state.commands import (
     RequestId,
     SlotSpan,
     StartEpoch,
+    SwapSlots,
     TakeState,
     TakeStore,
 )
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
+from callboard.core.state.slot_records import Balance, MoveCause, SlotSwap
 from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
@@ -60,6 +63,7 @@ def logs() -> dict[str, list[bytes]]:
         "native hosts": encoded(python_hosts()),
         "operators": encoded(operators()),
         "a move": encoded(a_move()),
+        "swaps": encoded(swaps()),
     }
 
 
@@ -140,7 +144,20 @@ def operators() -> list[Command | Request]:
         *(keeps("h4", "file", "other", 7 << 32, 9000), keeps("h5", "file", "third", 9 << 32, 1), TakeStore("carts")),
         *(keeps("h6", "file", "third", 9 << 32, 1), keeps("h7", "file", "third", -1), TakeStore("nowhere")),
         keeps("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
+        *(ConfigureNamespace("carts", lease_ms) for lease_ms in (12_000, 12_000, 6000, 1 << 40, 0)),
+        ConfigureNamespace("nowhere", 12_000),
         *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), asks("one", removal)),
+    ]
+
+
+def swaps() -> list[Command | Request]:
+    """Slots are swapped, also twice during one handoff. Outdated and invalid swaps are rejected."""
+    swap, back = (SlotSwap("Cart", 0, other, MoveCause.KEYS, "why") for other in (1, 2))
+    return [
+        *(StartEpoch("r1", "n1"), CreateHostNamespace("carts", Policy.EXCLUSIVE, 4)),
+        *(CommitHostBatch(1, "carts", (host("h1"), host("h2"))), ConfigureNamespace("carts", balance=Balance.CPU)),
+        *(SwapSlots("carts", 1, (swap,), 9), SwapSlots("carts", 1, (swap,)), SwapSlots("carts", 2, (back, back))),
+        *(SwapSlots("carts", 2, (back,), 10), SwapSlots("nowhere", 1, (swap,))),
     ]
 
 

@@ -27,7 +27,8 @@ from callboard.cli.query import (
     require_one_cluster,
 )
 from callboard.cli.types import DurationMs, Label, Name
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
+from callboard.core.durations import format_duration_ms
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX, Balance
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Reason
@@ -96,9 +97,10 @@ def namespace() -> None:
 @_REQUEST_ID
 @query_options
 def create(name: str, policy: str, slot_bits: int | None, request_id: str | None, output: str, **options: Any) -> None:
-    """Create namespace NAME. Its settings cannot be changed later.
+    """Create namespace NAME.
 
-    Timing and clock drift options default to the leader's `callboard serve` settings.
+    Timing and clock drift options default to the leader's `callboard serve` settings. Of these settings, only the
+    lease can change later: see `callboard namespace set`.
     \f
 
     Raises:
@@ -119,6 +121,42 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
     _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
 
 
+@namespace.command("set")
+@click.argument("name", type=Name())
+@click.option(
+    "--lease",
+    "lease_ms",
+    type=DurationMs("1ms"),
+    help="Lengthen the lease, and with it the failure timeout. It cannot be shortened again.",
+)
+@click.option(
+    "--balance",
+    type=click.Choice([each.value for each in Balance]),
+    help="What to even out by moving slots: nothing, the keys of @owned functions, or keys and actors' CPU time.",
+)
+@_REQUEST_ID
+@query_options
+def configure(name: str, lease_ms: int | None, balance: str | None, request_id: str | None, output: str, **options: Any) -> None:
+    """Change settings of namespace NAME while its hosts serve.
+
+    With a longer lease, more hosts can reconnect in time after a replica crashes, but the actors of a crashed host wait
+    longer. Each host adopts the lease once it has recorded it in the state store.
+    \f
+
+    Raises:
+        click.UsageError: No setting is given.
+    """
+    if lease_ms is None and balance is None:
+        raise click.UsageError("specify a setting to change, such as --lease 12s or --balance cpu")
+    request = admin_pb2.ConfigureNamespaceRequest(
+        namespace=name, lease_ms=lease_ms, balance=balance, request_id=_ensure_request_id(request_id)
+    )
+    reply = _change("ConfigureNamespace", request, options)
+    settings = (lease_ms and f"a lease of {format_duration_ms(lease_ms)}", balance and f"balance mode {balance}")
+    done = f"namespace {name} has {' and '.join(each for each in settings if each)}"
+    _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
+
+
 @namespace.command("list")
 @query_options
 def list_namespaces(output: str, **options: Any) -> None:
@@ -135,6 +173,7 @@ def list_namespaces(output: str, **options: Any) -> None:
 def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
     return describe_namespace(item) | {
         "slots/type": str(1 << item.slot_bits) if item.slot_bits else "",
+        "balance": item.balance,
         "waiting": str(item.waiting_slots) if item.slot_bits else "",
         "old leases": str(item.tombstones) if item.slot_bits else "",
     }

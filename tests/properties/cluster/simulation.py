@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
 from callboard.core.hosts.host_events import HeldGrant
-from callboard.core.state.slot_records import slot_of
+from callboard.core.state.slot_records import StoreOwnership, slot_of
 from callboard.core.state.versions import Policy
 from callboard.testing.virtual_time import Process, advance
 from harness.checkers.placement import PLACEMENT
@@ -185,6 +185,10 @@ class Cluster:
         self.run(Operator(self.world, self.world.random("operator")).read_all())
         self._finish_steps()
 
+    def read_ownership(self) -> StoreOwnership:
+        """Return the state store's ownership record, without letting time pass."""
+        return self.world.store._ownerships.get(NAMESPACE, StoreOwnership())
+
     # Roles
 
     def _find(self, role: str) -> list[Process]:
@@ -258,6 +262,9 @@ class Cluster:
         actor_ids = [each for each, owner in zip(SAMPLED_IDS, owners, strict=True) if owner and owner.name in givers]
         if actor_ids and (takers := sorted(namespace.members.keys() - givers)):
             await change(self.world, "MoveActor", actor_type=ACTOR_TYPE, actor_id=actor_ids[0], host=takers[-1])
+
+    async def lengthen_lease(self, lease_ms: int) -> None:
+        await change(self.world, "ConfigureNamespace", lease_ms=lease_ms)
 
     async def read(self, at: str) -> None:
         (leader,), (replica,) = self._find("leader"), self._find(at)

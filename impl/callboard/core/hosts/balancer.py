@@ -158,6 +158,8 @@ class _Group(ABC):
     totals: Counter[int] = field(init=False, factory=Counter)
     kinds: dict[int, list[str]] = field(init=False, factory=dict)
     """The actor types in which each host has load."""
+    givers: set[int] = field(init=False, factory=set)
+    """The hosts that have given a slot away."""
     _weights: dict[int, int] = field(init=False, factory=dict)
     _means: dict[int, float] = field(init=False, factory=dict)
     """Load per weight, by the identity of a type's receivers, which most types share."""
@@ -191,6 +193,7 @@ class _Group(ABC):
                     yield SlotSwap(kind, hot, cold, *self.explain(kind, giver))
                     del self.list_unmoved(kind, giver)[hot], self.list_unmoved(kind, taker)[cold]
                     self.totals.update({giver: -moved, taker: moved})
+                    self.givers.add(giver)
 
     def level(self, host: int, more: int = 0) -> float:
         """Return a host's load per weight, if it had `more`."""
@@ -251,11 +254,13 @@ class _Cpu(_Group):
 
     @override
     def gives(self, kind: str, giver: int) -> bool:
-        if self.lasting[giver] < BUSY:
+        # Only lasting load starts a round. After that, average load counts, including the slots that were just taken.
+        load = self.totals[giver] if self.givers else self.lasting[giver]
+        if load < BUSY and giver not in self.givers:
             return False
         # No swap can bring a host below its hottest slot, and shedding all the others would gain little.
         least = max(self.share(kind, giver), self._find_hottest(giver))
-        return self.lasting[giver] > CPU_START * least and self.totals[giver] > CPU_STOP * least
+        return load > (CPU_STOP if giver in self.givers else CPU_START) * least
 
     @override
     def accepts(self, kind: str, giver: int, hot: int, taker: int, cold: int) -> bool:

@@ -20,6 +20,7 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_records import (
     SLOT_BITS_DEFAULT,
     AutoDrain,
+    Balance,
     Cause,
     HandoffSettings,
     HostMark,
@@ -92,7 +93,7 @@ class CreateHostNamespace:
 
     Attributes:
         slot_bits: Each actor type has 2^slot_bits slots.
-        settings: Timing settings, which cannot be changed later.
+        settings: Timing settings. See `ConfigureNamespace` for those that can change later.
         restored_store_id: The state store recorded in the backup being restored.
         may_take_store: See `HostNamespace`.
     """
@@ -103,6 +104,20 @@ class CreateHostNamespace:
     settings: HandoffSettings = Factory(HandoffSettings)
     restored_store_id: str = ""
     may_take_store: bool = False
+
+
+@frozen
+class ConfigureNamespace:
+    """Change the settings of a host namespace while it serves.
+
+    Attributes:
+        lease_ms: The new lease, or 0 to keep it. It can only grow, because hosts may still hold the current one.
+        balance: What to balance from now on, or None to keep it.
+    """
+
+    namespace: str
+    lease_ms: int = 0
+    balance: Balance | None = None
 
 
 @frozen
@@ -329,6 +344,7 @@ Command = (
     | RecordBackup
     | RaiseFeatureLevel
     | CreateHostNamespace
+    | ConfigureNamespace
     | CommitHostBatch
     | ConfirmClear
     | RemoveTombstones

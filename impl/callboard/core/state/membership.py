@@ -32,6 +32,7 @@ from callboard.core.state.commands import (
     CommitBatch,
     CommitHostBatch,
     CompleteRestore,
+    ConfigureNamespace,
     ConfirmClear,
     ConfirmEpoch,
     CreateHostNamespace,
@@ -195,6 +196,8 @@ def _execute(state: ReplicatedState, request: Request) -> tuple[ReplicatedState,
             | TakeStore() as command
         ):
             return _apply_host_command(state, command)
+        case ConfigureNamespace() as command:
+            return slot_membership.configure(state, command)
         case ConfirmEpoch() as command:
             return state, _reject_epoch(state, command.epoch) or CommandResult(ResultCode.OK, state.epoch)
         case AnnounceService() as command:

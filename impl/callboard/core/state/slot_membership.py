@@ -11,8 +11,10 @@ from typing import TypeVar
 
 from attrs import evolve
 
+from callboard.core.durations import format_duration_ms
 from callboard.core.state.commands import (
     CommitHostBatch,
+    ConfigureNamespace,
     ConfirmClear,
     CreateHostNamespace,
     FenceSpan,
@@ -102,6 +104,35 @@ def create(state: ReplicatedState, command: CreateHostNamespace) -> tuple[Replic
     host_namespaces = dict(sorted({**state.host_namespaces, command.namespace: namespace}.items()))
     state = evolve(state, host_namespaces=host_namespaces, next_incarnation=incarnation)
     return state, CommandResult(ResultCode.OK, namespace.version.wire)
+
+
+def configure(state: ReplicatedState, command: ConfigureNamespace) -> tuple[ReplicatedState, CommandResult]:
+    """Change a host namespace's settings (LongerLeases in tla/). Its version stays the same."""
+    name = command.namespace
+    if name not in state.host_namespaces:
+        return state, CommandResult(ResultCode.NOT_FOUND, detail=f"no host namespace {name}")
+    before = after = state.host_namespaces[name]
+    if command.lease_ms:
+        if problem := _find_lease_problem(before, command.lease_ms):
+            return state, CommandResult(ResultCode.INVALID, detail=f"namespace {name}: {problem}")
+        after = evolve(after, settings=after.settings.lengthen(command.lease_ms))
+    if command.balance is not None:
+        if command.balance is not Balance.OFF and (problem := find_move_problem(before)):
+            return state, CommandResult(ResultCode.INVALID, detail=f"namespace {name}: {problem}")
+        after = evolve(after, balance=command.balance)
+    if after == before:
+        return state, CommandResult(ResultCode.UNCHANGED, before.version.wire)
+    state = evolve(state, host_namespaces={**state.host_namespaces, name: after})
+    return state, CommandResult(ResultCode.OK, after.version.wire)
+
+
+def _find_lease_problem(namespace: HostNamespace, lease_ms: int) -> str | None:
+    if namespace.policy is not Policy.EXCLUSIVE:
+        return f"policy {namespace.policy} has no lease"
+    if lease_ms < namespace.settings.lease_ms:
+        asked, present = format_duration_ms(lease_ms), format_duration_ms(namespace.settings.lease_ms)
+        return f"lease {asked} is below the current {present}; a shorter lease needs a new namespace"
+    return namespace.settings.lengthen(lease_ms).find_problem()
 
 
 def delete(state: ReplicatedState, name: str) -> tuple[ReplicatedState, CommandResult]:
@@ -338,7 +369,7 @@ def swap_slots(namespace: HostNamespace, command: SwapSlots) -> tuple[HostNamesp
     """Exchange the owners of slots (`Commit` in tla/handoff/Balancing.tla). The slots then move by rule S2."""
     if command.version != namespace.version.wire:
         return namespace, CommandResult(ResultCode.CONFLICT, detail="the table changed meanwhile; try again")
-    problem = _find_swaps_problem(namespace, command)
+    problem = find_move_problem(namespace) or _find_swaps_problem(namespace, command)
     if problem is not None:
         return namespace, CommandResult(ResultCode.INVALID, detail=problem)
     version, fence = namespace.version.next(), _next_fence(namespace)
@@ -357,9 +388,14 @@ def swap_slots(namespace: HostNamespace, command: SwapSlots) -> tuple[HostNamesp
     return evolve(after, moves=tuple(moves[-SWAPS_MAX:])), CommandResult(ResultCode.OK, version.wire)
 
 
-def _find_swaps_problem(namespace: HostNamespace, command: SwapSlots) -> str | None:
+def find_move_problem(namespace: HostNamespace) -> str | None:
+    """Return why a namespace allows no swaps, or None if it does."""
     if namespace.policy is not Policy.EXCLUSIVE:
         return f"under policy {namespace.policy.value}, a move could run an actor on two hosts"
+    return None
+
+
+def _find_swaps_problem(namespace: HostNamespace, command: SwapSlots) -> str | None:
     if not 0 < len(command.swaps) <= SWAPS_MAX:
         return f"{len(command.swaps)} swaps; there must be 1 to {SWAPS_MAX}"
     # A mark need not change the version, so a host may have been cordoned since the swaps were chosen.

@@ -7,7 +7,7 @@ from itertools import islice
 
 from callboard.core.hosts.balancer import BUSY, CORE, Report, find_coldest_slot, is_too_hot, plan_swaps
 from callboard.core.hosts.views import LeaseState
-from callboard.core.state.slot_membership import REASON_LENGTH_MAX, list_receivers
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_move_problem, list_receivers
 from callboard.core.state.slot_records import Balance, HostMark, HostMember, HostNamespace, MoveCause, SlotSwap, slot_of
 from callboard.core.state.versions import Policy
 from callboard.protos.convert import decode_usage
@@ -69,9 +69,8 @@ class Balancer:
             ValueError: The policy forbids moves, or one of the two hosts cannot take part.
         """
         namespace = self._namespace
-        if namespace.policy is not Policy.EXCLUSIVE:
-            policy = f"namespace {self._name} has policy {namespace.policy.value}"
-            raise ValueError(f"{policy}, under which a move could run an actor on two hosts")
+        if problem := find_move_problem(namespace):
+            raise ValueError(f"namespace {self._name}: {problem}")
         if not actor_id:
             raise ValueError("actor_id must be given")
         if (taker := namespace.members.get(host)) is None:
