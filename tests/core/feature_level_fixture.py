@@ -48,8 +48,7 @@ from callboard.core.state.commands import (
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import Balance, MoveCause, SlotSwap
-from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import Balance, HostMark, HostRecord, MoveCause, SlotSwap, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import accumulate, count, islice
-from random import Random
 from typing import Any
 
 import pytest
@@ -23,6 +23,7 @@ from callboard.transport import StatusError
 from spec.model.balancing import list_overloaded
 
 SLOT_BITS = 10
+GOLDEN_RATIO = (1 + 5**0.5) / 2
 
 
 def get_host_name() -> str:
@@ -91,19 +92,22 @@ def find_actors(cluster: ActorTestCluster, host: str, number: int = 1) -> list[s
 
 
 class Callers:
-    """Calls actors at random times, in proportion to their weights, so that they use `cores` in total."""
+    """Calls actors in proportion to their weights, so that they use `cores` in total.
 
-    def __init__(self, cluster: ActorTestCluster, weights: dict[str, float], cores: float, turn_ms: int = 40) -> None:
+    Long turns at an even pace keep these tests cheap. test_noisy_load.py has many short ones, at random.
+    """
+
+    def __init__(self, cluster: ActorTestCluster, weights: dict[str, float], cores: float, turn_ms: int = 100) -> None:
         self._cluster, self._weights, self._cores, self._turn_ms = cluster, weights, cores, turn_ms
-        self._random = Random(0)
+        self._fractions = (number * GOLDEN_RATIO % 1 for number in count())
 
     async def run(self, seconds: int) -> float:
         """Return the busiest host's load, relative to the mean or to the hottest slot. Raises if a call fails."""
         actor_ids, cumulative = list(self._weights), list(accumulate(self._weights.values()))
         end_ms, calls, slots = self._cluster.clock.now_ms() + 1000 * seconds, [], Counter[int]()
         while self._cluster.clock.now_ms() < end_ms:
-            await asyncio.sleep(self._random.expovariate(1000 * self._cores / self._turn_ms))
-            (actor_id,) = self._random.choices(actor_ids, cum_weights=cumulative)
+            await asyncio.sleep(self._turn_ms / 1000 / self._cores)
+            actor_id = actor_ids[bisect(cumulative, next(self._fractions) * cumulative[-1])]
             slots[slot_of("Worker", actor_id, SLOT_BITS)] += 1
             calls.append(asyncio.ensure_future(self._cluster.client.actor(Worker, actor_id).work(self._turn_ms)))
         hosts = Counter(await asyncio.gather(*calls))
@@ -169,18 +173,18 @@ async def test_mode_changes_while_serving() -> None:
 )
 async def test_skewed_load_is_balanced(weights: list[float]) -> None:
     async with balancing_cpu(8) as cluster:
-        callers = Callers(cluster, {f"actor-{number}": each for number, each in enumerate(weights)}, 8 * 0.4)
-        assert await callers.run(30) > 1.4
+        callers = Callers(cluster, {f"0-{number}": each for number, each in enumerate(weights)}, 8 * 0.4)
+        assert await callers.run(30) > 1.8
         await callers.run(60)
         moves = list_moves(cluster)
-        assert await callers.run(90) <= 1.25
+        assert await callers.run(45) <= 1.25
         assert list_moves(cluster) == moves
 
 
 @pytest.mark.slow
 async def test_even_load_moves_nothing() -> None:
     async with balancing_cpu(4) as cluster:
-        await Callers(cluster, dict.fromkeys(map(str, range(1000)), 1.0), 4 * 0.6, turn_ms=100).run(600)
+        await Callers(cluster, dict.fromkeys(map(str, range(1000)), 1.0), 4 * 0.5, turn_ms=400).run(600)
         assert not list_moves(cluster)
 
 

@@ -136,7 +136,9 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
 )
 @_REQUEST_ID
 @query_options
-def configure(name: str, lease_ms: int | None, balance: str | None, request_id: str | None, output: str, **options: Any) -> None:
+def configure(
+    name: str, lease_ms: int | None, balance: str | None, request_id: str | None, output: str, **options: Any
+) -> None:
     """Change settings of namespace NAME while its hosts serve.
 
     With a longer lease, more hosts can reconnect in time after a replica crashes, but the actors of a crashed host wait

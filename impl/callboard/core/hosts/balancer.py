@@ -36,8 +36,9 @@ LIST_SKEW = 1.05
 """A type's keys stay put while some host lists more than this multiple of those that all hosts run."""
 BUSY = 45 * CORE // 100
 """Below this load, calls rarely wait for the CPU, so a move would cost more than it gains."""
-CPU_START, CPU_STOP = 1.2, 1.1
-"""The multiples of its share at which a host starts and stops giving. The gap keeps noise from starting it again."""
+CPU_START, CPU_JOIN, CPU_STOP = 1.25, 1.15, 1.1
+"""Multiples of a host's share. Lasting load above the first starts a round, in which each host above the second gives
+slots away until it is at the third. The gaps keep noise from starting another round."""
 CPU_MARGIN = 0.9
 """The taker must end below this fraction of the giver's level, or two hosts could pass a slot back and forth."""
 CPU_MOVED_MIN = CORE // 200
@@ -254,13 +255,11 @@ class _Cpu(_Group):
 
     @override
     def gives(self, kind: str, giver: int) -> bool:
-        # Only lasting load starts a round. After that, average load counts, including the slots that were just taken.
+        is_giving = giver in self.givers
         load = self.totals[giver] if self.givers else self.lasting[giver]
-        if load < BUSY and giver not in self.givers:
-            return False
+        factor = CPU_STOP if is_giving else CPU_JOIN if self.givers else CPU_START
         # No swap can bring a host below its hottest slot, and shedding all the others would gain little.
-        least = max(self.share(kind, giver), self._find_hottest(giver))
-        return load > (CPU_STOP if giver in self.givers else CPU_START) * least
+        return (is_giving or load >= BUSY) and load > factor * max(self.share(kind, giver), self._find_hottest(giver))
 
     @override
     def accepts(self, kind: str, giver: int, hot: int, taker: int, cold: int) -> bool:

@@ -27,8 +27,13 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.snapshot import decode_state, digest
-from callboard.core.state.versions import Policy
-from callboard.core.state.versions import COUNTER_BITS, generation_at, generation_remaining_ms, latest_generation
+from callboard.core.state.versions import (
+    COUNTER_BITS,
+    Policy,
+    generation_at,
+    generation_remaining_ms,
+    latest_generation,
+)
 from callboard.protos.generated.admin_pb2 import RestoreReply
 from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch

@@ -9,7 +9,6 @@ from callboard.core.hosts.balancer import BUSY, CORE, Report, find_coldest_slot,
 from callboard.core.hosts.views import LeaseState
 from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_move_problem, list_receivers
 from callboard.core.state.slot_records import Balance, HostMark, HostMember, HostNamespace, MoveCause, SlotSwap, slot_of
-from callboard.core.state.versions import Policy
 from callboard.protos.convert import decode_usage
 from callboard.protos.generated import host_pb2
 from callboard.server.logs import get_logger
