@@ -23,4 +23,4 @@ def list_overloaded(keys: Mapping[int, int], weights: Mapping[int, int]) -> list
     """Return the hosts in `weights` that run more keys than both their share rounded up and 115% of it."""
     total = sum(keys.get(host, 0) for host in weights)
     shares = {host: Fraction(total * weight, sum(weights.values())) for host, weight in weights.items()}
-    return [host for host, share in shares.items() if keys.get(host, 0) > max(ceil(share), share * 115 / 100)]
+    return [host for host, share in shares.items() if keys.get(host, 0) > max(Fraction(ceil(share)), share * 115 / 100)]

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from callboard.cli.doctor.replica_rules import _check_hot_actors
+from callboard.cli.doctor.reports import DiagnosticReport
 from callboard.core.state.slot_records import HostNamespace, SlotMove, slot_of
 from callboard.core.state.versions import Policy
 from callboard.host import Actor, OwnedKey, RuntimeLimits, method, owned
@@ -184,7 +186,8 @@ async def test_skewed_load_is_balanced(weights: list[float]) -> None:
 @pytest.mark.slow
 async def test_even_load_moves_nothing() -> None:
     async with balancing_cpu(4) as cluster:
-        await Callers(cluster, dict.fromkeys(map(str, range(1000)), 1.0), 4 * 0.5, turn_ms=400).run(600)
+        actor_ids = [each for host in cluster.hosts for each in find_actors(cluster, host, 5)]
+        await Callers(cluster, dict.fromkeys(actor_ids, 1.0), 4 * 0.5, turn_ms=400).run(600)
         assert not list_moves(cluster)
 
 
@@ -206,8 +209,13 @@ async def test_too_hot_actor_stays_and_is_named() -> None:
         reply = admin_pb2.HandoffReply.FromString(await channel.unary(f"/{ADMIN}/Handoff", b"", timeout_ms=1000))
         await channel.close()
         assert not list_moves(cluster)
-        (text,) = reply.hot_actors
-        assert text.startswith(f"actor Worker/{hot} of namespace test is too hot for any host: it uses 0.")
+        (finding,) = _check_hot_actors(DiagnosticReport([], handoff=reply))
+        assert f"Actor Worker/{hot} of namespace test is too hot for any host: it uses 0." in finding.what
+        samples = cluster.replicas["replica-1"].metrics.registry.get_sample_value
+        loads = [
+            samples(f"callboard_namespace_{each}_host_cores", {"namespace": NAMESPACE}) for each in ("busiest", "mean")
+        ]
+        assert loads == pytest.approx([0.8, 0.8 / 3], rel=0.05)
 
 
 async def test_move_swaps_one_slot() -> None:

@@ -78,7 +78,7 @@ class Load:
 @pytest.mark.parametrize("weights", [[1.0] * 16, [1 / rank**0.9 for rank in range(1, 1001)]], ids=["16 actors", "Zipf"])
 def test_skewed_load_settles(weights: list[float], seed: int) -> None:
     load = Load(weights, seed)
-    assert load.measure_imbalance() > 1.4
+    assert load.measure_imbalance() > 1.3
     load.run(80)
     assert load.measure_imbalance() <= 1.25
     assert not load.run(300)

@@ -100,6 +100,27 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
 
 
 @pytest.mark.slow
+async def test_move_is_shown_and_counted() -> None:
+    store = MemoryStore()
+    async with (
+        serving() as replica,
+        host_of(replica, "h1", Cart, store=store) as host,
+        host_of(replica, "h2", Cart, store=store),
+    ):
+        address = f"--address=127.0.0.1:{replica.grpc_port}"
+        changed = await run_command("namespace", "set", "default", "--balance=cpu", address)
+        assert changed.stdout == "namespace default has balance mode cpu\n"
+        owner = host.client.owner("Cart", "alice")
+        giver, taker = ("h1", "h2") if owner and owner.name == "h1" else ("h2", "h1")
+        moved = await run_command("move", "Cart", "alice", "--to", taker, address)
+        assert f"Cart/alice is moving to {taker}, with its whole slot" in moved.stdout
+        assert b'swaps_total{cause="operator",namespace="default"} 1.0' in replica.metrics.exposition()
+        async with page_of(console_of(replica), **DESKTOP) as page:
+            await page.get_by_text("balancing keys and CPU time").wait_for()
+            await page.get_by_text(f"of Cart moved from {giver} to {taker}: an operator moved 'alice'").wait_for()
+
+
+@pytest.mark.slow
 async def test_actors_of_sidecars_are_found_too() -> None:
     async with (
         serving() as replica,

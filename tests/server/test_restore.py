@@ -19,13 +19,14 @@ from callboard.core.state.commands import (
     BeginRestore,
     CommitBatch,
     CommitHostBatch,
+    ConfigureNamespace,
     CreateHostNamespace,
     CreateNamespace,
     TakeStore,
 )
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import Balance, HostMark, HostRecord, StoreOwnership
 from callboard.core.state.snapshot import digest, encode_state
 from callboard.core.state.store_owners import find_changed_store_problem
 from callboard.core.state.versions import Policy
@@ -191,6 +192,7 @@ async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> No
         host = HostRecord("h1", "h1:7301", ("Cart",), "p")
         marks = (HostMark("h2", cordoned=True),)
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,), marks=marks))
+        await leader_epoch.proposer.propose(ConfigureNamespace("carts", balance=Balance.OFF))
         before = source.state.host_namespaces["carts"]
         content = encode_state(source.state)
     async with serving(on_disk(tmp_path / "two")) as target:
@@ -198,6 +200,7 @@ async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> No
         assert (restored.namespaces, restored.members) == (1, 0), "Python hosts come back by themselves"
         namespace = target.state.host_namespaces["carts"]
         assert (namespace.settings, namespace.slot_bits, namespace.marks) == (settings, 5, before.marks)
+        assert namespace.balance is Balance.OFF
         leader_epoch = await target.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (host,)))
         namespace = target.state.host_namespaces["carts"]

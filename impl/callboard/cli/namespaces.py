@@ -151,7 +151,7 @@ def configure(
     if lease_ms is None and balance is None:
         raise click.UsageError("specify a setting to change, such as --lease 12s or --balance cpu")
     request = admin_pb2.ConfigureNamespaceRequest(
-        namespace=name, lease_ms=lease_ms, balance=balance, request_id=_ensure_request_id(request_id)
+        namespace=name, lease_ms=lease_ms or 0, balance=balance or "", request_id=_ensure_request_id(request_id)
     )
     reply = _change("ConfigureNamespace", request, options)
     settings = (lease_ms and f"a lease of {format_duration_ms(lease_ms)}", balance and f"balance mode {balance}")

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
+from typing import Protocol
 
 from callboard.core.hosts.balancer import CORE, LISTED_MAX, iter_owned
 from callboard.core.state.slot_records import SlotTable, slot_of
 from callboard.core.state.table_view import TableView
 from callboard.host.runtime.admission import Placement
-from callboard.host.runtime.owned.keys import KeyList
 from callboard.host.stores.base import ActorKey
 from callboard.protos.generated import host_pb2
 from callboard.system import Clock
@@ -27,6 +27,15 @@ REPORTED_MAX = 1_000
 
 _Actor = tuple[str, str]
 _Slot = tuple[str, int]
+
+
+class KeyList(Protocol):
+    """The keys of an `owned` function on all hosts."""
+
+    names: dict[str, None]
+
+    def count_by_slot(self, slot_bits: int) -> Counter[int]:
+        """Return the number of keys in each slot."""
 
 
 class CpuMeter:

@@ -181,7 +181,8 @@ function headline(space, hosts) {
     else if (unserved.length) head = `No host serves slots of ${unserved.length === 1 ? unserved[0] : count(unserved.length, "actor type")}; all other slots are served`;
     else head = "Every slot is served";
     const kinds = count(hostedTypes(hosts).size, "actor type");
-    below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, ${space.balance ? `${BALANCES[space.balance]}, ` : ""}table version ${space.version}`;
+    below = `${count(hosts.length, "host")}, ${kinds}, policy ${space.policy}, table version ${space.version}`;
+    if (space.policy === "exclusive") below += `, ${BALANCES[space.balance]}`;
     const vanished = (space.lost ?? []).filter((host) => host.has_vanished);
     if (vanished.length) below += `. ${vanished.length === 1 ? `${vanished[0].name} has` : `${vanished.length} hosts have`} vanished`;
     if (!view.leader) below = "A majority of the replicas must be running. Hosts serve until their leases expire.";
