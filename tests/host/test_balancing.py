@@ -41,6 +41,11 @@ class Worker(Actor):
         return get_host_name()
 
     @method
+    async def delegate(self, actor_id: str) -> None:
+        compute(10)
+        await self.context.actor(Worker, actor_id).work(30)
+
+    @method
     async def sleep(self, seconds: int) -> str:
         await asyncio.sleep(seconds)
         return get_host_name()
@@ -216,6 +221,16 @@ async def test_too_hot_actor_stays_and_is_named() -> None:
             samples(f"callboard_namespace_{each}_host_cores", {"namespace": NAMESPACE}) for each in ("busiest", "mean")
         ]
         assert loads == pytest.approx([0.8, 0.8 / 3], rel=0.05)
+
+
+async def test_cpu_time_is_charged_to_its_actor() -> None:
+    async with ActorTestCluster([Worker], slot_bits=SLOT_BITS) as cluster:
+        await cluster.client.actor(Worker, "outer").delegate("inner")
+        await cluster.advance(12_000)
+        (loads,) = cluster.hosts["host-1"].report_load().usage.cpu
+        by_slot = dict(zip(loads.slots, loads.loads, strict=True))
+        shares = [by_slot[slot_of("Worker", each, SLOT_BITS)] / loads.total for each in ("outer", "inner")]
+        assert shares == pytest.approx([0.25, 0.75], abs=0.03)
 
 
 async def test_move_swaps_one_slot() -> None:

@@ -273,7 +273,7 @@ class Host:
             self._open_stores.remove(self.store)
             raise
         self._began = self._has_store = True
-        self.runtime.table.capture_variables()
+        self.runtime.capture_variables()
         if not self._is_simulated:  # a simulated host has no gRPC thread, and may be killed without stopping
             switch_interval.lower(self)
         try:
@@ -453,7 +453,7 @@ class Host:
 
     def _call_local(self, call: Invocation) -> Awaitable[bytes]:
         dispatcher, call.timeout_ms = self.runtime.dispatcher, call.deadline_ms - self._system.clock.now_ms()
-        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.chain.path):
+        if reason := dispatcher.screen(call.actor_type, call.actor_id, call.method, call.timeout_ms, call.chain):
             raise BusyError(reason)
         return dispatcher.call(call)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextvars import copy_context
 from itertools import islice
 
 from callboard.core.hosts.connection import ConnectionEffect, LeaseRenewed
@@ -46,6 +47,7 @@ from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.host.runtime.usage import CpuMeter, UsageReporter
 from callboard.host.stores.base import StateStore
 from callboard.system import System
+from callboard.util.timer_queue import TimerQueue
 
 
 class Runtime:
@@ -69,7 +71,8 @@ class Runtime:
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
         meter = CpuMeter()
-        self._shedder = LoadShedder(clock, self.stats, meter)
+        self._deadlines = TimerQueue()
+        self._shedder = LoadShedder(clock, self.stats, self._deadlines)
         sweeper = Sweeper(clock)
         self.table = ActivationTable(
             namespace=namespace,
@@ -91,6 +94,8 @@ class Runtime:
             failures=failures,
             warnings=self._warnings,
             shedder=self._shedder,
+            timers=self._deadlines,
+            meter=meter,
             call_timeout_ms=client.settings.timeout_ms,
         )
         self.dispatcher = Dispatcher(
@@ -162,6 +167,11 @@ class Runtime:
             clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )
 
+    def capture_variables(self) -> None:
+        """Give new activations, and the timers of their turns, the context variables of the calling task."""
+        self.table.capture_variables()
+        self._deadlines.variables = copy_context()
+
     def _create_context(self, activation: Activation) -> ActorContext:
         if activation.kind.persistent is not None:
             activation.attribute = PersistentAttribute(activation.kind.persistent, activation.actor, activation.key)
@@ -229,3 +239,4 @@ class Runtime:
             await asyncio.gather(self._functions.close(), self.executor.close(spared=set(self._functions.running)))
         await self.executor.close()
         self._shedder.queue.close()
+        self._deadlines.close()

@@ -10,8 +10,10 @@ delay exceeds `TARGET_MS`, which leaves no backlog. The overload is over after `
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Sequence
+from functools import partial
 
 from callboard.host.actor.definition import ActorType, Method
 from callboard.host.actor.turn import Turn, get_current_turn
@@ -22,9 +24,8 @@ from callboard.host.common.tickets import Flow, Ticket
 from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.fair_queue import FairQueue
 from callboard.host.runtime.store_window import StoreWindow
-from callboard.host.runtime.usage import CpuMeter
 from callboard.system import Clock
-from callboard.util.futures import fail
+from callboard.util.timer_queue import TimerQueue
 
 TARGET_MS = 100
 CALM_MS = 2_000
@@ -36,22 +37,28 @@ QUEUED_MS = 1_000
 class LoadShedder:
     """Owns the fair queue and the store windows of one host."""
 
-    def __init__(self, clock: Clock, stats: Stats, meter: CpuMeter) -> None:
-        self._meter = meter
+    def __init__(self, clock: Clock, stats: Stats, timers: TimerQueue) -> None:
+        self._timers = timers
         self._clock = clock
         self._stats = stats
         self._flows: defaultdict[tuple[str, str, int, bool], Flow] = defaultdict(Flow)
         """Nested calls are kept apart: their inherited timeouts shrink, and would reach every flow of their method."""
         self._writes: dict[tuple[str, str], bool] = {}
         """Whether a method has ever committed, once one of its turns has committed or ended."""
+        self._actor_overloaded_until_ms = -math.inf
+        """The latest time in any activation's `overloaded_until_ms`."""
         self._commits = StoreWindow(clock)
         self.loads = StoreWindow(clock)
-        self.queue = FairQueue(clock)
+        self.queue = FairQueue(clock, timers)
 
     def reject(self, reason: str, detail: str = "") -> BusyError:
         """Count a shed call and return its error. `reason` is a key of `SHED_REASONS`."""
         self._stats.shed_calls[reason] += 1
         return BusyError(SHED_REASONS[reason] + detail)
+
+    def may_shed(self, now_ms: int) -> bool:
+        """Return False if `screen` would pass every call, so that it can be skipped."""
+        return bool(self.queue.lanes) or now_ms < self._actor_overloaded_until_ms
 
     def screen(
         self, kind: ActorType, called: Method, activation: Activation | None, timeout_ms: int, path: Sequence[str]
@@ -66,7 +73,8 @@ class LoadShedder:
         if activation and activation.waiting and not (called.interleaves or activation.name in path):
             overloaded, (_, since_s) = activation.overloaded_until_ms or {}, next(iter(activation.waiting.values()))
             if now_ms < overloaded.get(flow, now_ms) and 1000 * (activation.loop.time() - since_s) > TARGET_MS:
-                overloaded[flow], reason = now_ms + CALM_MS, reason or "actor"
+                overloaded[flow] = self._actor_overloaded_until_ms = now_ms + CALM_MS
+                reason = reason or "actor"
         if reason is None:
             return None
         self._stats.shed_calls[reason] += 1
@@ -86,9 +94,9 @@ class LoadShedder:
                     return self.queue.find_bottleneck(lane, now_ms)
         return None
 
-    def issue_ticket(self, call: Invocation) -> Ticket:
+    def issue_ticket(self, call: Invocation, now_ms: int) -> Ticket:
         """Return the ticket of a call that has passed `screen`."""
-        issued_ms, is_nested = self._clock.now_ms() - call.transit_ms, bool(call.chain.path)
+        issued_ms, is_nested = now_ms - call.transit_ms, bool(call.chain.path)
         joined = _get_current_flow() if is_nested else None
         flow = joined or self._flows[call.actor_type, call.method, int(call.timeout_ms).bit_length(), is_nested]
         return Ticket(flow, issued_ms, call.deadline_ms - issued_ms, call.unread_bytes)
@@ -97,18 +105,20 @@ class LoadShedder:
         """Start the timer of a turn that has entered a mailbox. Timers and reminders wait indefinitely."""
         if turn.deadline_ms is not None:
             wait_ms = (turn.ticket.expires_ms if turn.ticket else turn.deadline_ms) - self._clock.now_ms()
-            turn.timer = activation.loop.call_later(wait_ms / 1000, self._expire, activation, turn, turn.deadline_ms)
+            expire = partial(self._expire, activation, turn.deadline_ms)
+            turn.cancel_timer = self._timers.add(activation.loop.time() + wait_ms / 1000, expire, turn)
 
-    def _expire(self, activation: Activation, turn: Turn, deadline_ms: int) -> None:
+    def _expire(self, activation: Activation, deadline_ms: int, turn: Turn) -> None:
         now_ms, running = self._clock.now_ms(), activation.running
         is_host_busy = running and running.ticket and running.ticket.waiter and not running.began
         if turn.ticket and (len(activation.waiting) > 1 or is_host_busy):
             activation.overloaded_until_ms = activation.overloaded_until_ms or {}
-            activation.overloaded_until_ms[turn.ticket.flow] = now_ms + CALM_MS
+            activation.overloaded_until_ms[turn.ticket.flow] = self._actor_overloaded_until_ms = now_ms + CALM_MS
             activation.dequeue(turn)
-            fail(turn.reply, self.reject("actor", f", and it is busy with {activation.turn_name}"))
+            turn.fail(self.reject("actor", f", and it is busy with {activation.turn_name}"))
         else:
-            turn.timer = activation.loop.call_later((deadline_ms - now_ms) / 1000, activation.expire, turn)
+            due_s = activation.loop.time() + (deadline_ms - now_ms) / 1000
+            turn.cancel_timer = self._timers.add(due_s, activation.expire, turn)
 
     def get_commit_window(self, kind: ActorType, method: str) -> StoreWindow | None:
         """Return the window for a method's commits, or None if it only reads."""
@@ -134,18 +144,13 @@ class LoadShedder:
         self._writes[turn.key.actor_type, turn.method] = True
         return self._commits.measure(turn.ticket, commit)
 
-    def record_step(self, turn: Turn, cpu_ms: int, resumed: bool) -> None:
-        """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
-        self._meter.record(turn.key, cpu_ms)
-        self.queue.record_step(turn.ticket, cpu_ms, resumed)
-
     def finish(self, turn: Turn) -> None:
         """Record that a turn has ended."""
-        if turn.ticket is not None:
-            self._commits.release(turn.ticket)
+        if (ticket := turn.ticket) is not None:
+            self._commits.release(ticket)
             if turn.began:
                 self._writes.setdefault((turn.key.actor_type, turn.method), False)
-                self.queue.record_turn(turn.ticket)
+                self.queue.record_turn(ticket)
 
 
 def _get_current_flow() -> Flow | None:
