@@ -225,6 +225,7 @@ async def test_too_hot_actor_stays_and_is_named() -> None:
 
 async def test_cpu_time_is_charged_to_its_actor() -> None:
     async with ActorTestCluster([Worker], slot_bits=SLOT_BITS) as cluster:
+        await cluster.advance(2_000)  # the first window begins with a renewal
         await cluster.client.actor(Worker, "outer").delegate("inner")
         await cluster.advance(12_000)
         (loads,) = cluster.hosts["host-1"].report_load().usage.cpu
