@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import calls, engines, hosts, large_host, slots
+from harness.benchmarks import balancing, calls, engines, hosts, large_host, slots
 from harness.benchmarks.durable import __main__ as durable
 from harness.benchmarks.durable.report import plot_throughput
 from harness.benchmarks.overload import measure as overload
@@ -23,10 +22,12 @@ async def test_call_benchmark_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_host_cost_benchmark_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(hosts, "SETTLE_S", 0)
-    monkeypatch.setattr(hosts, "REST_S", 0.1)
-    monkeypatch.setattr(hosts, "Cluster", partial(Cluster, 1, "memory"))
-    table = await hosts.measure(hosts=4, seconds=2, churn=2)
+    monkeypatch.setattr(hosts, "SETTLE_S", 0.1)
+    monkeypatch.setattr(hosts, "RESTART_S", 0)
+    monkeypatch.setattr(hosts, "APART_S", 0.1)
+    table, (crash,) = await hosts.measure(Cluster(1), hosts=4, seconds=2, churn=2, faults=["leader"])
+    assert crash.elections >= 1
+    assert hosts.render_crashes("", [crash]).row_count == 1
     assert table.row_count == 1
     assert "hosts replaced: " in str(table.caption)
 
@@ -39,6 +40,12 @@ async def test_overload_benchmark_runs(tmp_path: Path, monkeypatch: pytest.Monke
     assert trial.throughput >= trial.load.goodput > 0
     assert trial.light.lags_s
     assert trial.load.rejected + trial.load.unknown + len(trial.load.latencies_s) == len(trial.load.lags_s)
+
+
+@pytest.mark.slow
+async def test_balancing_benchmark_runs(tmp_path: Path) -> None:
+    calls = await balancing.measure(0.1, 1, print, tmp_path)
+    assert balancing.summarize(calls, 0, 1)["host-1"] > 0
 
 
 @pytest.mark.slow
