@@ -168,6 +168,9 @@ def list_namespaces(output: str, **options: Any) -> None:
     def show(console: Console) -> None:
         rows = [_format_row(each) for each in reply.namespaces]
         console.print(build_table(rows) if rows else "there are no namespaces")
+        for each in reply.namespaces:
+            if each.policy == Policy.EXCLUSIVE and each.balance != Balance.KEYS:
+                console.print(f"namespace {each.name} has balance mode {each.balance}")
 
     print_read_result(reply, unconfirmed, output, show)
 
@@ -175,7 +178,6 @@ def list_namespaces(output: str, **options: Any) -> None:
 def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
     return describe_namespace(item) | {
         "slots/type": str(1 << item.slot_bits) if item.slot_bits else "",
-        "balance": item.balance,
         "waiting": str(item.waiting_slots) if item.slot_bits else "",
         "old leases": str(item.tombstones) if item.slot_bits else "",
     }

@@ -14,7 +14,6 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from heapq import nlargest
 from itertools import chain, islice, product
 from math import ceil
@@ -164,6 +163,7 @@ class _Group(ABC):
     _weights: dict[int, int] = field(init=False, factory=dict)
     _means: dict[int, float] = field(init=False, factory=dict)
     """Load per weight, by the identity of a type's receivers, which most types share."""
+    _takers: dict[tuple[str, int], int] = field(init=False, factory=dict)
     _unmoved: dict[tuple[str, int], dict[int, int]] = field(init=False, factory=dict)
 
     @abstractmethod
@@ -195,6 +195,7 @@ class _Group(ABC):
                     del self.list_unmoved(kind, giver)[hot], self.list_unmoved(kind, taker)[cold]
                     self.totals.update({giver: -moved, taker: moved})
                     self.givers.add(giver)
+                    self._takers.clear()
 
     def level(self, host: int, more: int = 0) -> float:
         """Return a host's load per weight, if it had `more`."""
@@ -212,15 +213,21 @@ class _Group(ABC):
             self._unmoved[kind, host] = {slot: load for slot, load in listed.items() if owners[slot] == host}
         return self._unmoved[kind, host]
 
+    def _find_taker(self, kind: str, more: int) -> int:
+        """Return the host that would have the lowest level with `more` load, among those with a slot to give back."""
+        if (kind, more) not in self._takers:
+            owners = set(self.namespace.tables[kind].owners)
+            hosts = [host for host in self.receivers[kind] if host in owners]
+            self._takers[kind, more] = min(hosts, key=lambda host: self.level(host, more))
+        return self._takers[kind, more]
+
     def _list_choices(self, kind: str, giver: int) -> Iterator[tuple[float, int, int, int, int]]:
         """Yield the acceptable swaps, each led by the higher of the two levels that it would leave."""
         hot_slots = {load: slot for slot, load in self.list_unmoved(kind, giver).items()}
-        owners = set(self.namespace.tables[kind].owners)
-        hosts = [host for host in self.receivers[kind] if host in owners and host != giver]
-        if not hosts or not hot_slots:
+        if not hot_slots:
             return
         # Trying every host would take too long. The best one for a small slot and for a large one differ by weight.
-        for taker in {min(hosts, key=partial(self.level, more=more)) for more in {self.UNIT, max(hot_slots)}}:
+        for taker in {self._find_taker(kind, more) for more in (self.UNIT, max(hot_slots))}:
             cold_slots = {load: slot for slot, load in self.list_unmoved(kind, taker).items()}
             for hot, cold in product(hot_slots, cold_slots):
                 if hot > cold and self.accepts(kind, giver, hot, taker, cold):
