@@ -81,6 +81,7 @@ def test_skewed_load_settles(weights: list[float], seed: int) -> None:
     assert load.measure_imbalance() > 1.3
     load.run(80)
     assert load.measure_imbalance() <= 1.25
+    assert load.run(300) <= 1  # noise can take a host that is just below the threshold above it
     assert not load.run(300)
 
 

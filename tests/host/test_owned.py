@@ -227,9 +227,13 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
     async with ActorTestCluster([function], hosts=6) as cluster:
         await cluster.advance(400_000)
         assert len(kills) in {4, 5}  # from the third crash on, it waits between 150 and 300 s
-        assert work.holds(KEYS)
-        [problem] = [each for host in cluster.hosts.values() for each in host.report_load().problems]
-        assert "Work/poison" in problem
+
+        def list_problems() -> list[str]:
+            return [each for host in cluster.hosts.values() for each in host.report_load().problems]
+
+        # The backoff is random, so the key may be running, or may just have crashed.
+        await cluster.until(lambda: work.holds(KEYS) and len(list_problems()) == 1)
+        assert "Work/poison" in list_problems()[0]
 
 
 async def test_a_stopping_host_runs_no_turns_while_functions_clean_up() -> None:
