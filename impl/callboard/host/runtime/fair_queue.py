@@ -36,7 +36,7 @@ PACE_MS = 2_000
 GAIN = 1 / 8
 """The weight of a new sample in a moving average, as for TCP's round-trip time (RFC 6298)."""
 GIL_HANDOFF_S = 20e-6
-"""A real sleep after each slice. A busy event loop would otherwise keep gRPC's thread from getting the GIL."""
+"""A real sleep per `SLICE_MS` of CPU time. Otherwise a busy event loop would keep the GIL from gRPC's thread."""
 
 
 @define(eq=False)
@@ -65,12 +65,13 @@ class FairQueue:
         self._is_due = False
         self.rest: asyncio.Event | None = None
         """What a running turn must wait for before its next step, if anything."""
-        self._cpu_ms = 0
+        self._cpu_ms = self._handed_off_ms = 0
 
     def try_acquire(self, ticket: Ticket, store: StoreWindow | None, now_ms: int) -> bool:
         """Admit the turn if it need not wait."""
         if self.lanes or not self._has_cpu(now_ms) or not _has_room(ticket, store, ticket.unread_bytes, now_ms):
             return False
+        self._started += 1
         if store is not None:
             store.reserve(ticket, now_ms)
         return True
@@ -122,8 +123,7 @@ class FairQueue:
         """Record how long a turn held the event loop. `resumed` is true after its first suspension."""
         self._slice_ms += cpu_ms
         self._cpu_ms += cpu_ms
-        if self._slice_ms >= SLICE_MS:
-            self._wake_soon()
+        self._wake_soon()  # the slice ends with this iteration of the event loop
         if resumed and self._slice_ms >= PAUSE_MS_MAX and self.rest is None:
             self.rest = asyncio.Event()
             asyncio.get_running_loop().call_later(_compute_rest_ms(self._slice_ms) / 1000, self._end_rest, self.rest)
@@ -168,7 +168,8 @@ class FairQueue:
             self._wakeup, self._is_due = asyncio.get_running_loop().call_soon(self._begin_slice), True
 
     def _begin_slice(self) -> None:
-        if self._slice_ms >= SLICE_MS:
+        if self._cpu_ms - self._handed_off_ms >= SLICE_MS:
+            self._handed_off_ms = self._cpu_ms
             time.sleep(GIL_HANDOFF_S)
         # Nobody knows how many turns will fit. So wake more than last time, and let each check for room again.
         now_ms, count = self._clock.now_ms(), 2 * (self._started + 1)

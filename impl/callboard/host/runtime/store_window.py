@@ -37,7 +37,7 @@ class StoreWindow:
         self._in_flight: OrderedDict[Ticket, None] = OrderedDict()
         self._completed, self._busy_ms = 1.0, LATENCY_MS / INITIAL_WINDOW
         self._lone: Ticket | None = None
-        self._lone_latency_ms = 0
+        self._lone_latency_ms, self._least_ms = 0, 1
         self._began_ms = self._gap_ms = 0
         self._ended_ms = self._flooded_ms = -math.inf
 
@@ -89,7 +89,7 @@ class StoreWindow:
         self._reserved.pop(ticket, None)
         self._in_flight[ticket] = None
         # Old measurements fade here. At the end, a batch's duration would fade before its accesses were counted.
-        if self._busy_ms > (kept_ms := self._compute_target_ms()):
+        if self._busy_ms > LATENCY_MS and self._busy_ms > (kept_ms := self._compute_target_ms()):
             self._completed, self._busy_ms = self._completed * kept_ms / self._busy_ms, kept_ms
 
     def _end_access(self, ticket: Ticket, began_ms: int, is_answered: bool) -> None:
@@ -97,11 +97,12 @@ class StoreWindow:
         self._completed += is_answered
         self._busy_ms += now_ms - max(began_ms, self._ended_ms)
         self._ended_ms, latency_ms = now_ms, now_ms - began_ms
-        if is_answered:
-            # Only a much faster access lowers the estimate: it shows that the lone one met a lock. Following every
-            # faster one would take the best case of a slow store for its usual latency, and close the window.
-            slowest_ms = max(self._lone_latency_ms, latency_ms) if ticket is self._lone else self._lone_latency_ms
-            self._lone_latency_ms = min(slowest_ms, JITTER_MAX * latency_ms)
+        # Only a much faster access lowers the estimate: it shows that the lone one met a lock. Following every
+        # faster one would take the best case of a slow store for its usual latency, and close the window.
+        if is_answered and JITTER_MAX * latency_ms < self._lone_latency_ms:
+            self._set_lone_latency(JITTER_MAX * latency_ms)
+        elif is_answered and ticket is self._lone and latency_ms > self._lone_latency_ms:
+            self._set_lone_latency(latency_ms)
         if is_answered and ticket in self._in_flight:
             while self._in_flight.popitem(last=False)[0] is not ticket:
                 pass
@@ -109,8 +110,11 @@ class StoreWindow:
                 self._flooded_ms = now_ms
         self._in_flight.pop(ticket, None)
 
-    def _compute_target_ms(self, timeout_ms: float = math.inf) -> float:
+    def _set_lone_latency(self, latency_ms: int) -> None:
         # A lone access may have queued behind other hosts. If each kept doubling that latency, they would escalate.
-        least_ms = max(self._lone_latency_ms, min(2 * self._lone_latency_ms, LATENCY_MS_MAX), 1)
+        self._lone_latency_ms = latency_ms
+        self._least_ms = max(latency_ms, min(2 * latency_ms, LATENCY_MS_MAX), 1)
+
+    def _compute_target_ms(self, timeout_ms: float = math.inf) -> float:
         # A call that starts at the last moment still has twice the target left.
-        return max(min(LATENCY_MS, (1 - WAIT_SHARE) * timeout_ms / 2), least_ms)
+        return max(min(LATENCY_MS, (1 - WAIT_SHARE) * timeout_ms / 2), self._least_ms)

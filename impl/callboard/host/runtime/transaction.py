@@ -420,7 +420,9 @@ class ActivationTransaction(Transaction):
             return
         if attribute is not None and only is None:
             value, encoded = attribute.prepare()
-        changes = tuple(self.get_reminder_changes(scope).values()) if only is None else only
+        changes = only or ()
+        if only is None and (self._pending or delivery is not None):
+            changes = tuple(self.get_reminder_changes(scope).values())
         if value is None and not changes:
             return
         if value is not None and self._unread:
@@ -429,7 +431,8 @@ class ActivationTransaction(Transaction):
         written = {each.name: self._pending.get(each.name) for each in changes}
         own_change = None if delivery is None else delivery.change
         await self._write(self._build_commit(value, changes))
-        self._pending = {name: each for name, each in self._pending.items() if written.get(name) is not each}
+        if written:
+            self._pending = {name: each for name, each in self._pending.items() if written.get(name) is not each}
         if delivery is not None and delivery.scope is scope and delivery.change is own_change:
             delivery.change = None
         if attribute is not None and value is not None and encoded is not None:
