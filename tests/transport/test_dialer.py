@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from callboard.host.stores.postgres_pool import open_session
 from callboard.transport import (
     OK,
     ServerCall,
@@ -29,6 +30,7 @@ from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.listener import bind
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.postgres import PostgresServer
 from harness.cluster.processes import wait_until
 from tests.transport.worlds import Relay, answered, served
 
@@ -102,6 +104,15 @@ async def test_dial_needs_no_application_thread(dns: Dns, certificates: Certific
     finally:
         done.set()
         await job
+
+
+async def test_postgres_outlasts_dns(dns: Dns, database_server: PostgresServer) -> None:
+    dsn = database_server.dsn("postgres").replace("127.0.0.1", NAME)
+    for _ in range(2):
+        session = await open_session(dsn, 60)
+        assert await session.fetchval("SELECT 1") == 1
+        await session.close()
+        dns.addresses = []
 
 
 @pytest.mark.parametrize("fault", ["hangs", "fails"])

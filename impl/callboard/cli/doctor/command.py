@@ -202,7 +202,8 @@ def _guess_other_addresses(reports: Sequence[ReplicaReport]) -> list[str]:
     found: dict[str, None] = {}
     for report in reports:
         if report.reply is not None:
-            found |= dict.fromkeys(report.reply.replica_addresses)
+            if len(report.reply.replica_addresses) > len(reports):  # a complete list is used as it is, as by hosts
+                found |= dict.fromkeys(report.reply.replica_addresses)
             port = parse_host_port(report.address)[1]
             for peer in report.reply.health.peers:
                 found[join_host_port(parse_host_port(peer.address)[0], port)] = None
