@@ -37,7 +37,7 @@ from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, Reason,
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, ServingIdentity
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles, check_certificate_dates
-from callboard.util.addresses import REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice
+from callboard.util.addresses import NAMESPACE_VARIABLE, REPLICA_DEFAULT, REPLICAS_VARIABLE, add_advice
 from callboard.util.futures import TimeLimit
 
 _WAIT = DurationMs("1ms", "1h")
@@ -438,9 +438,10 @@ def members(output: str, namespace: str, **options: Any) -> None:
                 reply = call_cluster(call, options | {"addresses": [address]}, waits=False)
 
     def show(console: Console) -> None:
-        console.print(
-            build_table([_format_row(each) for each in reply.members]) if reply.members else "no hosts are registered"
-        )
+        # Hosts' names and addresses are copied from here, and must not wrap at 80 columns without need.
+        shows_namespace = any(each.namespace != (namespace or "default") for each in reply.members)
+        rows = [_format_row(each, shows_namespace=shows_namespace) for each in reply.members]
+        console.print(build_table(rows) if rows else "no hosts are registered")
         if reply.members and not reply.leading:
             console.print(f"Response from follower {reply.replica_id}: only the leader knows which hosts are silent.")
         for line in filter(None, map(_format_losses, reply.departed)):
@@ -468,18 +469,18 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
     )
 
 
-def _format_row(member: admin_pb2.Member) -> dict[str, str]:
+def _format_row(member: admin_pb2.Member, *, shows_namespace: bool) -> dict[str, str]:
     marks = [name for name in ("cordoned", "draining") if getattr(member, name)]
     if member.weight != member.host.weight:
         marks.append(f"weight {member.weight}")
     return {
-        "namespace": member.namespace,
+        "namespace": member.namespace if shows_namespace else "",
         "host": member.name,
-        "incarnation": str(member.incarnation),
+        "address": member.host.address,
         "pid": str(member.host.process_id or ""),
         "joined": format_age(member.joined_ago_s) if member.HasField("joined_ago_s") else "",
         "app id": member.app_id,
-        "actor types": ", ".join(member.host.actor_types),
+        "types": ", ".join(member.host.actor_types),
         "stream": member.state,
         "slots": str(member.slots) if member.host.address else "",
         "marks": ", ".join(marks),
@@ -489,7 +490,14 @@ def _format_row(member: admin_pb2.Member) -> dict[str, str]:
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
-@click.option("--namespace", default="default", show_default=True, type=Name(), help="The actor's namespace.")
+@click.option(
+    "--namespace",
+    default="default",
+    envvar=NAMESPACE_VARIABLE,
+    show_default=True,
+    type=Name(),
+    help="The actor's namespace.",
+)
 @query_options
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
     """Show which host owns the actor or key ID of type TYPE."""
