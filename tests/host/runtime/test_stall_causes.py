@@ -14,6 +14,7 @@ from callboard.host.runtime import watchdog
 from callboard.host.runtime.fair_queue import FairQueue
 from callboard.host.runtime.monitor import TurnMonitor
 from callboard.host.runtime.stalls import StallDetector, get_loop_stalls
+from callboard.host.runtime.usage import CpuMeter
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue
 
@@ -40,7 +41,8 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:
-        await TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue()), lambda _: None).run(work(), turn, now_ms)
+        monitor = TurnMonitor(system.clock, FairQueue(system.clock, TimerQueue()), CpuMeter(), lambda _: None)
+        await monitor.run(work(), turn, now_ms)
     else:
         await work()
     detector.record_tick(now_ms, "host")

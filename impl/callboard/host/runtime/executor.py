@@ -46,6 +46,7 @@ from callboard.host.runtime.shedding import LoadShedder
 from callboard.host.runtime.stalls import list_recent_stalls
 from callboard.host.runtime.sweeper import SLICE_STEPS
 from callboard.host.runtime.table import ActivationTable
+from callboard.host.runtime.usage import CpuMeter
 from callboard.system import Clock
 from callboard.util.futures import TimeLimit
 from callboard.util.permits import Permits
@@ -83,6 +84,7 @@ class TurnExecutor:
         warnings: TurnWarnings,
         shedder: LoadShedder,
         timers: TimerQueue,
+        meter: CpuMeter,
         call_timeout_ms: int,
     ) -> None:
         self._clock = clock
@@ -96,7 +98,7 @@ class TurnExecutor:
         self._timers = timers
         self._call_timeout_ms = call_timeout_ms
         self._scheduler = Scheduler()
-        self._monitor = TurnMonitor(clock, shedder.queue, self._arm_deadline)
+        self._monitor = TurnMonitor(clock, shedder.queue, meter, self._arm_deadline)
         self._loading = Permits("state loads", LOADS_MAX)
         self._traced = tracing.is_enabled()
         self.is_leaving = False

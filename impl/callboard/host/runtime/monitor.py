@@ -11,6 +11,7 @@ from typing import Any
 from callboard.host.actor.turn import Turn
 from callboard.host.runtime.fair_queue import FairQueue
 from callboard.host.runtime.stalls import BLOCKING_MS, record_turn_stall
+from callboard.host.runtime.usage import CpuMeter
 from callboard.system import Clock
 from callboard.util.forks import end_forked
 
@@ -21,12 +22,14 @@ class TurnMonitor:
     Args:
         clock: Times each step.
         queue: Gets the duration of each step, and may make the next one wait.
+        meter: Gets it too, for the balancer.
         on_suspend: Called whenever a turn suspends.
     """
 
-    def __init__(self, clock: Clock, queue: FairQueue, on_suspend: Callable[[Turn], None]) -> None:
+    def __init__(self, clock: Clock, queue: FairQueue, meter: CpuMeter, on_suspend: Callable[[Turn], None]) -> None:
         self._clock = clock
         self._queue = queue
+        self._meter = meter
         self._on_suspend = on_suspend
 
     @types.coroutine
@@ -68,6 +71,7 @@ class TurnMonitor:
 
     def _record(self, turn: Turn, step_ms: int, resumed: bool) -> None:
         self._queue.record_step(turn.ticket, step_ms, resumed)
+        self._meter.record(turn.key, step_ms)
         if step_ms >= BLOCKING_MS:
             record_turn_stall(turn, self._clock, step_ms)
 

@@ -44,6 +44,7 @@ from callboard.host.runtime.sweeper import Sweeper
 from callboard.host.runtime.table import ActivationTable
 from callboard.host.runtime.timers import Timers
 from callboard.host.runtime.transaction import ActivationTransaction
+from callboard.host.runtime.usage import CpuMeter, UsageReporter
 from callboard.host.stores.base import StateStore
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue
@@ -69,6 +70,7 @@ class Runtime:
         failures = TurnFailures(self.stats, self._warnings)
         self.admission = Admission(placement, clock, self.stats)
         self.early = EarlyCalls(limits.early_calls_max)
+        meter = CpuMeter()
         self._deadlines = TimerQueue()
         self._shedder = LoadShedder(clock, self.stats, self._deadlines)
         sweeper = Sweeper(clock)
@@ -93,6 +95,7 @@ class Runtime:
             warnings=self._warnings,
             shedder=self._shedder,
             timers=self._deadlines,
+            meter=meter,
             call_timeout_ms=client.settings.timeout_ms,
         )
         self.dispatcher = Dispatcher(
@@ -157,6 +160,9 @@ class Runtime:
             for name, kind in kinds.items()
             if issubclass(kind.actor_class, KeyActor)
         ]
+        self.usage = UsageReporter(
+            clock, placement, meter, kinds.keys(), {each.type_name: each.keys for each in self.owned}
+        )
         self._services = ContextServices(
             clock, client, self.admission, self.executor, self._warnings, self._timers, self.reminders
         )
