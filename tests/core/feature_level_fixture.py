@@ -41,13 +41,14 @@ from callboard.core.state.commands import (
     RequestId,
     SlotSpan,
     StartEpoch,
+    SwapSlots,
     TakeState,
     TakeStore,
 )
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import HostMark, HostRecord, StoreOwnership
+from callboard.core.state.slot_records import Balance, HostMark, HostRecord, MoveCause, SlotSwap, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
 
@@ -61,6 +62,7 @@ def logs() -> dict[str, list[bytes]]:
         "native hosts": encoded(python_hosts()),
         "operators": encoded(operators()),
         "a move": encoded(a_move()),
+        "swaps": encoded(swaps()),
     }
 
 
@@ -144,6 +146,17 @@ def operators() -> list[Command | Request]:
         *(ConfigureNamespace("carts", lease_ms) for lease_ms in (12_000, 12_000, 6000, 1 << 40, 0)),
         ConfigureNamespace("nowhere", 12_000),
         *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), asks("one", removal)),
+    ]
+
+
+def swaps() -> list[Command | Request]:
+    """Slots are swapped, also twice during one handoff. Outdated and invalid swaps are rejected."""
+    swap, back = (SlotSwap("Cart", 0, other, MoveCause.KEYS, "why") for other in (1, 2))
+    return [
+        *(StartEpoch("r1", "n1"), CreateHostNamespace("carts", Policy.EXCLUSIVE, 4)),
+        *(CommitHostBatch(1, "carts", (host("h1"), host("h2"))), ConfigureNamespace("carts", balance=Balance.CPU)),
+        *(SwapSlots("carts", 1, (swap,), 9), SwapSlots("carts", 1, (swap,)), SwapSlots("carts", 2, (back, back))),
+        *(SwapSlots("carts", 2, (back,), 10), SwapSlots("nowhere", 1, (swap,))),
     ]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import calls, engines, hosts, large_host, slots
+from harness.benchmarks import balancing, calls, engines, hosts, large_host, slots
 from harness.benchmarks.durable import __main__ as durable
 from harness.benchmarks.durable.report import plot_throughput
 from harness.benchmarks.overload import measure as overload
@@ -40,6 +40,12 @@ async def test_overload_benchmark_runs(tmp_path: Path, monkeypatch: pytest.Monke
     assert trial.throughput >= trial.load.goodput > 0
     assert trial.light.lags_s
     assert trial.load.rejected + trial.load.unknown + len(trial.load.latencies_s) == len(trial.load.lags_s)
+
+
+@pytest.mark.slow
+async def test_balancing_benchmark_runs(tmp_path: Path) -> None:
+    calls = await balancing.measure(0.1, 1, print, tmp_path)
+    assert balancing.summarize(calls, 0, 1)["host-1"] > 0
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from callboard.cli.query import (
 )
 from callboard.cli.types import DurationMs, Label, Name
 from callboard.core.durations import format_duration_ms
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, SLOT_BITS_MIN, WEIGHT_MAX, Balance
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Reason
@@ -137,9 +137,16 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
     type=DurationMs("1ms"),
     help="Lengthen the lease, and with it the failure timeout. It cannot be shortened again.",
 )
+@click.option(
+    "--balance",
+    type=click.Choice([each.value for each in Balance]),
+    help="What to even out by moving slots: nothing, the keys of @owned functions, or keys and actors' CPU time.",
+)
 @_REQUEST_ID
 @query_options
-def configure(name: str, lease_ms: int | None, request_id: str | None, output: str, **options: Any) -> None:
+def configure(
+    name: str, lease_ms: int | None, balance: str | None, request_id: str | None, output: str, **options: Any
+) -> None:
     """Change settings of namespace NAME while its hosts serve.
 
     With a longer lease, more hosts can reconnect in time after a replica crashes, but the actors of a crashed host wait
@@ -149,13 +156,14 @@ def configure(name: str, lease_ms: int | None, request_id: str | None, output: s
     Raises:
         click.UsageError: No setting is given.
     """
-    if lease_ms is None:
-        raise click.UsageError("specify a setting to change, such as --lease 12s")
+    if lease_ms is None and balance is None:
+        raise click.UsageError("specify a setting to change, such as --lease 12s or --balance cpu")
     request = admin_pb2.ConfigureNamespaceRequest(
-        namespace=name, lease_ms=lease_ms, request_id=_ensure_request_id(request_id)
+        namespace=name, lease_ms=lease_ms or 0, balance=balance or "", request_id=_ensure_request_id(request_id)
     )
     reply = _change("ConfigureNamespace", request, options)
-    done = f"namespace {name} has a lease of {format_duration_ms(lease_ms)}"
+    settings = (lease_ms and f"a lease of {format_duration_ms(lease_ms)}", balance and f"balance mode {balance}")
+    done = f"namespace {name} has {' and '.join(each for each in settings if each)}"
     _print_change(reply, done if reply.changed else f"{done} (unchanged)", output)
 
 
@@ -168,6 +176,9 @@ def list_namespaces(output: str, **options: Any) -> None:
     def show(console: Console) -> None:
         rows = [_format_row(each) for each in reply.namespaces]
         console.print(build_table(rows) if rows else "there are no namespaces")
+        for each in reply.namespaces:
+            if each.policy == Policy.EXCLUSIVE and each.balance != Balance.KEYS:
+                console.print(f"namespace {each.name} has balance mode {each.balance}")
 
     print_read_result(reply, unconfirmed, output, show)
 
@@ -490,6 +501,35 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
     if reply.text:
         raise RejectedError(f"nothing was removed: {reply.text}")
     _print_change(reply, f"{host} is removed", output)
+
+
+@click.command()
+@click.argument("actor_type", metavar="TYPE", type=Name())
+@click.argument("actor_id", metavar="ID", type=Name())
+@click.option("--to", "host", metavar="HOST", required=True, type=Name(), help="The new owner.")
+@_NAMESPACE
+@_REQUEST_ID
+@query_options
+def move(
+    actor_type: str, actor_id: str, *, host: str, namespace: str, request_id: str | None, output: str, **options: Any
+) -> None:
+    """Move an actor or an owned key to another host.
+
+    The whole slot moves, with all other actors in it, and HOST gives its least loaded slot in exchange. Running turns
+    finish first. This is not a pin: balancing or a change of hosts may move the slot again. It needs policy exclusive.
+    """
+    request = admin_pb2.MoveActorRequest(
+        namespace=namespace,
+        actor_type=actor_type,
+        actor_id=actor_id,
+        host=host,
+        request_id=_ensure_request_id(request_id),
+    )
+    done = (
+        f"{actor_type}/{actor_id} is moving to {host}, with its whole slot.\n"
+        "It is not pinned: balancing or a change of hosts may move it again."
+    )
+    _print_change(_change("MoveActor", request, options), done, output)
 
 
 @click.command()

@@ -82,6 +82,11 @@ class ClusterMachine(RuleBasedStateMachine):
     def drain(self, host: str, then_ms: int) -> None:
         self.cluster.run(self.cluster.mark(host, "draining", True), then_ms)
 
+    @rule(away_from=hosts, then_ms=delays)
+    def move(self, away_from: str, then_ms: int) -> None:
+        """An operator moves an actor to another host, with the same swap that the balancer makes."""
+        self.cluster.run(self.cluster.move(away_from), then_ms)
+
     @rule(lease_ms=st.sampled_from([5000, 3000]), then_ms=delays)
     def lengthen_lease(self, lease_ms: int, then_ms: int) -> None:
         """The lease starts at 2 s. A request to shorten it, or under `eventual`, is rejected."""

@@ -37,6 +37,17 @@ def test_partitioned_leader_catches_up(state: ClusterMachine) -> None:
 
 
 @pytest.mark.slow
+def test_swaps_during_faults(state: ClusterMachine) -> None:
+    state.start("exclusive", replicas=3, seed=0)
+    state.isolate("first host", then_ms=0)
+    state.move("first host", then_ms=300)
+    state.move("last host", then_ms=300)
+    state.restart("leader", down_ms=1200, then_ms=1200)
+    state.teardown()
+    assert state.exercised["swaps"] == 2
+
+
+@pytest.mark.slow
 def test_next_leader_waits_for_a_longer_lease(state: ClusterMachine) -> None:
     state.start("exclusive", replicas=3, seed=0)
     state.lengthen_lease(5000, then_ms=1200)
@@ -68,6 +79,8 @@ def test_generated_examples_pass(seed: int, examples: int) -> None:
         ),
         ("longer_lease_is_not_recorded", "lengthen_lease(3000, 1200)", "but the store records 2000 ms"),
         ("hosts_miss_slot_moves", "reweight('first host', 300, 0)", "host-1 holds version"),
+        ("swaps_skip_the_handoff", "isolate('first host', 0); move('first host', 1200)", "SingleActivation"),
+        ("swaps_give_nothing_back", "move('first host', 300)", "SwapsKeepShares"),
         ("only_the_newest_watch_is_told", "wait(0)", "holds version"),
         ("rounds_skip_client_sidecars", "join('sidecar without actors', 0)", "sidecar-2"),
     ],

@@ -17,7 +17,16 @@ from attrs import Factory, define, field, frozen
 from attrs.validators import ge
 
 from callboard.core.state.sidecar_records import SidecarRecord
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, AutoDrain, Cause, HandoffSettings, HostMark, HostRecord
+from callboard.core.state.slot_records import (
+    SLOT_BITS_DEFAULT,
+    AutoDrain,
+    Balance,
+    Cause,
+    HandoffSettings,
+    HostMark,
+    HostRecord,
+    SlotSwap,
+)
 from callboard.core.state.versions import Policy
 
 ENCODING_VERSION = 3
@@ -103,10 +112,12 @@ class ConfigureNamespace:
 
     Attributes:
         lease_ms: The new lease, or 0 to keep it. It can only grow, because hosts may still hold the current one.
+        balance: What to balance from now on, or None to keep it.
     """
 
     namespace: str
     lease_ms: int = 0
+    balance: Balance | None = None
 
 
 @frozen
@@ -198,6 +209,22 @@ class CommitHostBatch:
     reason: str = ""
     at_s: int = field(default=0, validator=ge(0))
     drains: tuple[AutoDrain, ...] = ()
+
+
+@frozen
+class SwapSlots:
+    """Apply all swaps as one version change, or none of them.
+
+    Attributes:
+        version: The wire version of the tables that the swaps were chosen for. The command is rejected at any other,
+            so a leader of any epoch may propose it.
+        at_s: The leader's Unix time.
+    """
+
+    namespace: str
+    version: int
+    swaps: tuple[SlotSwap, ...] = ()
+    at_s: int = field(default=0, validator=ge(0))
 
 
 @frozen
@@ -325,6 +352,7 @@ Command = (
     | ConfirmEpoch
     | AnnounceService
     | TakeStore
+    | SwapSlots
     | AwaitState
     | EndGroup
     | TakeState

@@ -31,6 +31,7 @@ from callboard.core.state.commands import (
     OperatorRequest,
     RecordBackup,
     Removal,
+    SwapSlots,
     TakeStore,
 )
 from callboard.core.state.host_history import find_recent_loss
@@ -41,7 +42,7 @@ from callboard.core.state.membership import (
     find_operator_result,
 )
 from callboard.core.state.records import CommandResult, ResultCode
-from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, HostMark, HostNamespace
+from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, Balance, HostMark, HostNamespace
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.group import GroupView
@@ -157,7 +158,10 @@ class AdminChanges:
 
         def command(_: LeaderEpoch) -> Command:
             self._get_namespace(request.namespace)
-            return ConfigureNamespace(request.namespace, request.lease_ms)
+            if request.balance not in {"", *Balance}:
+                raise ValueError(f"balance {request.balance!r} is not one of {', '.join(Balance)}")
+            balance = Balance(request.balance) if request.balance else None
+            return ConfigureNamespace(request.namespace, request.lease_ms, balance)
 
         return await self._change(request, command)
 
@@ -211,6 +215,22 @@ class AdminChanges:
             return CommitHostBatch(
                 leader_epoch.number, request.namespace, removals=removals, reason="operator", at_s=now_s
             )
+
+        return await self._change(request, command)
+
+    async def move_actor(self, request: admin_pb2.MoveActorRequest) -> admin_pb2.ChangeReply:
+        """Swap an actor's slot for the coldest slot of another host."""
+
+        def command(leader_epoch: LeaderEpoch) -> Command | admin_pb2.ChangeReply:
+            namespace = self._get_namespace(request.namespace)
+            if (runner := leader_epoch.leader_runners.get(request.namespace)) is None:
+                raise ReadFailed("this replica no longer leads")
+            swap = runner.balancer.plan_move(request.actor_type, request.actor_id, request.host)
+            if swap is None:
+                return admin_pb2.ChangeReply(
+                    text=f"{request.actor_type}/{request.actor_id} is already on {request.host}"
+                )
+            return SwapSlots(request.namespace, namespace.version.wire, (swap,), self._clock.wall_ms() // 1000)
 
         return await self._change(request, command)
 

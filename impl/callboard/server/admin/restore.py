@@ -17,6 +17,7 @@ from callboard.core.state.commands import (
     CommitBatch,
     CommitHostBatch,
     CompleteRestore,
+    ConfigureNamespace,
     CreateHostNamespace,
     CreateNamespace,
     EntryBudget,
@@ -26,7 +27,13 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.slot_records import HostNamespace
 from callboard.core.state.snapshot import decode_state, digest
-from callboard.core.state.versions import COUNTER_BITS, generation_at, generation_remaining_ms, latest_generation
+from callboard.core.state.versions import (
+    COUNTER_BITS,
+    Policy,
+    generation_at,
+    generation_remaining_ms,
+    latest_generation,
+)
 from callboard.protos.generated.admin_pb2 import RestoreReply
 from callboard.server.group import GroupView
 from callboard.server.leader.epoch import LeaderEpoch
@@ -146,7 +153,7 @@ class Restorer:
         return found
 
     async def _restore_host_namespace(self, name: str, host_namespace: HostNamespace, *, take_store: bool) -> None:
-        """Restore a namespace's policy, timing, store ID and host marks.
+        """Restore a namespace's policy, settings, store ID and host marks.
 
         Hosts rejoin as new incarnations. No slots are granted until the previous generation's leases have expired.
 
@@ -167,6 +174,8 @@ class Restorer:
             raise RestoreRejectedError(
                 f"namespace {name} was created by a host during the restore. {TO_AN_EMPTY_CLUSTER}"
             )
+        if host_namespace.policy is Policy.EXCLUSIVE and made.balance is not host_namespace.balance:
+            await self._propose(ConfigureNamespace(name, balance=host_namespace.balance))
         marks = list(host_namespace.marks.values())
         while marks:
             leader_epoch = await self._wait_for_leader_epoch()
