@@ -27,19 +27,29 @@ class _Admission:
 class _AdmissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Admission.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ADMISSION_OPEN: _Admission.ValueType  # 0
+    """it accepts them"""
     ADMISSION_MOVED: _Admission.ValueType  # 1
+    """it has retired in favor of another group"""
     ADMISSION_RESTORING: _Admission.ValueType  # 2
+    """a restore has begun but not completed"""
     ADMISSION_AWAITING_LEADER: _Admission.ValueType  # 3
+    """it needs a leader before it can accept them"""
     ADMISSION_AWAITING_RESTORE: _Admission.ValueType  # 4
+    """it waits for a backup, or for another group's state"""
 
 class Admission(_Admission, metaclass=_AdmissionEnumTypeWrapper):
     """Whether a group accepts hosts and changes, and if not, why."""
 
 ADMISSION_OPEN: Admission.ValueType  # 0
+"""it accepts them"""
 ADMISSION_MOVED: Admission.ValueType  # 1
+"""it has retired in favor of another group"""
 ADMISSION_RESTORING: Admission.ValueType  # 2
+"""a restore has begun but not completed"""
 ADMISSION_AWAITING_LEADER: Admission.ValueType  # 3
+"""it needs a leader before it can accept them"""
 ADMISSION_AWAITING_RESTORE: Admission.ValueType  # 4
+"""it waits for a backup, or for another group's state"""
 Global___Admission: _TypeAlias = Admission  # noqa: Y015
 
 @_typing.final
@@ -51,6 +61,7 @@ class StatusRequest(_message.Message):
     linearizable: _builtins.bool
     """if false, the response may be stale"""
     health: _builtins.bool
+    """whether to include `StatusReply.health`"""
     def __init__(
         self,
         *,
@@ -121,21 +132,31 @@ class StatusReply(_message.Message):
     ENGINE_ALARMS_FIELD_NUMBER: _builtins.int
     REPLICA_ADDRESSES_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
+    """the responding replica"""
     callboard_version: _builtins.str
+    """its software release"""
     leader: _builtins.str
     """ID of the known leader; empty if none"""
     term: _builtins.int
+    """the consensus engine's election term"""
     elected: _builtins.bool
     """elected, as far as this replica knows"""
     leading: _builtins.bool
     """elected, its epoch committed, serving hosts"""
     epoch: _builtins.int
+    """the latest leader epoch in the applied log"""
     generation: _builtins.int
+    """the upper 32 bits of new versions; a restore raises it"""
     feature_level: _builtins.int
+    """the level that the group uses"""
     engine: _builtins.str
+    """the name of the consensus engine"""
     durable: _builtins.bool
+    """whether the log survives a restart"""
     applied_index: _builtins.int
+    """the last log entry that this replica has applied"""
     commit_index: _builtins.int
+    """the last log entry that it knows to be committed"""
     state_digest: _builtins.str
     """equal on replicas with the same applied index"""
     engine_needs: _builtins.str
@@ -159,11 +180,17 @@ class StatusReply(_message.Message):
     engine_unreachable: _builtins.bool
     """the replica has no contact with etcd"""
     @_builtins.property
-    def peers_connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def peers_connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs of the replicas that it is connected to"""
+
     @_builtins.property
-    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceStatus]: ...
+    def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceStatus]:
+        """of Python hosts and of sidecars"""
+
     @_builtins.property
-    def engine_details(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def engine_details(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """for people"""
+
     @_builtins.property
     def health(self) -> Global___Health:
         """only if the request asks for it"""
@@ -297,12 +324,15 @@ class Health(_message.Message):
     feature_level_wanted: _builtins.int
     """target of the leader's pending upgrade, or 0"""
     open_files: _builtins.int
+    """the process's file descriptors"""
     open_files_max: _builtins.int
+    """their limit"""
     data_dir: _builtins.str
     """empty without files"""
     disk_bytes: _builtins.int
     """of the file system that holds the data directory"""
     disk_free_bytes: _builtins.int
+    """available on that file system"""
     sync_ms: _builtins.int
     """minimum duration of recent log syncs"""
     disk_stalled_ms: _builtins.int
@@ -316,7 +346,9 @@ class Health(_message.Message):
         """the other replicas of its group"""
 
     @_builtins.property
-    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Certificate]: ...
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Certificate]:
+        """those that the replica presents"""
+
     @_builtins.property
     def feature_level_awaits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """replicas that have not reported support for that level"""
@@ -394,7 +426,9 @@ class Rejection(_message.Message):
     caller: _builtins.str
     """certificate identity, or else remote address"""
     reason: _builtins.str
+    """for people"""
     count: _builtins.int
+    """how often it was rejected"""
     last_at_s: _builtins.int
     """seconds since 1970"""
     role: _builtins.str
@@ -433,9 +467,11 @@ class Peer(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     CHANGED_REPLICA_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
+    """the peer's"""
     address: _builtins.str
     """where this replica dials the peer's consensus port"""
     connected: _builtins.bool
+    """whether the consensus link is up"""
     last_error: _builtins.str
     """why there is no connection, if this replica knows"""
     code: _builtins.str
@@ -471,10 +507,13 @@ class Certificate(_message.Message):
     use: _builtins.str
     """the certificate's purpose"""
     file: _builtins.str
+    """its path on the replica's machine"""
     not_after_s: _builtins.int
     """seconds since 1970"""
     @_builtins.property
-    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """for people; empty if there are none"""
+
     def __init__(
         self,
         *,
@@ -511,9 +550,13 @@ class NamespaceStatus(_message.Message):
     UNSERVED_TYPES_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    """unique in the cluster"""
     policy: _builtins.str
+    """barrier, eventual or exclusive"""
     version: _builtins.int
+    """the table version"""
     members: _builtins.int
+    """the number of hosts or sidecars"""
     actor_types: _builtins.int
     """number of types that members host"""
     streams: _builtins.int
@@ -521,6 +564,7 @@ class NamespaceStatus(_message.Message):
     round: _builtins.str
     """phase of the running round, or "idle" """
     table_bytes: _builtins.int
+    """the encoded size of its tables"""
     slot_bits: _builtins.int
     """this and the following fields: Python host namespaces only"""
     waiting_slots: _builtins.int
@@ -534,7 +578,9 @@ class NamespaceStatus(_message.Message):
         """hosts whose acknowledgement the round waits for, at most 100"""
 
     @_builtins.property
-    def settings(self) -> _host_pb2.Settings: ...
+    def settings(self) -> _host_pb2.Settings:
+        """its timing"""
+
     @_builtins.property
     def unserved_types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """actor types whose slots have no owner, at most 100"""
@@ -576,6 +622,7 @@ class ListMembersRequest(_message.Message):
     namespace: _builtins.str
     """empty: all"""
     linearizable: _builtins.bool
+    """if false, the response may be stale"""
     after: _builtins.str
     """page token: `next` from the previous reply"""
     def __init__(
@@ -605,6 +652,7 @@ class ListMembersReply(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     LEADING_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
+    """the log index that the reply reflects"""
     next: _builtins.str
     """next page token; empty on the last page"""
     replica_id: _builtins.str
@@ -612,7 +660,9 @@ class ListMembersReply(_message.Message):
     leading: _builtins.bool
     """only the leader knows which members are silent"""
     @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """one page"""
+
     @_builtins.property
     def marked(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """marks for names that no member has"""
@@ -651,10 +701,13 @@ class HostDepartures(_message.Message):
     IS_MEMBER_FIELD_NUMBER: _builtins.int
     HAS_VANISHED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the host's"""
     name: _builtins.str
+    """the host name, which all these incarnations shared"""
     address: _builtins.str
     """address at the last join"""
     is_member: _builtins.bool
+    """whether a member has this name now"""
     has_vanished: _builtins.bool
     """its last departure was a loss, and it has not come back"""
     @_builtins.property
@@ -689,7 +742,9 @@ class Departure(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     IS_LOSS_FIELD_NUMBER: _builtins.int
     ago_s: _builtins.int
+    """time since the removal"""
     incarnation: _builtins.int
+    """the removed one"""
     cause: _builtins.str
     """left, removed, silent, overdue, crashed or replaced"""
     reason: _builtins.str
@@ -734,15 +789,21 @@ class Member(_message.Message):
     DRAINED_FOR_FIELD_NUMBER: _builtins.int
     FAULT_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the member's"""
     name: _builtins.str
+    """unique in the namespace"""
     incarnation: _builtins.int
+    """changes when the member rejoins"""
     app_id: _builtins.str
+    """sidecars only: the Dapr application ID"""
     state: _builtins.str
     """"connected", "silent" (Python host) or "grace" (sidecar); leader only"""
     weight: _builtins.int
     """effective weight; this and the following fields: Python hosts only"""
     cordoned: _builtins.bool
+    """it receives no new slots"""
     draining: _builtins.bool
+    """it gives up every slot that another host can take"""
     slots: _builtins.int
     """owned, over all actor types"""
     awaited_slots: _builtins.int
@@ -752,6 +813,7 @@ class Member(_message.Message):
     removed_in_ms: _builtins.int
     """time until removal if it stays silent; leader only"""
     joined_ago_s: _builtins.int
+    """time since the latest join; absent if unknown"""
     drained_for: _builtins.str
     """the fault for which it is drained automatically: lease, store or port"""
     fault: _builtins.str
@@ -809,9 +871,13 @@ class LookupRequest(_message.Message):
     LINEARIZABLE_FIELD_NUMBER: _builtins.int
     COUNT_KEYS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the actor's"""
     actor_type: _builtins.str
+    """the actor's type name"""
     actor_id: _builtins.str
+    """the actor need not exist"""
     linearizable: _builtins.bool
+    """if false, the response may be stale"""
     count_keys: _builtins.bool
     """leader only"""
     def __init__(
@@ -845,15 +911,21 @@ class LookupReply(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     host: _builtins.str
+    """the owner's name"""
     app_id: _builtins.str
+    """sidecars only: the owner's Dapr application ID"""
     version: _builtins.int
+    """the table version"""
     applied_index: _builtins.int
+    """the log index that the reply reflects"""
     slot: _builtins.int
     """this and the following fields: Python host namespaces only"""
     incarnation: _builtins.int
+    """the owner's"""
     granted: _builtins.bool
     """previous owners have released the slot (always true under policy eventual)"""
     address: _builtins.str
+    """host:port at which the owner serves calls"""
     @_builtins.property
     def keys(self) -> _host_pb2.KeyCounts:
         """with count_keys, if the type is an @owned function: the host's last report"""
@@ -890,7 +962,9 @@ class BackupRequest(_message.Message):
     state, for the successor to adopt. Leader only.
     """
     @_builtins.property
-    def successor_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def successor_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """where hosts and routers are redirected"""
+
     def __init__(
         self,
         *,
@@ -914,6 +988,7 @@ class RecordBackupRequest(_message.Message):
     made_ms: _builtins.int
     """the backup's timestamp, in Unix milliseconds"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     def __init__(
         self,
         *,
@@ -934,6 +1009,7 @@ class BackupChunk(_message.Message):
 
     CONTENT_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
+    """the next bytes of the backup"""
     def __init__(
         self,
         *,
@@ -956,6 +1032,7 @@ class RestoreChunk(_message.Message):
     SUCCESSOR_FIELD_NUMBER: _builtins.int
     TAKE_STORE_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
+    """the next bytes of the backup"""
     at_least_generation: _builtins.int
     """first chunk: lower bound for the new generation"""
     successor: _builtins.str
@@ -987,8 +1064,11 @@ class RestoreReply(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     RESTORED_BEFORE_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
+    """the cluster's new generation"""
     namespaces: _builtins.int
+    """how many the backup has"""
     members: _builtins.int
+    """how many sidecars the backup has"""
     restored_before: _builtins.bool
     """this backup was already restored, so nothing changed"""
     def __init__(
@@ -1017,13 +1097,17 @@ class CreateNamespaceRequest(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    """of the new namespace"""
     policy: _builtins.str
     """barrier, eventual or exclusive"""
     slot_bits: _builtins.int
     """0: the default"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     @_builtins.property
-    def settings(self) -> _host_pb2.Settings: ...
+    def settings(self) -> _host_pb2.Settings:
+        """Python host namespaces only"""
+
     def __init__(
         self,
         *,
@@ -1050,7 +1134,9 @@ class ConfigureNamespaceRequest(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """an existing namespace of Python hosts"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     lease_ms: _builtins.int
     """at least the current lease; 0: unchanged"""
     balance: _builtins.str
@@ -1078,7 +1164,9 @@ class DeleteNamespaceRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    """of a namespace without members"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     def __init__(
         self,
         *,
@@ -1100,7 +1188,9 @@ class TakeStoreRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the one that may take its store"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     def __init__(
         self,
         *,
@@ -1147,13 +1237,17 @@ class MarkHostRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the host's"""
     host: _builtins.str
+    """its name"""
     cordoned: _builtins.bool
     """unset fields are left unchanged"""
     draining: _builtins.bool
+    """it gives up every slot that another host can take"""
     weight: _builtins.int
     """0 reverts to the host's own weight"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """instead of `host`: all members with these labels, as one change"""
@@ -1196,8 +1290,11 @@ class RemoveHostRequest(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the host's"""
     host: _builtins.str
+    """its name"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     def __init__(
         self,
         *,
@@ -1223,11 +1320,15 @@ class MoveActorRequest(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the actor's"""
     actor_type: _builtins.str
+    """the actor's type name"""
     actor_id: _builtins.str
+    """all other actors of its slot move too"""
     host: _builtins.str
     """the new owner"""
     request_id: _builtins.str
+    """chosen by the client, and the same in each retry"""
     def __init__(
         self,
         *,
@@ -1280,7 +1381,9 @@ class ReplaceReplicaReply(_message.Message):
     peer_set: _builtins.int
     """starts at 1 and increases with each replacement that this replica knows of"""
     commit_index: _builtins.int
+    """the last log entry that this replica knows to be committed"""
     ticket: _builtins.bytes
+    """the proposed or accepted ticket"""
     present: _builtins.bytes
     """the ticket for the current `peer_set`, for replicas that missed it"""
     def __init__(
@@ -1312,6 +1415,7 @@ class ChangeReply(_message.Message):
     version: _builtins.int
     """the namespace's table version"""
     text: _builtins.str
+    """the outcome, for people"""
     applied_index: _builtins.int
     """log index of the change; 0 if unknown after a retry"""
     def __init__(
@@ -1364,12 +1468,15 @@ class HandoffReply(_message.Message):
     FAULTY_FIELD_NUMBER: _builtins.int
     HOT_ACTORS_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
+    """the log index that the reply reflects"""
     members: _builtins.int
     """number of Python hosts in the requested namespaces"""
     left_out: _builtins.int
     """entries omitted from `waiting` and `silent` (limit: 10,000 each)"""
     @_builtins.property
-    def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingSlots]: ...
+    def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingSlots]:
+        """the pending handoffs"""
+
     @_builtins.property
     def silent(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """slot owners whose lease may have expired"""
@@ -1426,16 +1533,23 @@ class WaitingSlots(_message.Message):
     WAITED_MS_FIELD_NUMBER: _builtins.int
     GIVERS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the one that the slots belong to"""
     actor_type: _builtins.str
+    """the table that the slots belong to"""
     first: _builtins.int
+    """the first slot"""
     count: _builtins.int
+    """the number of slots"""
     owner: _builtins.str
+    """the name of the host that waits for the grant"""
     since_version: _builtins.int
     """table version at which the owner changed"""
     waited_ms: _builtins.int
     """since this leader first saw it"""
     @_builtins.property
-    def givers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotGiver]: ...
+    def givers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotGiver]:
+        """the previous owners that it waits for"""
+
     def __init__(
         self,
         *,
@@ -1468,8 +1582,11 @@ class SlotGiver(_message.Message):
     TURNS_FIELD_NUMBER: _builtins.int
     IS_LEADER_FIELD_NUMBER: _builtins.int
     host: _builtins.str
+    """the previous owner's name"""
     incarnation: _builtins.int
+    """the previous owner's; 0 with `is_leader`"""
     cause: _builtins.str
+    """why the slots wait for it, for people"""
     remaining_ms: _builtins.int
     """upper bound on the remaining wait, if any"""
     is_leader: _builtins.bool
@@ -1511,8 +1628,11 @@ class CancelTurnRequest(_message.Message):
     ACTOR_TYPE_FIELD_NUMBER: _builtins.int
     ACTOR_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
+    """the actor's"""
     actor_type: _builtins.str
+    """the actor's type name"""
     actor_id: _builtins.str
+    """the actor's ID"""
     def __init__(
         self,
         *,
@@ -1537,7 +1657,9 @@ class CancelTurnReply(_message.Message):
     host: _builtins.str
     """the host that was asked to cancel the turn"""
     @_builtins.property
-    def turn(self) -> _host_pb2.MovedTurn: ...
+    def turn(self) -> _host_pb2.MovedTurn:
+        """as last reported by that host"""
+
     def __init__(
         self,
         *,

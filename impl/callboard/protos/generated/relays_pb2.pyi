@@ -30,10 +30,13 @@ class ProbeRequest(_message.Message):
     VOUCH_MS_FIELD_NUMBER: _builtins.int
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
+    """the sender's"""
     sender: _builtins.str
+    """its replica ID"""
     sender_address: _builtins.str
     """empty if the sender advertises none"""
     target: _builtins.str
+    """the ID of the intended replica"""
     vouch_ms: _builtins.int
     """how long the target's port counts as reachable; 0 unless the previous probe was answered"""
     applied_index: _builtins.int
@@ -68,7 +71,9 @@ class ProbeReply(_message.Message):
     host_streams: _builtins.int
     """a replica with more than its share redirects hosts to those with fewer"""
     @_builtins.property
-    def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAddress]: ...
+    def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaAddress]:
+        """the advertised addresses that the target knows"""
+
     def __init__(
         self,
         *,
@@ -91,7 +96,9 @@ class ReplicaAddress(_message.Message):
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
+    """a replica of the group"""
     address: _builtins.str
+    """host:port of its gRPC services"""
     def __init__(
         self,
         *,
@@ -114,7 +121,9 @@ class KnownLevel(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
+    """the follower's"""
     level: _builtins.int
+    """the highest feature level that it supports"""
     cluster_id: _builtins.str
     """the follower's"""
     def __init__(
@@ -155,7 +164,9 @@ class Parts(_message.Message):
 
     PARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part]: ...
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Part]:
+        """in order within each stream"""
+
     def __init__(
         self,
         *,
@@ -187,6 +198,7 @@ class Part(_message.Message):
     code: _builtins.str
     """if given, the stream ends with this status"""
     text: _builtins.str
+    """the message for `code`"""
     repeated: _builtins.int
     """Replaces `message` with a renewal number. To the leader: repeat the stream's last renewal, based on that renewal.
     From the leader: repeat the stream's last reply.
@@ -228,7 +240,9 @@ class RelayedMessage(_message.Message):
     cluster_id: _builtins.str
     """the relay's, with each hello"""
     @_builtins.property
-    def message(self) -> _host_pb2.HostMessage: ...
+    def message(self) -> _host_pb2.HostMessage:
+        """from the host"""
+
     def __init__(
         self,
         *,
