@@ -51,6 +51,8 @@ TRACED = {
 LIVENESS = {"EventuallyServed", "Convergence"}
 """What never happens shows in no finite trace."""
 OWN_TESTS = {
+    "leader_waits_for_the_earlier_lease": "tests/properties/cluster/test_cluster.py",
+    "longer_lease_is_not_recorded": "tests/properties/cluster/test_cluster.py",
     "rejected_watch_keeps_its_permit": "tests/properties/races/test_streams.py",
     "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
     "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
