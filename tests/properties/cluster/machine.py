@@ -152,6 +152,7 @@ class ClusterMachine(RuleBasedStateMachine):
         self.cluster.end_faults()
         # Check before the joins too: a new table would repair a client that missed the previous one.
         checks.check_convergence(self.cluster)
+        self._fail_over()
         self.cluster.run(self.cluster.join("host"))
         self.cluster.run(self.cluster.join("sidecar"))
         checks.check_convergence(self.cluster, lasting=True)
@@ -159,6 +160,13 @@ class ClusterMachine(RuleBasedStateMachine):
         self.cluster.read_final_state()
         checks.check_membership_is_cp(self.cluster)
         self.one_owner()
+
+    def _fail_over(self) -> None:
+        """Lose one more host after the recovery. Settings that the steps have changed matter only in a failover."""
+        namespace = self.cluster.world.namespace()
+        if namespace is not None and namespace.policy is Policy.EXCLUSIVE:
+            self.isolate("first host", then_ms=namespace.settings.failure_timeout_ms + 300)
+            self.heal(then_ms=0)
 
     def teardown(self) -> None:
         with self.resources:
