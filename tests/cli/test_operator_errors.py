@@ -268,12 +268,12 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "create", "lamps", "--policy=eventual", "--lease=4s"), 0, "lamps has policy eventual\n", ""),
     (("namespace", "create", "lamps", "--policy=eventual", "--lease=5s"), 1, "", "exists with lease_ms 4000, which"),
     (("namespace", "set", "lamps", "--lease=5s"), 1, "", "namespace lamps: policy eventual has no lease"),
-    (("namespace", "set", "shpo", "--lease=11m"), 1, "", "no namespace shpo"),
+    (("namespace", "set", "shpo", "--lease=11m", "--yes"), 1, "", "no namespace shpo"),
     (("namespace", "create", "carts", "--lease=11m"), 1, "", "run: callboard namespace set carts --lease 11m0s"),
-    (("namespace", "set", "carts", "--lease=11m"), 0, "carts has a lease of 11m0s\n", ""),
-    (("namespace", "set", "carts", "--lease=11m"), 0, "carts has a lease of 11m0s (unchanged)", ""),
-    (("namespace", "set", "carts", "--lease=10m"), 1, "", "lease 10m0s is below the current 11m0s"),
-    (("namespace", "set", "carts", "--lease=25h"), 1, "", "lease 90000000 ms exceeds the maximum"),
+    (("namespace", "set", "carts", "--lease=11m", "--yes"), 0, "carts has a lease of 11m0s\n", ""),
+    (("namespace", "set", "carts", "--lease=11m", "--yes"), 0, "carts has a lease of 11m0s (unchanged)", ""),
+    (("namespace", "set", "carts", "--lease=10m", "--yes"), 1, "", "lease 10m0s is below the current 11m0s"),
+    (("namespace", "set", "carts", "--lease=25h", "--yes"), 1, "", "lease 90000000 ms exceeds the maximum"),
     (("namespace", "list"), 0, "lamps", ""),
     (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "adopts the state store of its first host"),
     (("namespace", "delete", "lamps"), 0, "already deleted", "adopts the state store"),
@@ -452,3 +452,9 @@ def test_a_backup_replaces_a_self_referencing_symlink(tmp_path: Path) -> None:
     (loop := tmp_path / "loop").symlink_to("loop")
     write_durably(loop, b"new")
     assert loop.read_bytes() == b"new"
+
+
+def test_very_long_lease_needs_confirmation() -> None:
+    result = CliRunner().invoke(main, ["namespace", "set", "carts", "--lease=30m"])
+    assert result.exit_code == 2
+    assert "--lease 30m0s cannot be shortened again" in result.stderr

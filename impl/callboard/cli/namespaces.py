@@ -11,6 +11,7 @@ from typing import Any
 import click
 from rich.console import Console
 
+from callboard.cli.doctor.fleet_rules import LEASES_MS
 from callboard.cli.doctor.replica_rules import describe_fence_waits, find_types_without_receiver, waits_for_leader
 from callboard.cli.host_flags import make_time_flags
 from callboard.cli.printing import build_table, escape_unprintable, format_duration, format_names, print_reply, warn
@@ -34,6 +35,7 @@ from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Reason
 from callboard.util.addresses import NAMESPACE_VARIABLE
 
+_USUAL_LEASE_MS_MAX = max(LEASES_MS.values())
 _NAMESPACE = click.option(
     "--namespace",
     default="default",
@@ -142,10 +144,18 @@ def create(name: str, policy: str, slot_bits: int | None, request_id: str | None
     type=click.Choice([each.value for each in Balance]),
     help="What to even out by moving slots: nothing, the keys of @owned functions, or keys and actors' CPU time.",
 )
+@click.option("--yes", is_flag=True, help="Confirm a lease that is longer than any fleet needs.")
 @_REQUEST_ID
 @query_options
 def configure(
-    name: str, lease_ms: int | None, balance: str | None, request_id: str | None, output: str, **options: Any
+    name: str,
+    lease_ms: int | None,
+    balance: str | None,
+    request_id: str | None,
+    output: str,
+    *,
+    yes: bool,
+    **options: Any,
 ) -> None:
     """Change settings of namespace NAME while its hosts serve.
 
@@ -154,10 +164,16 @@ def configure(
     \f
 
     Raises:
-        click.UsageError: No setting is given.
+        click.UsageError: No setting is given, or an unusually long lease is not confirmed.
     """
     if lease_ms is None and balance is None:
         raise click.UsageError("specify a setting to change, such as --lease 12s or --balance cpu")
+    # A typo such as 30m for 30s cannot be undone cheaply: even a new namespace first waits for the store's lease.
+    if lease_ms is not None and lease_ms > _USUAL_LEASE_MS_MAX and not yes:
+        raise click.UsageError(
+            f"--lease {format_duration_ms(lease_ms)} cannot be shortened again, and a lost host's actors would wait "
+            f"that long. Add --yes for a lease above {format_duration_ms(_USUAL_LEASE_MS_MAX)}"
+        )
     request = admin_pb2.ConfigureNamespaceRequest(
         namespace=name, lease_ms=lease_ms or 0, balance=balance or "", request_id=_ensure_request_id(request_id)
     )

@@ -9,14 +9,16 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
+from callboard.core.hosts.connection import ConnectionEvent
 from callboard.core.hosts.host import HostProtocol
+from callboard.core.hosts.host_events import LeaseRecorded
 from callboard.core.hosts.messages import Welcome
 from callboard.core.state.commands import CommitHostBatch, ConfigureNamespace, TakeStore
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
-from callboard.host import MemoryStore, StoreOwnership, StoreUnavailableError
+from callboard.host import MemoryStore, NotServedError, StoreOwnership, StoreUnavailableError
 from callboard.host.stores.ownership import record_lease, set_ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
@@ -83,6 +85,27 @@ async def test_failover_waits_for_the_longer_lease() -> None:
         assert protocol.live_runs()
         await cluster.until(lambda: cluster.owner(Cart, "a") != owner)
         assert not protocol.live_runs()
+
+
+@pytest.mark.slow
+async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4) as cluster:
+        replicas = {each.runner.connection.address.partition(":")[0]: each.runner for each in cluster.hosts.values()}
+        replicas.pop(cluster.log.leader or "", None)
+        follower, runner = replicas.popitem()
+        handle = runner.handle
+
+        def freeze_once_recorded(event: ConnectionEvent) -> None:
+            if isinstance(event, LeaseRecorded):
+                cluster.processes[follower].freeze()
+            handle(event)
+
+        monkeypatch.setattr(runner, "handle", freeze_once_recorded)
+        await lengthen(cluster, 30_000)
+        for _ in range(10):
+            await cluster.advance(1000)
+            assert runner.protocol.live_runs()
+        assert runner.protocol.settings.lease_ms == 30_000
 
 
 async def test_lease_is_unused_until_recorded() -> None:
@@ -157,3 +180,20 @@ def test_database_failover_keeps_the_longer_lease() -> None:
     assert recorded is not None
     assert log.batch(host("b", evolve(recorded, owner=f"{recorded.owner}{FAILOVER}7"))).code is ResultCode.OK
     assert max(each.lease_ms for each in log.namespace.tombstones.values()) == 30_000
+
+
+@pytest.mark.slow
+async def test_retrying_router_stays_with_a_healthy_replica() -> None:
+    """Under a long lease, its replica's heartbeats are further apart than the router's usual patience."""
+    async with ActorTestCluster(actors=[Cart], hosts=2, replicas=3, slot_bits=4) as cluster:
+        await lengthen(cluster, 30_000)
+        await cluster.advance(3000)
+        watch = cluster._router._watch
+        assert watch.watched is not None
+        await cluster.kill(watch.watched.replica.partition(":")[0])  # the next watch has the longer interval
+        await cluster.advance(5000)
+        last_error = watch.last_error
+        await cluster.kill(cluster.owner(Cart, "a"))
+        with pytest.raises(NotServedError):
+            await cluster.client.actor(Cart, "a", timeout_ms=15_000).add()
+        assert watch.last_error == last_error

@@ -164,6 +164,8 @@ class HostProtocol:
     """The namespace's settings, from the first welcome or the last one whose longer lease is in use."""
     longer_lease: Welcome | None = field(init=False, default=None)
     """A welcome with a longer lease, which the driver has yet to write to the state store."""
+    _next_settings: HandoffSettings | None = field(init=False, default=None)
+    """Settings with a longer lease, which apply from the next reply."""
     view: TableView | None = field(init=False, default=None)
     """The installed table."""
     epoch: int = field(init=False, default=0)
@@ -370,6 +372,7 @@ class HostProtocol:
                 self._leave(Stopped(reason, returns=True), now_ms)
             case LeaseRecorded(welcome):
                 self._adopt_lease(welcome)
+                self._renew_soon(now_ms)
             case Connected():
                 self._on_connected(event, now_ms)
             case _ if event.connection != self._connection:
@@ -451,9 +454,12 @@ class HostProtocol:
                 self.longer_lease = welcome
 
     def _adopt_lease(self, welcome: Welcome) -> None:
-        """Apply the welcome's lease to future replies, if it is longer."""
-        if welcome.settings.lease_ms > self.settings.lease_ms:
-            self.settings = welcome.settings
+        """Apply the welcome's lease to future replies, if it is longer.
+
+        Until one arrives, the host holds the shorter lease, and so needs its shorter intervals and timeouts.
+        """
+        if welcome.settings.lease_ms > (self._next_settings or self.settings).lease_ms:
+            self._next_settings = welcome.settings
         if self.longer_lease is welcome:
             self.longer_lease = None
 
@@ -622,6 +628,7 @@ class HostProtocol:
         sent_ms = self._renewals.record_reply(reply.number)
         if sent_ms is not None and (self._base_ms is None or sent_ms > self._base_ms):
             self._base_ms, self._cancelled = sent_ms, False
+            self.settings, self._next_settings = self._next_settings or self.settings, None
             self._deadlines = compute_deadlines(self.policy, self.settings, sent_ms)
             serve_until_ms = self._deadlines.serve_until_ms
             self._trace_step("RecvReply", number=reply.number, base_ms=sent_ms, serve_until_ms=serve_until_ms)
