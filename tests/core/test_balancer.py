@@ -239,6 +239,11 @@ def test_invalid_report_is_rejected(fields: dict[str, Any], error: str) -> None:
         decode_usage(host_pb2.Usage(cpu=[host_pb2.SlotLoads(actor_type="A", **fields)]), 16)
 
 
+def test_long_report_is_rejected() -> None:
+    with pytest.raises(ValueError, match="1001 actor types; the limit is 1000"):
+        decode_usage(host_pb2.Usage(keys=[host_pb2.SlotLoads()], cpu=[host_pb2.SlotLoads()] * 1000), 16)
+
+
 def test_swap_starts_a_handoff() -> None:
     fleet = Fleet(100, 100)
     before = fleet.namespace

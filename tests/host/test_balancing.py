@@ -16,7 +16,8 @@ from callboard.cli.doctor.replica_rules import _check_hot_actors
 from callboard.cli.doctor.reports import DiagnosticReport
 from callboard.core.state.slot_records import HostNamespace, SlotMove, slot_of
 from callboard.core.state.versions import Policy
-from callboard.host import Actor, OwnedKey, RuntimeLimits, method, owned
+from callboard.host import Actor, OutcomeUnknownError, OwnedKey, RuntimeLimits, method, owned
+from callboard.host.actor.owned import KeyQuery
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import ADMIN, NAMESPACE, REPLICA_PORT
@@ -58,7 +59,7 @@ class Keys:
         self.running: dict[tuple[str, str], str] = {}
         self.starts = self.overlaps = 0
 
-    def define(self, name: str, number: int) -> type[Actor]:
+    def define(self, name: str, keys: int | KeyQuery) -> type[Actor]:
         async def serve(key: OwnedKey) -> None:
             self.starts += 1
             self.overlaps += (name, key.name) in self.running
@@ -66,7 +67,7 @@ class Keys:
             await key.wait_until_leaving()
             del self.running[name, key.name]
 
-        return owned(name, keys=[str(each) for each in range(number)])(serve)
+        return owned(name, keys=[str(each) for each in range(keys)] if isinstance(keys, int) else keys)(serve)
 
     def list_overloaded(self, hosts: int, prefix: str = "") -> list[int]:
         counts = Counter(int(host[5:]) for (name, _), host in self.running.items() if name.startswith(prefix))
@@ -92,6 +93,10 @@ async def configure(cluster: ActorTestCluster, balance: str) -> None:
 async def move(cluster: ActorTestCluster, actor_id: str, host: str, actor_type: str = "Worker") -> None:
     request = admin_pb2.MoveActorRequest(namespace=NAMESPACE, actor_type=actor_type, actor_id=actor_id, host=host)
     await cluster.operate("MoveActor", request)
+
+
+async def drain(cluster: ActorTestCluster, host: str, *, draining: bool) -> None:
+    await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=host, draining=draining))
 
 
 def find_actors(cluster: ActorTestCluster, host: str, number: int = 1) -> list[str]:
@@ -264,6 +269,62 @@ async def test_swap_never_cancels_a_turn() -> None:
         await cluster.advance(100)
         await move(cluster, actor_id, "host-2")
         assert (await call, await actor.sleep(0)) == ("host-1", "host-2")
+
+
+@pytest.mark.slow
+async def test_retain_ms_applies_after_other_moves() -> None:
+    async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=10_000)) as cluster:
+        (actor_id,) = find_actors(cluster, "host-2")
+        actor = cluster.client.actor(Worker, actor_id, timeout_ms=60_000)
+        call = asyncio.ensure_future(actor.sleep(50))
+        await cluster.advance(100)
+        for draining in (True, False):  # the slot comes back, together with others
+            await drain(cluster, "host-2", draining=draining)
+            await cluster.advance(3_000)
+        await cluster.advance(5_000)
+        assert isinstance(call.exception(), OutcomeUnknownError)
+
+
+@pytest.mark.slow
+async def test_drain_ends_a_swapped_slots_turn() -> None:
+    async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=10_000)) as cluster:
+        (actor_id,) = find_actors(cluster, "host-1")
+        call = asyncio.ensure_future(cluster.client.actor(Worker, actor_id, timeout_ms=60_000).sleep(50))
+        await cluster.advance(100)
+        await move(cluster, actor_id, "host-2")
+        await cluster.advance(3_000)
+        await drain(cluster, "host-1", draining=True)
+        await cluster.advance(9_000)
+        assert isinstance(call.exception(), OutcomeUnknownError)
+
+
+async def test_move_does_not_undo_the_previous_one() -> None:
+    async with ActorTestCluster([Worker], hosts=2, slot_bits=4) as cluster:
+        by_slot = {slot_of("Worker", each, 4): each for each in find_actors(cluster, "host-1", 60)}
+        moved = [by_slot[slot] for slot in sorted(by_slot)]
+        for actor_id in moved:
+            await move(cluster, actor_id, "host-2")
+        assert {cluster.owner(Worker, each) for each in moved} == {"host-2"}
+
+
+@pytest.mark.slow
+async def test_failing_key_query_stops_balancing() -> None:
+    keys, names, failing = Keys(), list[str](), set[str]()
+
+    async def query() -> list[str]:
+        if get_host_name() in failing:
+            raise OSError
+        return names
+
+    partition = keys.define("Partition", query)
+    async with ActorTestCluster([partition], hosts=2, slot_bits=SLOT_BITS) as cluster:
+        failing.add("host-2")  # it looks idle, but would not run the keys that it got
+        names += [each for each in map(str, range(9)) if cluster.owner(partition, each) == "host-1"][:2]
+        await cluster.advance(45_000)
+        assert list(keys.running.values()) == ["host-1", "host-1"]
+        failing.clear()
+        await cluster.advance(25_000)
+        assert sorted(keys.running.values()) == ["host-1", "host-2"]
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ from callboard.core.hosts.messages import (
     Welcome,
 )
 from callboard.core.hosts.tables import SlotRange, TableDelta, TypeChanges
-from callboard.core.state.records import CONTROL_CHARACTER, NAME_LENGTH_MAX
+from callboard.core.state.records import ACTOR_TYPES_PER_HOST_MAX, CONTROL_CHARACTER, NAME_LENGTH_MAX
 from callboard.core.state.slot_membership import LABELS_MAX
 from callboard.core.state.slot_records import SLOT_BITS_MAX, SLOT_BITS_MIN, HostFault, HostRecord, StoreOwnership
 from callboard.core.state.table_view import HostEntry
@@ -152,6 +152,8 @@ def decode_usage(usage: host_pb2.Usage, slots: int) -> Report:
             raise ValueError(f"{what} has total {loads.total}, but its slots have {sum(loads.loads)}")
         return SlotLoads(loads.total, dict(zip(loads.slots, loads.loads, strict=True)), loads.all_keys)
 
+    if (count := len(usage.keys) + len(usage.cpu)) > ACTOR_TYPES_PER_HOST_MAX:
+        raise ValueError(f"usage has {count} actor types; the limit is {ACTOR_TYPES_PER_HOST_MAX}")
     keys, cpu = ({each.actor_type: decode(each) for each in loads} for loads in (usage.keys, usage.cpu))
     return Report(usage.version, keys, cpu, usage.lasting_cpu if usage.HasField("lasting_cpu") else None)
 

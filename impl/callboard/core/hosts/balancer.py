@@ -103,11 +103,13 @@ def plan_swaps(namespace: HostNamespace, reports: Mapping[int, Report]) -> list[
 
 def find_coldest_slot(namespace: HostNamespace, actor_type: str, host: int, report: Report) -> int | None:
     """Return the slot that a host should give in exchange for another, or None if it has none."""
-    owners, loads = namespace.tables[actor_type].owners, report.keys.get(actor_type) or report.cpu.get(actor_type)
+    table, loads = namespace.tables[actor_type], report.keys.get(actor_type) or report.cpu.get(actor_type)
     listed = {} if loads is None else loads.slots
     # Unlisted slots are no colder than the coldest listed one, but that may have moved since the report.
     unlisted = min(listed.values(), default=0) + 0.5
-    return min(iter_owned(owners, host), key=lambda slot: listed.get(slot, unlisted), default=None)
+    slots = iter_owned(table.owners, host)
+    # Among equals, take the one that arrived first, so that a move does not undo the previous one.
+    return min(slots, key=lambda slot: (listed.get(slot, unlisted), table.since[slot]), default=None)
 
 
 def iter_owned(owners: Sequence[int], host: int) -> Iterator[int]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
+from callboard.core.hosts.balancer import iter_owned
 from callboard.core.hosts.host_events import (
     CancelTurns,
     Drained,
@@ -137,27 +138,31 @@ class Handoff:
         """Keep a released slot's busy actors, and cancel their turns after `retain_ms`."""
         grant = effect.grant
         self._draining.discard(grant)
-        self._schedule_cancellation(grant, self._limits.retain_ms)
+        # Only now does the table show a swap. Later, the slot may move again in a change that gives this host others.
+        self._schedule_cancellation(grant, self._limits.retain_ms, any(self._list_arrivals(grant)))
         turns = ", ".join(each.turn_name for each in self._table.list_under(grant)[:NAMED_MAX])
         log.info("slot released; its busy actors will move when their turns end", turns=turns)
 
-    def _schedule_cancellation(self, grant: HeldGrant, delay_ms: int) -> None:
-        self._retained[grant] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._cancel_retained, grant)
+    def _schedule_cancellation(self, grant: HeldGrant, delay_ms: int, is_swapped: bool) -> None:
+        loop = asyncio.get_running_loop()
+        self._retained[grant] = loop.call_later(delay_ms / 1000, self._cancel_retained, grant, is_swapped)
 
-    def _cancel_retained(self, grant: HeldGrant) -> None:
+    def _cancel_retained(self, grant: HeldGrant, is_swapped: bool) -> None:
         """Cancel the overdue turns of moved actors, and schedule a retry in case they ignore it."""
-        for activation in () if self._was_swapped(grant) else self._table.list_under(grant):
-            log.warning("cancelling a moved actor's turn: it took too long", turn=activation.turn_name)
-            self._stats.cancelled += activation.cancel()
-        self._schedule_cancellation(grant, CANCEL_RETRY_MS)
+        # Balancing is optional, so it must not cancel a turn. A drain, which leaves this host no slots, still does.
+        if not (is_swapped and self._list_arrivals(grant)):
+            for activation in self._table.list_under(grant):
+                log.warning("cancelling a moved actor's turn: it took too long", turn=activation.turn_name)
+                self._stats.cancelled += activation.cancel()
+        self._schedule_cancellation(grant, CANCEL_RETRY_MS, is_swapped)
 
-    def _was_swapped(self, grant: HeldGrant) -> bool:
-        """Return whether this host got a slot in exchange. Balancing is optional, so it must not cancel a turn."""
+    def _list_arrivals(self, grant: HeldGrant) -> list[bool]:
+        """Return, for each slot of this type that the host owns, whether it arrived as the grant's slot left."""
         protocol = self._placement.protocol
         table = None if protocol.view is None else protocol.view.tables.get(grant.actor_type)
-        return table is not None and (protocol.incarnation, table.since[grant.slot]) in zip(
-            table.owners, table.since, strict=True
-        )
+        if table is None:
+            return []
+        return [table.since[slot] == table.since[grant.slot] for slot in iter_owned(table.owners, protocol.incarnation)]
 
     def list_moved_turns(self) -> list[tuple[str, str, str, int]]:
         """Return the running turns of moved actors as (type, id, method, elapsed ms), longest first."""

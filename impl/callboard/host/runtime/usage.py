@@ -33,6 +33,7 @@ class KeyList(Protocol):
     """The keys of an `owned` function on all hosts."""
 
     names: dict[str, None]
+    error: str
 
     def count_by_slot(self, slot_bits: int) -> Counter[int]:
         """Return the number of keys in each slot."""
@@ -109,7 +110,9 @@ class UsageReporter:
         self._windows.append((duration_ms, window))
 
     def _build(self, view: TableView) -> host_pb2.Usage:
-        usage = host_pb2.Usage(version=view.version, hottest=self._hottest)
+        # A host whose key query fails would stop the newer keys that moved to it. Version 0 makes the balancer wait.
+        version = 0 if any(keys.error for keys in self._keys.values()) else view.version
+        usage = host_pb2.Usage(version=version, hottest=self._hottest)
         if len(self._windows) == WINDOWS:
             usage.lasting_cpu = min(CORE * window.total() // ms for ms, window in self._windows)
         duration_ms = sum(ms for ms, _ in self._windows)

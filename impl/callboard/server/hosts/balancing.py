@@ -7,6 +7,7 @@ from itertools import islice
 
 from callboard.core.hosts.balancer import BUSY, CORE, Report, find_coldest_slot, is_too_hot, plan_swaps
 from callboard.core.hosts.views import LeaseState
+from callboard.core.state.records import ACTOR_TYPES_PER_HOST_MAX
 from callboard.core.state.slot_membership import REASON_LENGTH_MAX, find_move_problem, list_receivers
 from callboard.core.state.slot_records import Balance, HostMark, HostMember, HostNamespace, MoveCause, SlotSwap, slot_of
 from callboard.protos.convert import decode_usage
@@ -129,7 +130,7 @@ class Balancer:
 
 def sum_cpu(usage: host_pb2.Usage) -> int:
     """Return a host's CPU load, in microseconds per second."""
-    return sum(each.total for each in usage.cpu)
+    return sum(each.total for each in islice(usage.cpu, ACTOR_TYPES_PER_HOST_MAX))
 
 
 def _is_healthy(lease: LeaseState, namespace: HostNamespace) -> bool:
