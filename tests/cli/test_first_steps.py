@@ -146,6 +146,16 @@ def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With only its TLS files hidden, a host would listen on the network in plaintext."""
+    monkeypatch.setenv("CALLBOARD_TLS_KEY_FILE", "production.key")
+    monkeypatch.setenv("CALLBOARD_LISTEN", "0.0.0.0:7301")
+    (directory := tmp_path / "shop").mkdir()
+    dev = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0", "--")
+    assert finished(directory, *dev, "sh", "-c", 'echo "[$CALLBOARD_TLS_KEY_FILE$CALLBOARD_LISTEN]"').stdout == "[]\n"
+
+
+@pytest.mark.slow
 def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
     """The program finds its actors again after it was killed, by itself or together with the server."""
     callboard, shop = (sys.executable, "-m", "callboard.cli.main"), new_application(tmp_path / "shop")

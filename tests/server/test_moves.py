@@ -172,6 +172,18 @@ async def test_an_interrupted_move_continues_without_the_former_group_and_in_no_
 
 
 @pytest.mark.slow
+async def test_no_cluster_moves_away_from_loopback_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new group would reject every host."""
+    monkeypatch.setattr(resize, "_wait_for_successor", lambda _: "new")
+    for remote_step in ("_require_all", "_require_level", "restore_from"):
+        monkeypatch.setattr(resize, remote_step, lambda *_, **__: None)
+    async with serving(memory_settings()) as former, host_of(former, "beside", Counter, store=MemoryStore()):
+        result = await callboard(former, "resize", str(tmp_path / "last"), "--yes", "--to=a.test:1,b.test:1,c.test:1")
+        assert "host beside advertises 127.0.0.1:" in result.output
+        assert former.state.successor is None
+
+
+@pytest.mark.slow
 async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:
     new = Cluster(3, directory=tmp_path)
     for server in new.servers:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -201,6 +201,39 @@ async def test_tunnels_share_one_directory(tmp_path: Path, monkeypatch: pytest.M
             assert directory.exists()
             await each.close()
     assert not directory.exists()
+
+
+@pytest.mark.parametrize("closer", ["server", "client"])
+async def test_tunnel_ends_despite_a_fork(closer: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The workers of a process pool hold a copy of every descriptor."""
+    own = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity("r")))
+    copies = ExitStack()
+
+    def inherit(create: Callable[..., Awaitable[socket.socket]]) -> Callable[..., Awaitable[socket.socket]]:
+        async def create_and_copy(*arguments: Any) -> socket.socket:
+            created = await create(*arguments)
+            copies.enter_context(created.dup())
+            return created
+
+        return create_and_copy
+
+    monkeypatch.setattr(tunnels, "connect", inherit(dialer.connect))
+    monkeypatch.setattr(tunnels, "_accept", inherit(tunnels._accept))
+    async with served(ECHO, certificates=own) as server:
+        relay = Relay(server.port)
+        channel = GrpcTransport().dial(f"127.0.0.1:{await relay.start()}", message_bytes=1000, certificates=own)
+        with copies, closing(channel.stream("/S/Wait")) as stream:
+            await stream.read()
+            async with asyncio.timeout(dialer.KEEPALIVE_S):  # keepalives need twice as long
+                if closer == "server":
+                    relay.reset()
+                    with pytest.raises(StatusError, match="UNAVAILABLE"):
+                        await stream.read()
+                else:
+                    await channel.close()
+                    await asyncio.wait(relay._tasks)
+        await channel.close()
+        await relay.close()
 
 
 @pytest.mark.slow

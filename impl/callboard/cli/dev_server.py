@@ -28,7 +28,7 @@ from callboard.host.runtime.driver import deregister
 from callboard.server.dapr.settings import SidecarSettings
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings, ServerSettings
-from callboard.util.addresses import LOOPBACK, REPLICA_DEFAULT, TLS_VARIABLES, parse_host_port
+from callboard.util.addresses import LISTEN_VARIABLE, LOOPBACK, REPLICA_DEFAULT, TLS_VARIABLES, parse_host_port
 
 STREAMS_MAX = 500
 """Low enough for the default open file limit."""
@@ -94,7 +94,8 @@ def serve(port: int, console_port: int, data_dir: Path, command: tuple[str, ...]
             if program is None:
                 return await wait_forever(replica)
             os.environ["CALLBOARD_ADDRESS"] = address
-            for name in TLS_VARIABLES:  # they are for another cluster: this server has no TLS
+            # These are for another cluster. This server has no TLS, so its hosts must stay on loopback.
+            for name in (*TLS_VARIABLES, LISTEN_VARIABLE):
                 os.environ.pop(name, None)
             return await program.run(command)
         finally:

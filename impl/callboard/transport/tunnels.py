@@ -59,7 +59,7 @@ class Tunnels:
         loop = asyncio.get_running_loop()
         with ExitStack() as opened:
             connection = await connect(host, port)
-            _, server = await loop.create_connection(partial(_TlsSide, context, expected), sock=connection)
+            _, server = await loop.create_connection(partial(_TlsSide, context, expected, connection), sock=connection)
             opened.callback(server.transport.abort)
             await server.greeted
             path = _SocketDirectory.allocate(self._directories)
@@ -152,6 +152,12 @@ async def _accept(listener: socket.socket) -> socket.socket:
         listener.close()
 
 
+def _shut_down(connection: socket.socket) -> None:
+    """End a connection for its peer. Closing it would not, while a forked process holds a copy of the descriptor."""
+    with suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)
+
+
 class Side(asyncio.Protocol):
     """One half of a proxied connection, which forwards received data to the other half."""
 
@@ -219,6 +225,7 @@ class GrpcSide(Side):
     def connection_lost(self, error: Exception | None) -> None:
         if error is not None:  # asyncio stops reading after a write error
             self.drain()
+        _shut_down(self._connection)
         super().connection_lost(error)
         self.ended.set()
 
@@ -226,8 +233,9 @@ class GrpcSide(Side):
 class _TlsSide(Side):
     """The TLS connection to a server. asyncio's own TLS is slower, and allocates 256 KiB per connection."""
 
-    def __init__(self, context: ssl.SSLContext, expected: Identity) -> None:
+    def __init__(self, context: ssl.SSLContext, expected: Identity, connection: socket.socket) -> None:
         super().__init__(self)  # until gRPC has connected
+        self._connection = connection
         self._expected = expected
         self._arrived, self._leaving = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._arrived, self._leaving)
@@ -305,6 +313,7 @@ class _TlsSide(Side):
 
     @override
     def connection_lost(self, error: Exception | None) -> None:
+        _shut_down(self._connection)
         if self._other is not self:
             super().connection_lost(error)
         elif self._is_verified:

@@ -36,7 +36,6 @@ spec:
   # Bootstrap needs all replicas running before any is ready. Updates still replace one pod at a time, but may start
   # while another pod is down.
   podManagementPolicy: Parallel
-  minReadySeconds: 35 # /readyz waits for the peers' DNS caches; hosts may use others, which commonly keep 30 s
   selector:
     matchLabels: {group: callboard-a}
   template:
@@ -97,6 +96,9 @@ spec:
             - {name: metrics, containerPort: 9090}
           readinessProbe: # gates updates and evictions, but no traffic
             httpGet: {path: /readyz, port: http, scheme: HTTPS}
+            # /readyz waits for the peers' DNS caches; hosts may use others, which commonly keep 30 s. Evictions ignore
+            # minReadySeconds, and so can updates under the Parallel policy (kubernetes/kubernetes#119234).
+            initialDelaySeconds: 35
             periodSeconds: 2
           livenessProbe: # fails only on unrecoverable errors
             httpGet: {path: /healthz, port: http, scheme: HTTPS}
