@@ -23,10 +23,14 @@ jobs:
           config: harness/kubernetes/kind.yaml
       - name: Install cert-manager and its CSI driver
         run: |
-          helm repo add jetstack https://charts.jetstack.io
-          helm install cert-manager jetstack/cert-manager --version v1.18.2 --set crds.enabled=true \
-            --namespace cert-manager --create-namespace --wait
-          helm install csi-driver jetstack/cert-manager-csi-driver --version v0.11.0 --namespace cert-manager --wait
+          gh release download v1.18.2 --repo cert-manager/cert-manager --pattern cert-manager.yaml --output - |
+            kubectl apply -f -
+          kubectl wait --namespace cert-manager --for=condition=Available deployment --all --timeout=5m
+          gh repo clone cert-manager/csi-driver "$RUNNER_TEMP/csi-driver" -- --depth 1 --branch v0.11.0
+          helm install csi-driver "$RUNNER_TEMP/csi-driver/deploy/charts/csi-driver" --set image.tag=v0.11.0 \
+            --namespace cert-manager --wait
+        env:
+          GH_TOKEN: ${{ github.token }}
       - name: Build the image
         run: |
           make setup

@@ -220,8 +220,7 @@ class Turnstile(Actor):
         """Issue a ticket unless `ending` is "reads", and return the newest. With "raises", it must be rolled back."""
         with RecordedTurn(self, "enter", token=token):
             if ROLLED_BACK in self.issued:
-                text = f"Turnstile/{self.context.actor_id} has the change of a turn that raised"
-                _get_process().world.report_violation("TurnsAreAtomic", text)
+                _get_process().world.store.not_rolled_back.append(f"Turnstile/{self.context.actor_id}")
             if ending == "raises":
                 self.issued.append(ROLLED_BACK)
                 raise PlannedError(token)

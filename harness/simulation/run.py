@@ -274,6 +274,8 @@ class Run:
     def _check_against_store_and_log(self) -> Iterator[PropertyViolation]:
         """Yield a violation for each response that contradicts the store or the log."""
         world = self.world
+        for actor in world.store.not_rolled_back:
+            yield PropertyViolation("TurnsAreAtomic", f"{actor} has the change of a turn that raised")
         for ticket, key in world.store.seen_too_soon:
             yield PropertyViolation("SeenIsStored", f"a caller got ticket {ticket} of {key} before it was stored")
         for ticket, key in world.store.seen.items():

@@ -52,6 +52,8 @@ class SharedStore(MemoryStore):
         """The tickets that callers have seen, each with its actor."""
         self.seen_too_soon: list[tuple[str, ActorKey]] = []
         """Tickets that a caller saw before they were stored."""
+        self.not_rolled_back: list[str] = []
+        """Actors in which a turn saw the change of a turn that had raised."""
 
     def has(self, key: ActorKey, ticket: str) -> bool:
         """Return whether the stored state of an actor has a ticket."""

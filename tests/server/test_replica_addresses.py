@@ -81,6 +81,28 @@ async def test_loopback_host_is_rejected() -> None:
             await cluster.run(host.start())
 
 
+@pytest.mark.parametrize("order", [1, -1])
+async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
+    """One replica beside the application does not span machines, but its hosts may."""
+    async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
+        first, second = (
+            Host(
+                actors=[Cart],
+                listen=f"{node}:7301",
+                name=node,
+                cluster=ADDRESSES[0],
+                namespace=NAMESPACE,
+                store=cluster.store,
+                system=cluster._make_system(node),
+            )
+            for node in ("127.0.0.1", "192.0.2.7")[::order]
+        )
+        await cluster.run(first.start())
+        with pytest.raises(HostRefusedError, match=r"advertises 127\.0\.0\.1.* dial"):
+            await cluster.run(second.start())
+        await cluster.run(first.stop())
+
+
 @pytest.mark.parametrize("returns", [True, False])
 async def test_readiness_waits_for_peers(monkeypatch: pytest.MonkeyPatch, *, returns: bool) -> None:
     monkeypatch.setattr(GroupView, "replica_ids", lambda _: frozenset(REPLICAS))  # as with --initial-cluster

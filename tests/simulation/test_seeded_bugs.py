@@ -246,7 +246,12 @@ CASES: dict[str, tuple[str, Plan]] = {
     "unlock_without_update": ("BarrierOrder: .* gets unlock", SIDECARS),
     "acknowledgement_without_version": (
         "BarrierOrder: round .* has not acknowledged",
-        evolve(SIDECARS, sidecars=5, faults=tuple(sorted(SIDECAR_CHURN + ELECTIONS, key=lambda fault: fault.at_ms))),
+        evolve(
+            SIDECARS,
+            sidecars=5,
+            delay_ms=60,
+            faults=tuple(sorted(SIDECAR_CHURN + ELECTIONS, key=lambda fault: fault.at_ms)),
+        ),
     ),
     "push_of_an_old_version": (
         "TableMonotonic: dapr/",

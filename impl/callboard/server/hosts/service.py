@@ -34,7 +34,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Transport
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
 from callboard.transport.tls import CertificateReloader
-from callboard.util.addresses import is_loopback
+from callboard.util.addresses import is_loopback, is_other_machine
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.permits import Permits
@@ -203,18 +203,36 @@ class HostService:
         except ValueError as error:
             raise StatusError(Code.INVALID_ARGUMENT, str(error)) from None
 
+    def _find_address_problem(self, hello: host_pb2.Hello) -> str | None:
+        """Return which host would advertise a loopback address to other machines if this one joined."""
+        own = hello.host.address.rpartition(":")[0]
+        problem = f"the host advertises {hello.host.address}, which other machines cannot dial"
+        if self._group.spans_machines():
+            return problem if is_loopback(own) else None
+        # The replicas share a machine, but the hosts may not. Members are spared, so that only a newcomer fails.
+        namespace = self._group.state.host_namespaces.get(hello.namespace)
+        if namespace is None or hello.incarnation:
+            return None
+        others = {
+            member.host.address.rpartition(":")[0]: name
+            for name, member in namespace.members.items()
+            if name != hello.name
+        }
+        if is_loopback(own):
+            return problem if any(not is_loopback(each) and is_other_machine(each) for each in others) else None
+        if (local := next(filter(is_loopback, others), None)) and is_other_machine(own):
+            return f"member {others[local]} advertises {local}, which this host cannot dial"
+        return None
+
     def _validate_hello(self, hello: host_pb2.Hello, call: ServerCall) -> Status | None:
         """Return an error status if the hello is malformed, or does not fit the cluster or the certificate."""
         try:
             convert.decode_hello(hello)
         except ValueError as error:
             return Status(Code.INVALID_ARGUMENT, str(error))
-        if is_loopback(hello.host.address.rpartition(":")[0]) and self._group.spans_machines():
-            return Status(
-                Code.FAILED_PRECONDITION,
-                f"the host advertises {hello.host.address}, which other machines cannot dial, and this cluster spans "
-                "machines: use no loopback address in CALLBOARD_ADDRESS, `listen` or `advertise`",
-            )
+        if problem := self._find_address_problem(hello):
+            advice = "use no loopback address in CALLBOARD_ADDRESS, `listen` or `advertise`"
+            return Status(Code.FAILED_PRECONDITION, f"{problem}, and this cluster spans machines: {advice}")
         if call.peer is None:
             return None
         try:
