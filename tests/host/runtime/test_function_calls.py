@@ -132,6 +132,51 @@ async def test_wrapping_task_factory() -> None:
         asyncio.get_running_loop().set_task_factory(None)
 
 
+async def test_eager_task_factory_stays_visible(monkeypatch: pytest.MonkeyPatch) -> None:
+    """anyio's task groups fail if their tasks start eagerly, so it looks for this factory and bypasses it."""
+
+    def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+        return asyncio.Task(work, loop=loop, **options)
+
+    eager = getattr(asyncio, "eager_task_factory", create_task)  # Python 3.11 has none
+    monkeypatch.setattr(asyncio, "eager_task_factory", eager, raising=False)
+
+    class Observer(Actor):
+        @method
+        async def sees_factory(self) -> bool:
+            await asyncio.sleep(0)
+            return asyncio.get_running_loop().get_task_factory() is eager
+
+    async with ActorTestCluster([Observer]) as cluster:
+        asyncio.get_running_loop().set_task_factory(eager)
+        seen = await cluster.client.actor(Observer, "a").sees_factory()
+        asyncio.get_running_loop().set_task_factory(None)
+    assert seen
+
+
+async def test_child_task_is_closed_without_event_loop() -> None:
+    """The garbage collector closes the coroutine of a pending task after its event loop has ended."""
+    tasks: list[asyncio.Task[Any]] = []
+
+    class Starter(Actor):
+        @method
+        async def start(self) -> None:
+            tasks.append(asyncio.create_task(asyncio.Event().wait()))
+            await asyncio.sleep(0.01)
+
+    async with ActorTestCluster([Starter]) as cluster:
+        await cluster.client.actor(Starter, "a").start()
+        loop, work = asyncio.get_running_loop(), tasks[0].get_coro()
+        assert work is not None
+        asyncio._set_running_loop(None)
+        try:
+            work.close()
+        finally:
+            asyncio._set_running_loop(loop)
+            tasks[0].cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+
 WORK_MS = 50
 
 

@@ -47,7 +47,7 @@ class TurnMonitor:
         resumed = is_child
         while not (is_child and turn.over and thrown is None):
             try:
-                if turn.suspends:
+                if turn.suspends and not isinstance(thrown, GeneratorExit):  # the event loop may have ended
                     awaited = self._step(turn, steps, thrown)
                 else:
                     awaited = steps.send(None) if thrown is None else steps.throw(thrown)
@@ -81,7 +81,9 @@ class TurnMonitor:
         # admitted, and then compute in a single iteration of the event loop, which can outlast the lease.
         loop = asyncio.get_running_loop()
         previous = loop.get_task_factory()
-        loop.set_task_factory(factory := partial(self._create_child, turn, previous))
+        # anyio must recognize an eager factory, or its task groups break. Eager tasks begin within this step anyway.
+        factory = previous if previous and _is_eager(previous) else partial(self._create_child, turn, previous)
+        loop.set_task_factory(factory)
         try:
             return steps.send(None) if thrown is None else steps.throw(thrown)
         finally:
@@ -108,6 +110,12 @@ class TurnMonitor:
         while rest := self._queue.rest:
             await rest.wait()
         return await self.run(work, turn, self._clock.now_ms(), is_child=True)
+
+
+def _is_eager(factory: object) -> bool:
+    """Return whether a task factory comes from `asyncio.create_eager_task_factory`, which is new in Python 3.12."""
+    eager = getattr(asyncio, "eager_task_factory", None)
+    return eager is not None and getattr(factory, "__code__", None) is eager.__code__
 
 
 def _is_application_code(work: object) -> bool:

@@ -153,7 +153,7 @@ class ActivationTransaction(Transaction):
         enter_scope(None)
 
     def _may_have_to_commit(self, scope: Scope) -> bool:
-        """Return False if the turn can end without the store, as most reads can. Raises StateError."""
+        """Return False if the turn can end without the store, as most reads can."""
         activation, attribute = self._activation, self._activation.attribute
         if self._pending or scope.deletes or (attribute is not None and attribute.has_changed()):
             return True
