@@ -100,7 +100,7 @@ async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
         await cluster.run(first.start())
         with pytest.raises(HostRefusedError, match=r"advertises 127\.0\.0\.1.* dial"):
             await cluster.run(second.start())
-        await cluster.run(first.stop())
+        await cluster.run(first.leave())
 
 
 @pytest.mark.parametrize("returns", [True, False])
