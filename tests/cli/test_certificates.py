@@ -45,12 +45,12 @@ def use(output: str, owner: str) -> str:
 
 
 def words(output: str, owner: str) -> list[str]:
-    """The command for a replica or operator."""
+    """The words of what is printed for an owner."""
     return shlex.split(use(output, owner).replace("\\\n", ""))
 
 
 def read_exports(output: str, owner: str) -> dict[str, str]:
-    """The environment of the host or router."""
+    """The environment of a host, router or operator."""
     return dict(each.split("=") for each in words(output, owner) if each != "export")
 
 
@@ -77,9 +77,9 @@ async def test_all_processes_accept_the_certificates_as_they_are_printed(server:
     async with asyncio.timeout(DEADLINE_S), host, worker, router:
         assert await host.client.actor(Cart, "a").add() == 1
         assert await router.client.actor(Cart, "a").add() == 2
-        _, status, *flags = words(output, "operator Ada L")
-        for line in ((status,), ("cordon", host.name, "--namespace", "shop")):
-            done = await run_command(*line, f"--address={server.address}", *flags)
+        for line in (("status",), ("cordon", host.name, "--namespace", "shop")):
+            with patch.dict(os.environ, read_exports(output, "operator Ada L")):
+                done = await run_command(*line, f"--address={server.address}")
             assert done.returncode == 0, done.stderr
 
 

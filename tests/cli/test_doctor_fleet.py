@@ -1,9 +1,10 @@
-"""Tests doctor's advice for fleets that have outgrown their lease or their slots."""
+"""Tests doctor's advice for fleets that have outgrown their lease, their slots or one machine."""
 
 from __future__ import annotations
 
 import pytest
 
+from callboard.cli.doctor.fleet_rules import check_addresses
 from callboard.cli.doctor.replica_rules import diagnose
 from callboard.cli.doctor.reports import DiagnosticReport, Finding, ReplicaReport
 from callboard.protos.generated import admin_pb2, host_pb2
@@ -41,3 +42,18 @@ def test_slots_are_counted_per_type() -> None:
     (finding,) = examine(namespace(342, 12), types=("Cart",) * 342)
     assert "only 1,024 slots for the 342 hosts of Cart" in finding.what
     assert "--slot-bits 11" in finding.remedy
+
+
+def test_loopback_beside_network_hosts() -> None:
+    local, remote, elsewhere, sidecar = (
+        admin_pb2.Member(namespace=space, name=name, host=host_pb2.HostDescription(address=address))
+        for space, name, address in (
+            ("shop", "h1", "[::1]:7301"),
+            ("shop", "h2", "10.0.0.2:7301"),
+            ("lamps", "h3", "10.0.0.3:7301"),
+            ("shop", "s1", ""),
+        )
+    )
+    assert not list(check_addresses([local, elsewhere, sidecar]))
+    (finding,) = check_addresses([local, remote, elsewhere])
+    assert finding.what.endswith("loopback addresses: h1.")

@@ -275,6 +275,7 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "set", "carts", "--lease=10m"), 1, "", "lease 10m0s is below the current 11m0s"),
     (("namespace", "set", "carts", "--lease=25h"), 1, "", "lease 90000000 ms exceeds the maximum"),
     (("namespace", "list"), 0, "lamps", ""),
+    (("namespace", "list"), 0, "11m0s  keys", ""),
     (("namespace", "delete", "lamps"), 0, "namespace lamps is deleted", "adopts the state store of its first host"),
     (("namespace", "delete", "lamps"), 0, "already deleted", "adopts the state store"),
     (("namespace", "delete", "carts"), 1, "", "namespace carts still has 2 members"),

@@ -110,7 +110,7 @@ async def test_move_is_shown_and_counted() -> None:
         address = f"--address=127.0.0.1:{replica.grpc_port}"
         changed = await run_command("namespace", "set", "default", "--balance=cpu", address)
         assert changed.stdout == "namespace default has balance mode cpu\n"
-        assert changed.stdout in (await run_command("namespace", "list", address)).stdout
+        assert " cpu " in (await run_command("namespace", "list", address)).stdout
         owner = host.client.owner("Cart", "alice")
         giver, taker = ("h1", "h2") if owner and owner.name == "h1" else ("h2", "h1")
         moved = await run_command("move", "Cart", "alice", "--to", taker, address)

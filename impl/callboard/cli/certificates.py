@@ -1,4 +1,4 @@
-"""`callboard certificates`: create a CA for test clusters and issue certificates from it."""
+"""`callboard certificates`: create a CA and issue certificates from it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from callboard.transport.identity import (
     ReplicaIdentity,
     read_certificate,
 )
-from callboard.util.addresses import TLS_VARIABLES
+from callboard.util.addresses import REPLICAS_VARIABLE, TLS_VARIABLES
 
 CA_DAYS = 3650
 KEY_USAGES = (
@@ -99,7 +99,7 @@ def certificates(  # noqa: PLR0917 - one parameter per option
     addresses: Sequence[str],
     days: int,
 ) -> None:
-    """Create TLS certificates for a test cluster.
+    """Create a CA and TLS certificates.
 
     The first run creates a CA in DIRECTORY, and later runs reuse it. Existing files are never overwritten. The output
     shows how to configure each process. All options except --days can be repeated.
@@ -140,6 +140,7 @@ def certificates(  # noqa: PLR0917 - one parameter per option
         click.echo(f"\n{usage}")
     if replicas:
         click.echo("\nAlso pass --initial-cluster, listing all replicas, to each `callboard serve`.")
+        click.echo(f"Set {REPLICAS_VARIABLE} to their HOST:PORT for all other processes.")
 
 
 def _split_name(flag: str, title: str) -> tuple[str, str]:
@@ -256,11 +257,9 @@ def _format_usage(directory: Path, owner: Owner) -> str:
     files = [f"{directory / 'ca'}.pem", f"{stem}.pem", f"{stem}.key"]
     end = x509.load_pem_x509_certificate(Path(files[1]).read_bytes()).not_valid_after_utc
     lines = [f"{owner}, until {end:%Y-%m-%d}:"]
-    if isinstance(owner, HostIdentity | ClientIdentity):  # a fixed `name=` would make workers evict each other
+    if not isinstance(owner, ReplicaIdentity):
         lines += (f"    export {name}={shlex.quote(file)}" for name, file in zip(TLS_VARIABLES, files, strict=True))
         return "\n".join(lines)
-    command = "callboard status"
-    if isinstance(owner, ReplicaIdentity):
-        command = f"callboard serve --id {shlex.quote(*owner.ids)} --tls-enabled"
+    command = f"callboard serve --id {shlex.quote(*owner.ids)} --tls-enabled"
     flags = zip(("--tls-ca-file", "--tls-cert-file", "--tls-key-file"), map(shlex.quote, files), strict=True)
     return "\n".join((*lines, " \\\n        ".join((f"    {command}", *map(" ".join, flags)))))

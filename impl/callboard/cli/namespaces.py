@@ -19,7 +19,6 @@ from callboard.cli.query import (
     UnknownError,
     add_watch_option,
     call_cluster,
-    describe_namespace,
     make_unary_call,
     print_read_result,
     query_options,
@@ -170,21 +169,24 @@ def configure(
 @namespace.command("list")
 @query_options
 def list_namespaces(output: str, **options: Any) -> None:
-    """Show all namespaces."""
+    """Show all namespaces and their settings."""
     reply, unconfirmed = read_linearizable("Status", admin_pb2.StatusRequest(), admin_pb2.StatusReply, options)
 
     def show(console: Console) -> None:
         rows = [_format_row(each) for each in reply.namespaces]
         console.print(build_table(rows) if rows else "there are no namespaces")
-        for each in reply.namespaces:
-            if each.policy == Policy.EXCLUSIVE and each.balance != Balance.KEYS:
-                console.print(f"namespace {each.name} has balance mode {each.balance}")
 
     print_read_result(reply, unconfirmed, output, show)
 
 
 def _format_row(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
-    return describe_namespace(item) | {
+    is_exclusive = item.policy == Policy.EXCLUSIVE
+    return {
+        "namespace": item.name,
+        "policy": item.policy,
+        "members": str(item.members),
+        "lease": format_duration_ms(item.settings.lease_ms) if is_exclusive else "",
+        "balance": item.balance if is_exclusive else "",
         "slots/type": str(1 << item.slot_bits) if item.slot_bits else "",
         "waiting": str(item.waiting_slots) if item.slot_bits else "",
         "old leases": str(item.tombstones) if item.slot_bits else "",

@@ -404,19 +404,13 @@ def status(output: str, **options: Any) -> None:
     print_read_result(reply, unconfirmed, output, show)
 
 
-def describe_namespace(item: admin_pb2.NamespaceStatus) -> dict[str, str]:
-    """Return the leading columns common to all namespace tables."""
+def _format_namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[str, str]:
     return {
         "namespace": item.name,
         "policy": item.policy,
         "version": str(Version.from_wire(item.version)),
         "members": str(item.members),
         "types": str(item.actor_types),
-    }
-
-
-def _format_namespace(item: admin_pb2.NamespaceStatus, *, leads: bool) -> dict[str, str]:
-    return describe_namespace(item) | {
         "streams": str(item.streams) if leads else "",
         "round": item.round,
         "waiting for": ", ".join(item.waiting_for),

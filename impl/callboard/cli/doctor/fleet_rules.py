@@ -1,15 +1,17 @@
-"""Diagnostic rules for a fleet that has outgrown its lease or its slots. The guide's table has the same numbers."""
+"""Diagnostic rules for a fleet that has outgrown its lease, its slots or one machine. The numbers are the guide's."""
 
 from __future__ import annotations
 
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from callboard.cli.doctor.reports import Finding
+from callboard.cli.printing import format_names
 from callboard.core.durations import format_duration_ms
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
+from callboard.util.addresses import REPLICAS_VARIABLE, is_loopback
 
 SMALL_FLEET_MAX = 300
 """Up to this many hosts, the default lease is long enough, and a shorter one is the operator's choice."""
@@ -49,3 +51,21 @@ def check_slot_counts(
                     "The slot count cannot change. Stop the hosts, delete the namespace, and create it again with "
                     f"--slot-bits {(SLOTS_PER_HOST_MIN * hosts - 1).bit_length()} or more. Actors keep their state.",
                 )
+
+
+def check_addresses(members: Sequence[admin_pb2.Member]) -> Iterator[Finding]:
+    """Report hosts on loopback in a namespace that also has hosts on the network."""
+    # A single replica admits both kinds: it reaches both, and cannot tell whether they share a machine.
+    local: defaultdict[str, list[str]] = defaultdict(list)
+    networked: dict[str, str] = {}
+    for each in members:
+        if is_loopback(each.host.address.rpartition(":")[0]):
+            local[each.namespace].append(each.name)
+        elif each.host.address:  # a sidecar has none
+            networked[each.namespace] = each.host.address
+    for namespace in sorted(local.keys() & networked.keys()):
+        yield Finding(
+            f"Namespace {namespace} has a host at {networked[namespace]}, but other machines cannot call these hosts, "
+            f"which advertise loopback addresses: {format_names(local[namespace])}.",
+            f"Restart them with the replicas' network address in {REPLICAS_VARIABLE}.",
+        )

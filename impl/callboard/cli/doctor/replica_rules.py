@@ -11,7 +11,7 @@ from itertools import chain
 
 from attrs import frozen
 
-from callboard.cli.doctor.fleet_rules import check_leases, check_slot_counts
+from callboard.cli.doctor.fleet_rules import check_addresses, check_leases, check_slot_counts
 from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
@@ -438,6 +438,7 @@ def _check_fleet_size(found: DiagnosticReport) -> Iterator[Finding]:
         namespaces = _find_newest(found).namespaces
         yield from check_leases(namespaces)
         yield from check_slot_counts(namespaces, found.members)
+        yield from check_addresses(found.members)
 
 
 def _check_certificates(found: DiagnosticReport) -> Iterator[Finding]:

@@ -343,7 +343,9 @@ function state(host) {
 
 function rate(host) {
   if (host.turns === undefined) return "";
-  const known = (loads.get(host.name) ?? []).filter(([time, turns]) => answeredAt - time <= RATE_WINDOW_MS && turns <= host.turns);
+  // Hosts report their turns with each renewal, so a shorter window would alternate between zero and a spike.
+  const windowMs = Math.max(RATE_WINDOW_MS, view.namespace.lease_ms);
+  const known = (loads.get(host.name) ?? []).filter(([time, turns]) => answeredAt - time <= windowMs && turns <= host.turns);
   if (known.at(-1)?.[0] !== answeredAt) known.push([answeredAt, host.turns]);
   loads.set(host.name, known);
   const [time, turns] = known[0];
