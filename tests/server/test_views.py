@@ -98,6 +98,7 @@ async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
     families = [each for each in leader.metrics.registry.collect() if each.name.startswith("callboard_namespace_")]
     assert families
     empty = {each.name.removeprefix("callboard_namespace_") for each in families if not each.samples}
+    empty -= {"busiest_host_cores", "mean_host_cores"}  # measured only with `--balance cpu`
     assert empty <= {"vanished_seconds", "recent_losses", "failing_work"}, "only failures have these"
 
 

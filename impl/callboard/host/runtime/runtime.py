@@ -238,5 +238,6 @@ class Runtime:
         if self._functions.running:  # their cleanup may take seconds, during which no queued turn must begin
             await asyncio.gather(self._functions.close(), self.executor.close(spared=set(self._functions.running)))
         await self.executor.close()
+        await self._functions.wait_for_markers()
         self._shedder.queue.close()
         self._deadlines.close()

@@ -42,6 +42,7 @@ class FunctionRunner:
         self._crashes = CrashBackoff(store, system, limits.reminders)
         self._starts = Permits("starts of owned keys", limits.owned_starts_max)
         self.running: dict[Activation, asyncio.Task[BaseException | None]] = {}
+        self._clearing: set[asyncio.Task[None]] = set()
 
     async def run(self, activation: Activation, definition: OwnedFunction, *, has_waited: bool) -> int:
         """Run the function in the current turn, propagating its exceptions.
@@ -95,6 +96,8 @@ class FunctionRunner:
 
         leaving = asyncio.ensure_future(activation.wait_until_closing())
         clearing = asyncio.ensure_future(clear_marker())
+        self._clearing.add(clearing)
+        clearing.add_done_callback(self._clearing.discard)
         try:
             try:
                 await asyncio.wait([task, leaving], return_when=asyncio.FIRST_COMPLETED)
@@ -124,6 +127,14 @@ class FunctionRunner:
         if activation in self.running and not self.running[activation].done():
             log.error("owned function ignored cancellation; exiting without releasing its key", key=activation.name)
             self._system.abort_process()
+
+    async def wait_for_markers(self) -> None:
+        """Wait until no start marker is being deleted. The executor does not wait for turns whose grant has ended."""
+        if self._clearing:
+            _, late = await asyncio.wait(self._clearing, timeout=CLEAR_TIMEOUT_MS / 1000)
+            for task in late:
+                task.cancel()
+            await asyncio.gather(*late, return_exceptions=True)
 
     async def close(self) -> None:
         """Cancel all functions, and wait until they end or the lease expires. The lease is no longer renewed."""
