@@ -588,7 +588,9 @@ class _StreamCall:
             raise await _read_error(call) from None
 
     async def end_writing(self) -> None:
-        await (await self._wait_started()).done_writing()
+        call = await self._wait_started()
+        with suppress(grpc.aio.InternalError):  # the connection has just broken, which the next read reports
+            await call.done_writing()
 
     def close(self) -> None:
         if self._call is not None and not self._call.cancel():
