@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import ipaddress
 import logging
 import socket
 import ssl
@@ -107,6 +108,19 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
             raise AddressError(text)
         raise AddressNotYetError(text)
     return bound
+
+
+def is_other_machine(host: str) -> bool:
+    """Return whether `host` is an IP address that this machine does not have. Names are not resolved."""
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+        with socket.socket(socket.AF_INET6 if address.version == 6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((str(address), 0))
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def check_can_bind(flag: str, host: str, port: int) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import errno
 import ipaddress
-import socket
 from collections.abc import Iterable
 
 LOOPBACK = "127.0.0.1"
@@ -87,19 +85,6 @@ def is_unspecified(host: str) -> bool:
 def find_exposed_host(hosts: Iterable[str]) -> str | None:
     """Return the first non-loopback host, or None."""
     return next((host for host in hosts if not is_loopback(host)), None)
-
-
-def is_other_machine(host: str) -> bool:
-    """Return whether `host` is an IP address that this machine does not have. Names are not resolved."""
-    try:
-        address = ipaddress.ip_address(host.strip("[]"))
-        with socket.socket(socket.AF_INET6 if address.version == 6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            probe.bind((str(address), 0))
-    except ValueError:
-        return False
-    except OSError as error:
-        return error.errno == errno.EADDRNOTAVAIL
-    return False
 
 
 def is_loopback(host: str) -> bool:

@@ -72,7 +72,11 @@ def test_generated_examples_pass(seed: int, examples: int) -> None:
         ("reads_ask_no_quorum", "partition('leader', 'replicas', 1200)", "a minority acknowledged"),
         ("reads_ask_no_quorum", "slow_link('last follower', 'replicas', 160, 3000)", "is not linearizable"),
         ("grant_ignores_pending", "isolate('first host', 0); remove('first host', 1200)", "SingleActivation"),
-        ("leader_waits_for_the_earlier_lease", "lengthen_lease(5000, 0)", "is declared gone"),
+        (
+            "leader_waits_for_the_earlier_lease",
+            "lengthen_lease(5000, 1200); isolate('first host', 3000)",
+            "is declared gone",
+        ),
         ("longer_lease_is_not_recorded", "lengthen_lease(3000, 1200)", "but the store records 2000 ms"),
         ("hosts_miss_slot_moves", "reweight('first host', 300, 0)", "host-1 holds version"),
         ("swaps_skip_the_handoff", "isolate('first host', 0); move('first host', 1200)", "SingleActivation"),

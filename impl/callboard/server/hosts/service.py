@@ -33,8 +33,9 @@ from callboard.server.requests import make_unary_handler, read_request
 from callboard.server.settings import HostServiceSettings
 from callboard.transport import Code, ServerCall, Service, Status, StatusError, Transport
 from callboard.transport.identity import READERS, CertificateError, Claim, HostIdentity, ReplicaIdentity, check
+from callboard.transport.listener import is_other_machine
 from callboard.transport.tls import CertificateReloader
-from callboard.util.addresses import is_loopback, is_other_machine
+from callboard.util.addresses import is_loopback
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.permits import Permits
