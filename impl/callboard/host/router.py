@@ -34,8 +34,7 @@ log = get_logger(__name__)
 
 WATCH = "/callboard.host.v1.Placement/Watch"
 WATCH_START_S = 3.0
-"""Timeout for a replica's first response. Once a call needs a retry, this much silence also ends the watch, or more in
-proportion if the replica's limit is above WATCH_SILENCE_S."""
+"""Timeout for a replica's first response. Once a call needs a retry, this much silence also ends the watch."""
 WATCH_SILENCE_S = 7.0
 """How long a replica may be silent before the router switches to another, unless the replica sets its own limit."""
 OLDER_TABLES_S = 10.0
@@ -85,7 +84,6 @@ class TableWatch:
         self.view: TableView | None = None
         """The newest table; None before the first."""
         self._leave_ms = 0
-        self._silence_ms = 0
         self._watching: asyncio.Task[None] | None = None
         self._timeout: asyncio.Timeout | None = None
         """Timeout for the watched replica's next message. None until its first message, because `watched` still
@@ -133,9 +131,7 @@ class TableWatch:
         """Switch replicas if the current one has gone silent, since it may be frozen or partitioned."""
         if self.watched is None or self._timeout is None or self._timeout.expired():
             return
-        # A longer lease makes heartbeats rarer, so a fixed limit would drop healthy replicas during every failover.
-        limit_ms = WATCH_START_S * max(1000, self._silence_ms / WATCH_SILENCE_S)
-        if self._system.clock.now_ms() - self.watched.heard_ms >= limit_ms:
+        if self._system.clock.now_ms() - self.watched.heard_ms >= 1000 * WATCH_START_S:
             self._timeout.reschedule(asyncio.get_running_loop().time())
 
     async def _watch(self) -> None:
@@ -220,7 +216,7 @@ class TableWatch:
                     async with TimeLimit(WATCH_START_S):
                         await call.read()
                     return
-                self._leave_ms, self._silence_ms = update.leave_ms, update.silence_ms
+                self._leave_ms = update.leave_ms
                 if update.HasField("replicas") and self._replicas.learn(convert.decode_replicas(update.replicas)):
                     self._prefetch()
                 if update.HasField("table"):

@@ -18,7 +18,7 @@ from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
-from callboard.host import MemoryStore, NotServedError, StoreOwnership, StoreUnavailableError
+from callboard.host import MemoryStore, StoreOwnership, StoreUnavailableError
 from callboard.host.stores.ownership import record_lease, set_ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
@@ -180,20 +180,3 @@ def test_database_failover_keeps_the_longer_lease() -> None:
     assert recorded is not None
     assert log.batch(host("b", evolve(recorded, owner=f"{recorded.owner}{FAILOVER}7"))).code is ResultCode.OK
     assert max(each.lease_ms for each in log.namespace.tombstones.values()) == 30_000
-
-
-@pytest.mark.slow
-async def test_retrying_router_stays_with_a_healthy_replica() -> None:
-    """Under a long lease, its replica's heartbeats are further apart than the router's usual patience."""
-    async with ActorTestCluster(actors=[Cart], hosts=2, replicas=3, slot_bits=4) as cluster:
-        await lengthen(cluster, 30_000)
-        await cluster.advance(3000)
-        watch = cluster._router._watch
-        assert watch.watched is not None
-        await cluster.kill(watch.watched.replica.partition(":")[0])  # the next watch has the longer interval
-        await cluster.advance(5000)
-        last_error = watch.last_error
-        await cluster.kill(cluster.owner(Cart, "a"))
-        with pytest.raises(NotServedError):
-            await cluster.client.actor(Cart, "a", timeout_ms=15_000).add()
-        assert watch.last_error == last_error
