@@ -22,10 +22,10 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-go@v6 # for Porcupine; in CI, its tests fail without it
+      - uses: actions/setup-go@v6 # for Porcupine and the Go router; in CI, their tests fail without it
         with:
-          go-version-file: harness/checkers/porcupine/go.mod
-          cache-dependency-path: harness/checkers/porcupine/go.sum
+          go-version-file: impl/examples/go-router/go.mod
+          cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: make verify
       - if: always()
