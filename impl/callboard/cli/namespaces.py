@@ -21,6 +21,7 @@ from callboard.cli.query import (
     add_watch_option,
     call_cluster,
     make_unary_call,
+    namespace_option,
     print_read_result,
     query_options,
     read_linearizable,
@@ -32,17 +33,8 @@ from callboard.core.state.slot_records import SLOT_BITS_DEFAULT, SLOT_BITS_MAX, 
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.transport import Reason
-from callboard.util.addresses import NAMESPACE_VARIABLE
 
 _USUAL_LEASE_MS_MAX = max(LEASES_MS.values())
-_NAMESPACE = click.option(
-    "--namespace",
-    default="default",
-    envvar=NAMESPACE_VARIABLE,
-    show_default=True,
-    type=Name(),
-    help="Namespace to act on.",
-)
 _REQUEST_ID = click.option(
     "--request-id", help="Idempotency key for retrying a change whose outcome is unknown.  [default: a new id]"
 )
@@ -281,7 +273,7 @@ def _make_mark_command(name: str, help_text: str, done: str, **mark: bool) -> cl
     @_HOST
     @_LABELS
     @_BEFORE_START
-    @_NAMESPACE
+    @namespace_option
     @_REQUEST_ID
     @query_options
     def command(
@@ -325,7 +317,7 @@ uncordon = _make_mark_command(
 @click.command()
 @_HOST
 @_LABELS
-@_NAMESPACE
+@namespace_option
 @click.option("--wait", "wait", is_flag=True, help="Wait until HOST is fully drained.")
 @click.option(
     "--wait-timeout",
@@ -480,7 +472,7 @@ def _list_still_serving(namespace: str, names: set[str], options: dict[str, Any]
 @click.argument("host", type=Name())
 @click.argument("weight", type=click.IntRange(0, WEIGHT_MAX))
 @_BEFORE_START
-@_NAMESPACE
+@namespace_option
 @_REQUEST_ID
 @query_options
 def weight(
@@ -501,7 +493,7 @@ def weight(
 
 @click.command()
 @click.argument("host", type=Name())
-@_NAMESPACE
+@namespace_option
 @_REQUEST_ID
 @query_options
 def remove(host: str, namespace: str, request_id: str | None, output: str, **options: Any) -> None:
@@ -525,7 +517,7 @@ def remove(host: str, namespace: str, request_id: str | None, output: str, **opt
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
 @click.option("--to", "host", metavar="HOST", required=True, type=Name(), help="The new owner.")
-@_NAMESPACE
+@namespace_option
 @_REQUEST_ID
 @query_options
 def move(
@@ -553,7 +545,7 @@ def move(
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
-@_NAMESPACE
+@namespace_option
 @query_options
 def cancel(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:
     """Cancel a turn still running on an actor's previous host.

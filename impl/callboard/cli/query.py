@@ -104,6 +104,14 @@ connection_options = stack_decorators(
     click.option("--timeout", "timeout_ms", type=_WAIT, default="5s", show_default=True, help="Request timeout."),
 )
 """Options shared by all commands that connect to replicas."""
+namespace_option = click.option(
+    "--namespace",
+    default="default",
+    envvar=NAMESPACE_VARIABLE,
+    show_default=True,
+    type=Name(),
+    help="Namespace to act on.",
+)
 output_option = click.option(
     "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="Output format."
 )
@@ -484,14 +492,7 @@ def _format_row(member: admin_pb2.Member, *, shows_namespace: bool) -> dict[str,
 @click.command()
 @click.argument("actor_type", metavar="TYPE", type=Name())
 @click.argument("actor_id", metavar="ID", type=Name())
-@click.option(
-    "--namespace",
-    default="default",
-    envvar=NAMESPACE_VARIABLE,
-    show_default=True,
-    type=Name(),
-    help="The actor's namespace.",
-)
+@namespace_option
 @query_options
 def lookup(output: str, actor_type: str, actor_id: str, namespace: str, **options: Any) -> None:
     """Show which host owns the actor or key ID of type TYPE."""
