@@ -175,12 +175,15 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
         written_ns = max((at_ns for at_ns in answered if at_ns < fault.begun_ns), default=0)
         is_led = written_ns > 0 and _keeps_its_leader(history, written_ns, end_ns)
         led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
+        is_long = (end_ns - led_ns) // MS > bound_ms
         for stall in sorted(history.iter_notes("stall"), key=lambda note: note.at_ns):
             begun_ns = stall.at_ns - stall.fields["late_ms"] * MS
             if since_ns < stall.at_ns and begun_ns <= led_ns + bound_ms * MS:  # a stalled leader restarts its wait
                 since_ns = stall.at_ns
                 led_ns = since_ns if is_led else _next_write_ns(writes, since_ns, end_ns)
-        if (end_ns - led_ns) // MS <= bound_ms:
+        taken_ns = min((at_ns for at_ns in _takeovers_ns(history, host) if at_ns > fault.begun_ns), default=end_ns)
+        # Stalls excuse a missing takeover. One that happened despite them is still evidence of a failover.
+        if not is_long or ((end_ns - led_ns) // MS <= bound_ms and taken_ns >= end_ns):
             continue
         calls = [each for each in history.operations if each.key in keys and each.called_ns > since_ns]
         calls = [each for each in calls if each.returned_ns is not None and each.returned_ns < end_ns]
@@ -189,7 +192,6 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
         # A partitioned host keeps serving until its lease expires.
         its_own = {note.fields.get("token") for note in history.iter_notes(TURN) if note.fields["host"] == host}
         is_answered = any(each.outcome is Outcome.OK and str(each.number) not in its_own for each in calls)
-        taken_ns = min((at_ns for at_ns in _takeovers_ns(history, host) if at_ns > fault.begun_ns), default=end_ns)
         problem = ""
         if taken_ns > led_ns + bound_ms * MS:
             problem = f"no other host took over from {fault.target} within {bound_ms} ms"

@@ -220,6 +220,7 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
         is verdict(note("stall", 21 * S, late_ms=9 * S))
         is Verdict.NOT_EXERCISED
     )
+    assert verdict(note("stall", 15 * S, late_ms=500), *taken_over(18 * S)) is Verdict.VALID, "despite the stall"
     assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.NOT_EXERCISED
 
