@@ -313,7 +313,7 @@ class HostMessage(_message.Message):
     last_call: _builtins.int
     """The host accepts no more calls on this stream. Calls with higher numbers were not executed."""
     messages_read: _builtins.int
-    """not counting the first. The caller stays at most four messages ahead"""
+    """in every message; excludes the first. The caller sends calls at most four ahead"""
     clock_s: _builtins.float
     """the host's monotonic clock"""
     @_builtins.property
@@ -394,7 +394,7 @@ class InvokeRequest(_message.Message):
     issued_s: _builtins.float
     """When the timeout began: the host's last `clock_s`, plus the time since the caller read it. 0: on arrival."""
     results_wait_ms: _builtins.int
-    """per-result timeout for streaming methods; otherwise 0"""
+    """For streaming methods, otherwise 0. Each result extends the call's deadline to this long after it."""
     @_builtins.property
     def path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """type/id of the actors whose turns wait for this call, outermost first"""

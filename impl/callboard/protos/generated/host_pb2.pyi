@@ -118,7 +118,7 @@ class ServerMessage(_message.Message):
     """
     @_builtins.property
     def welcome(self) -> Global___Welcome:
-        """the host is a member; repeated after a leader change"""
+        """the host is a member; repeated after a reconnect, a leader change or a longer lease"""
 
     @_builtins.property
     def table(self) -> Global___TableDelta:
@@ -602,7 +602,7 @@ class Renewal(_message.Message):
     """asks for immediate removal; for a graceful handoff, use `HostDescription.leaving`"""
     parts_before: _builtins.int
     """A report with more than 2,000 items is sent as consecutive parts with the same number. The leader acts on the last
-    one, and ignores the renewal if it has missed any.
+    one, and ignores the report if it has missed any. No message may exceed 3 MiB.
     """
     parts_after: _builtins.int
     """how many parts follow this one; 0 in the last"""
@@ -620,7 +620,9 @@ class Renewal(_message.Message):
 
     @_builtins.property
     def retained(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlotActors]:
-        """actors with turns still running in released slots; no IDs means none"""
+        """Actors with turns still running in released slots; no IDs means none. List them in the renewal that releases their
+        slot. The limit for a host is 2 MiB, counting each ID as its length plus 8 bytes.
+        """
 
     @_builtins.property
     def health(self) -> Global___HealthReport:
