@@ -122,7 +122,10 @@ func (r *Router) Call(req *pb.InvokeRequest, deadline time.Time) (*Answer, error
 			case reply := <-waiter:
 				f := reply.GetFailure()
 				if f == nil {
-					return answer, msgpack.Unmarshal(reply.GetResult(), &answer.Result)
+					if err := msgpack.Unmarshal(reply.GetResult(), &answer.Result); err != nil {
+						return nil, fmt.Errorf("the call ran, but: %w", err)
+					}
+					return answer, nil
 				}
 				err = fmt.Errorf("%v: %s", f.Kind, f.Text)
 				retry = f.Kind == pb.Failure_NOT_OWNER || f.Kind == pb.Failure_NOT_SERVED
