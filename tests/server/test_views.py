@@ -16,10 +16,11 @@ from structlog.testing import capture_logs
 from callboard.consensus.interface import EngineStatus, Leadership, Peer
 from callboard.consensus.memory import MemorySettings
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.core.hosts.views import PendingHandoff
+from callboard.core.hosts.views import LeaseState, PendingHandoff
 from callboard.core.state.commands import UNPROTECTED, CommitHostBatch, OpenSession, Removal, Request, encode_request
 from callboard.core.state.records import CommandResult, ResultCode
-from callboard.core.state.slot_records import Cause, HostRecord
+from callboard.core.state.slot_records import Cause, HandoffSettings, HostRecord
+from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server import health
 from callboard.server.console import view
@@ -90,6 +91,22 @@ async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner()
     assert [each.name for each in views.list_members("first", namespace, None, after="b")] == ["c"]
     await change(leader, removals=tuple(Removal(each.name, each.incarnation) for each in namespace.members.values()))
     assert views.lookup(evolve(leader.state.host_namespaces["first"], grants={}), "Cart", "x")[1:] == (None, False)
+
+
+@pytest.mark.parametrize(
+    ("policy", "heard_ms", "state"),
+    [
+        (Policy.EXCLUSIVE, 2_000, "connected"),
+        (Policy.EXCLUSIVE, 4_000, "silent"),  # it has stopped admitting turns
+        (Policy.EVENTUAL, 20_000, "connected"),  # its renewal is not yet due
+    ],
+)
+async def test_a_frozen_host_is_silent_despite_its_open_stream(policy: Policy, heard_ms: int, state: str) -> None:
+    namespace = (await leader_of("a")).state.host_namespaces["first"]
+    namespace = evolve(namespace, policy=policy, settings=HandoffSettings(failure_timeout_ms=90_000))
+    leases = [LeaseState(namespace.members["a"].incarnation, "a", connected=True, heard_ms=heard_ms, margin_ms=1)]
+    assert [each.state for each in views.list_members("first", namespace, leases)] == [state]
+    assert any(views.list_silent("first", namespace, leases)) == (state == "silent")
 
 
 async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:

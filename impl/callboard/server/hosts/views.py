@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from callboard.core.hosts.leases import renew_every_ms
 from callboard.core.hosts.views import THE_LEADER, LeaseState, PendingHandoff
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import NOBODY, HostMark, HostMember, HostNamespace, describe_fault, slot_of
@@ -96,7 +97,7 @@ def list_members(
             name=member.name,
             incarnation=member.incarnation,
             host=build_description(member.host),
-            state="" if lease is None else "connected" if lease.connected else "silent",
+            state="" if lease is None else "silent" if _is_silent(namespace, lease) else "connected",
             heard_ago_ms=None if lease is None else lease.heard_ms,
             removed_in_ms=None if lease is None else lease.margin_ms,
             joined_ago_s=max(0, now_s - history.joined_s) if history is not None and now_s else None,
@@ -127,11 +128,13 @@ def list_marked(name: str, namespace: HostNamespace) -> Iterator[admin_pb2.Membe
 
 
 def list_silent(name: str, namespace: HostNamespace, leases: Sequence[LeaseState]) -> Iterator[admin_pb2.Member]:
-    """Yield the slot owners that are disconnected or have been silent for a full lease."""
-    heard = {lease.incarnation for lease in leases if lease.connected and lease.heard_ms < namespace.settings.lease_ms}
-    for member in list_members(name, namespace, leases):
-        if member.slots and member.incarnation not in heard:
-            yield member
+    """Yield the slot owners that the leader does not hear from."""
+    return (each for each in list_members(name, namespace, leases) if each.slots and each.state != "connected")
+
+
+def _is_silent(namespace: HostNamespace, lease: LeaseState) -> bool:
+    # A frozen or partitioned host keeps its stream. A lease admits turns for three renewal intervals.
+    return not lease.connected or lease.heard_ms >= 3 * renew_every_ms(namespace.policy, namespace.settings)
 
 
 def _count_slots(namespace: HostNamespace) -> tuple[Counter[int], Counter[int]]:
