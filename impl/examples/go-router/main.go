@@ -57,8 +57,11 @@ func callLine(router *Router, line string, deadline time.Time) (*Answer, error) 
 	}{Arguments: map[string]any{}} // the host requires a map, even an empty one
 	dec := json.NewDecoder(strings.NewReader(line))
 	dec.UseNumber()
+	dec.DisallowUnknownFields() // a misspelled "arguments" would run the method with its defaults
 	if err := dec.Decode(&call); err != nil {
 		return nil, fmt.Errorf("input %q: %w", line, err)
+	} else if rest := strings.TrimSpace(line[dec.InputOffset():]); rest != "" {
+		return nil, fmt.Errorf("input: %q follows the call", rest)
 	} else if call.Type == "" || call.ID == "" || call.Method == "" {
 		return nil, fmt.Errorf("type %q, id %q, method %q: none may be empty", call.Type, call.ID, call.Method)
 	}

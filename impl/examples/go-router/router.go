@@ -145,8 +145,10 @@ func (r *Router) send(req *pb.InvokeRequest, deadline time.Time, answer *Answer)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	host := r.view.Owner(req.ActorType, req.ActorId)
-	if host == nil {
-		return nil, fmt.Errorf("no owner is known for %s/%s", req.ActorType, req.ActorId)
+	if r.view == nil {
+		return nil, fmt.Errorf("no replica has sent a table for namespace %q", r.namespace)
+	} else if host == nil {
+		return nil, fmt.Errorf("no host serves %s/%s", req.ActorType, req.ActorId)
 	}
 	if r.streams[host.Incarnation] == nil {
 		r.streams[host.Incarnation] = r.open(host)

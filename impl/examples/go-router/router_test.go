@@ -1,6 +1,8 @@
 package main
 
 import (
+	"io"
+	"log"
 	"net"
 	"slices"
 	"strings"
@@ -53,6 +55,7 @@ func (h *fakeHost) Exchange(rpc pb.Actors_ExchangeServer) error {
 }
 
 func TestRetriesOnlyCallsThatDidNotRun(t *testing.T) {
+	log.SetOutput(io.Discard) // every case ends with a broken connection
 	for name, c := range map[string]struct {
 		first *pb.HostMessage
 		calls int32
@@ -87,5 +90,17 @@ func TestRetriesOnlyCallsThatDidNotRun(t *testing.T) {
 				t.Errorf("the host received %d calls, want %d", calls, c.calls)
 			}
 		})
+	}
+}
+
+func TestMalformedLinesMakeNoCall(t *testing.T) {
+	for line, want := range map[string]string{
+		`{"type": "T", "id": "a", "method": "m", "args": {}}`: "args",
+		`{"type": "T", "id": "a", "method": "m"} {}`:          "follows",
+		`{"type": "T", "method": "m"}`:                        "empty",
+	} {
+		if _, err := callLine(nil, line, time.Now()); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got error %v, want %q", line, err, want)
+		}
 	}
 }
