@@ -101,7 +101,7 @@ def _run_campaign(seeds: range, jobs: int, bug: str, *, embedded: bool) -> Total
     totals = Totals(embedded)
     for result in run_seeds(seeds, jobs=jobs, bug=bug, embedded=embedded):
         totals.results.append(result)
-        if len(totals.results) % 25 == 0:
+        if len(totals.results) % 10 == 0:
             click.echo(f"{len(totals.results)} of {len(seeds)} seeds done", err=True)
         if result.violated:
             options = f"{' --embedded' if embedded else ''}{f' --bug {bug}' if bug else ''}"

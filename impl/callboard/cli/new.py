@@ -16,7 +16,7 @@ NEXT = """\
 Created a sample application in {directory}. Start it with a local server:
 
   cd {directory}
-  callboard dev -- python app.py
+  callboard dev -- python app.py    # if a server is running: python app.py
 
 In another terminal, call an actor every second:
 
