@@ -99,7 +99,7 @@ async def call_through_join_and_crash(binary: Path, directory: Path) -> None:
         hosts[1].start()
         await caller.call_until_settled(reference, hosts=2)
 
-        leader.kill()
+        (await cluster.leader()).kill()  # an election may have happened since the router started
         hosts[2].start()  # only a new leader can announce this host
         await caller.call_until_settled(reference, hosts=3)
     assert process.returncode == 0

@@ -99,6 +99,7 @@ async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner()
         (Policy.EXCLUSIVE, 2_000, "connected"),
         (Policy.EXCLUSIVE, 4_000, "silent"),  # it has stopped admitting turns
         (Policy.EVENTUAL, 20_000, "connected"),  # its renewal is not yet due
+        (Policy.EVENTUAL, 70_000, "silent"),  # its removal is due in 20 s
     ],
 )
 async def test_a_frozen_host_is_silent_despite_its_open_stream(policy: Policy, heard_ms: int, state: str) -> None:

@@ -1479,7 +1479,7 @@ class HandoffReply(_message.Message):
 
     @_builtins.property
     def silent(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
-        """slot owners that are disconnected or have missed three renewals"""
+        """slot owners that are disconnected or have stopped renewing"""
 
     @_builtins.property
     def empty_namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

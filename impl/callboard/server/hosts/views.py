@@ -133,8 +133,11 @@ def list_silent(name: str, namespace: HostNamespace, leases: Sequence[LeaseState
 
 
 def _is_silent(namespace: HostNamespace, lease: LeaseState) -> bool:
-    # A frozen or partitioned host keeps its stream. A lease admits turns for three renewal intervals.
-    return not lease.connected or lease.heard_ms >= 3 * renew_every_ms(namespace.policy, namespace.settings)
+    # A frozen or partitioned host keeps its stream. Report it once its lease stops admitting turns, after three renewal
+    # intervals, and under any policy early enough to be seen before its removal.
+    settings = namespace.settings
+    limit_ms = min(3 * renew_every_ms(namespace.policy, settings), settings.failure_timeout_ms * 2 // 3)
+    return not lease.connected or lease.heard_ms >= limit_ms
 
 
 def _count_slots(namespace: HostNamespace) -> tuple[Counter[int], Counter[int]]:
