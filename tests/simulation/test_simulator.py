@@ -84,7 +84,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
-def test_missing_backoff_is_caught() -> None:
+def test_pauses_do_not_grow_is_caught() -> None:
     """This bug breaks no property, but callers that meet a dead host retry far more often."""
     plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))
     correct = run_plan(plan)
