@@ -99,16 +99,16 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("embedded", "simulated clusters with Raft on failing disks", 18, [embedded]),
         Part("matrix", "recovery from gray failures, on virtual time", 19, [matrix]),
         Part("faults", "real clusters of every policy under faults", 26, [faults]),
-        Part("controls", "seeded bugs that the fault suite must catch", 23, [controls]),
+        Part("controls", "seeded bugs that the fault suite must catch", 29, [controls]),
         Part("proofs", "safety proofs and their mutants", 6, [proofs]),
         Part("traces", "trace validation against the specification", 29, traces),
-        Part("bugs", "every seeded bug is caught", 25, [bugs]),
+        Part("bugs", "every seeded bug is caught", 16, [bugs]),
         Part("rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.runbooks.rehearsal"]),
-        Part("machines", "network faults on several machines", 15, [machines]),
+        Part("machines", "network faults on several machines", 11, [machines]),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
-        Part("kubernetes", "the manifests", 12, ["harness.kubernetes"], needs="CALLBOARD_KUBE_CONTEXT"),
+        Part("kubernetes", "the manifests", 5, ["harness.kubernetes"], needs="CALLBOARD_KUBE_CONTEXT"),
     ]
 
 
