@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import aiohttp
 import pytest
 from attrs import evolve
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -102,6 +102,28 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
     yield exporter
     provider.shutdown()
+
+
+@pytest.mark.usefixtures("spans")
+async def test_baggage_follows_calls() -> None:
+    seen: list[object] = []
+
+    class Relay(Actor):
+        @method
+        async def forward(self, hops: int = 0) -> None:
+            seen.append(baggage.get_baggage("request"))
+            if hops:
+                self.context.start_timer("later", self.forward, due_ms=1000)
+                await self.context.actor(Relay, "inner").forward(hops - 1)
+
+    async with ActorTestCluster(actors=[Relay]) as cluster:
+        for request in ("first", "second"):
+            token = context.attach(baggage.set_baggage("request", request))
+            await cluster.client.actor(Relay, "a").forward(1)
+            context.detach(token)
+        await cluster.client.actor(Relay, "a").forward()
+        await cluster.advance(2000)
+    assert seen == ["first", "first", "second", "second", None, None]
 
 
 async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> None:
