@@ -362,7 +362,7 @@ CONTROLS = (
             store="postgres",
             finding="of tally/",
         )
-        for kind in ("batches", "function_calls", "tasks")
+        for kind in ("batches", "turns")
     ),
     evolve(control("the_silent_stay", ("failover",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
     evolve(

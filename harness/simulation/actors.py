@@ -229,8 +229,8 @@ class Turnstile(Actor):
             return self.issued[-1] if self.issued else ""
 
     @method
-    async def enter_in_task(self, ending: str, token: str) -> str:
-        """Like `enter`, but the `await` gives the turn a task, and a commit of its own."""
+    async def enter_alone(self, ending: str, token: str) -> str:
+        """Like `enter`, but the `await` keeps the turn out of batches."""
         return await self.enter(ending, token)
 
 

@@ -184,7 +184,7 @@ class Caller:
 
         async def enter(ending: str) -> None:
             caller = Caller(self.world, self.client, self.random, self.patient)
-            call = partial(turnstile.enter_in_task if self.random.random() < 0.25 else turnstile.enter, ending)
+            call = partial(turnstile.enter_alone if self.random.random() < 0.25 else turnstile.enter, ending)
             _, newest = await caller.record_operation("enter", f"Turnstile/{actor_id}", None, call)
             self._check_seen_is_stored(actor_id, newest or "", "Turnstile")
 

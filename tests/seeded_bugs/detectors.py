@@ -82,6 +82,7 @@ OWN_TESTS = {
     "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",
     "only_the_certificate_is_watched": "tests/properties/reference/test_tls_files.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
+    "monitor_suspends_turns": "tests/host/runtime/test_anyio_suite.py",
     "turns_queue_in_the_store": "tests/host/runtime/test_shedding.py",
     "overload_counts_as_a_burst": "tests/host/runtime/test_shedding.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",

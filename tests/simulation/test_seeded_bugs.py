@@ -221,7 +221,7 @@ CASES: dict[str, tuple[str, Plan]] = {
     "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
     "periods_count_from_the_delivery": ("RemindersFire: .* drifted from its schedule", BUSY),
     **dict.fromkeys(
-        ("batches_reply_before_commit", "function_calls_reply_before_commit", "tasks_reply_before_commit"),
+        ("batches_reply_before_commit", "turns_reply_before_commit"),
         ("SeenIsStored: .*Turnstile", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),))),
     ),
     "group_commit_replies_when_queued": ("SeenIsStored", evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),))),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, Unpack
 
 from attrs import frozen
@@ -29,6 +29,9 @@ from callboard.system import Clock
 
 A = TypeVar("A", bound=Actor)
 Result = TypeVar("Result")
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+"""Times are offsets from this one. Under freezegun, `fromtimestamp` returns a subclass that cannot be stored."""
 
 
 @frozen
@@ -76,7 +79,7 @@ class ActivationContext(ActorContext):
     @property
     @override
     def due(self) -> datetime:
-        return datetime.fromtimestamp(self._require_delivery("context.due").reminder.due_at_ms / 1000, UTC)
+        return _EPOCH + timedelta(milliseconds=self._require_delivery("context.due").reminder.due_at_ms)
 
     @property
     @override
@@ -120,7 +123,7 @@ class ActivationContext(ActorContext):
 
     @override
     def now(self) -> datetime:
-        return datetime.fromtimestamp(self._services.clock.wall_ms() / 1000, UTC)
+        return _EPOCH + timedelta(milliseconds=self._services.clock.wall_ms())
 
     @override
     def actor(self, actor_class: type[A], actor_id: str, **options: Unpack[CallOptions]) -> A:

@@ -1,8 +1,10 @@
-"""Methods that cannot suspend run as function calls, and the tasks of other methods are monitored."""
+"""Each turn is a task of its own, and timing its steps changes nothing that its code relies on."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
@@ -23,11 +25,15 @@ class Probe(Actor):
 
     @method
     async def look(self, work_ms: int = 0) -> tuple[bool, str]:
-        """Return whether the turn has a task, and the context variable that it inherited."""
+        """Return whether the turn has a task of its own, and the context variable that it inherited."""
         compute(work_ms)
         inherited = USER.get()
         USER.set("an earlier turn")
-        return asyncio.current_task() is not None, inherited
+        task = asyncio.current_task()
+        assert task is not None
+        is_own = task.get_name() != "used"
+        task.set_name("used")
+        return is_own, inherited
 
     @method
     async def add(self, exits: bool = False) -> int:
@@ -37,9 +43,8 @@ class Probe(Actor):
         return self.count
 
     @method
-    async def hold(self) -> bool:
+    async def hold(self) -> None:
         await asyncio.sleep(0.01)
-        return asyncio.current_task() is not None
 
 
 class HangingStore(MemoryStore):
@@ -63,7 +68,7 @@ async def test_caller_does_not_leak_into_turn(queue: str, is_local: bool) -> Non
         first = probes[0].hold() if queue == "mailbox" else probes[0].add()
         work_ms = 50 if queue == "admission" else 0
         _, *seen = await asyncio.gather(first, *(each.look(work_ms) for each in 2 * probes))
-        assert seen == [(False, "nobody")] * 6
+        assert seen == [(True, "nobody")] * 6
         assert USER.get() == "the caller"
 
 
@@ -84,11 +89,11 @@ async def test_tasks_and_timers_per_call(monkeypatch: pytest.MonkeyPatch) -> Non
         await probe.add()
         count("create_task")
         count("call_at")
-        for call, tasks in ((probe.look, 0), (probe.hold, 1)):
+        for call in (probe.look, probe.hold):
             created.clear()
             for _ in range(20):
                 await call()
-            assert created.count("create_task") // 20 == tasks
+            assert created.count("create_task") // 20 == 1
             assert created.count("call_at") < 10
 
 
@@ -177,6 +182,50 @@ async def test_child_task_is_closed_without_event_loop() -> None:
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def check_stacks() -> None:
+    async def list_awaiting(work: Any) -> list[str]:
+        await asyncio.sleep(0.01)
+        names = []
+        while hasattr(work, "cr_await"):  # as in `asyncio.capture_call_graph`
+            names.append(work.cr_code.co_name)
+            work = work.cr_await
+        return names
+
+    parent = asyncio.current_task()
+    assert parent is not None
+    child = asyncio.create_task(list_awaiting(parent.get_coro()))
+    await asyncio.sleep(0)
+    assert [frame.f_code.co_name for frame in child.get_stack()] == ["list_awaiting"]
+    assert __file__ in repr(child)
+    assert "check_stacks" in await child
+
+
+async def check_cancelled_child_is_freed() -> None:
+    event = asyncio.Event()
+    reference, child = weakref.ref(event), asyncio.create_task(event.wait())
+    gc.disable()
+    try:
+        await asyncio.sleep(0)
+        child.cancel()
+        del event, child
+        await asyncio.sleep(0.01)
+        assert reference() is None
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("check", [check_stacks, check_cancelled_child_is_freed])
+async def test_turn_behaves_like_a_plain_task(check: Callable[[], Awaitable[None]]) -> None:
+    class Checker(Actor):
+        @method
+        async def run(self) -> None:
+            await check()
+
+    await check()
+    async with ActorTestCluster([Checker]) as cluster:
+        await cluster.client.actor(Checker, "a").run()
+
+
 WORK_MS = 50
 
 
@@ -187,11 +236,6 @@ async def calculate() -> int:
 
 async def gather() -> int:
     return (await asyncio.gather(calculate()))[0]
-
-
-async def gather_later() -> int:
-    await asyncio.sleep(0.1)
-    return await gather()
 
 
 async def use_task_group() -> int:
@@ -205,9 +249,7 @@ async def cancel_first() -> int:
     return await asyncio.wait_for(calculate(), 60)
 
 
-WAYS: dict[str, Callable[[], Awaitable[int]]] = {
-    each.__name__: each for each in (gather, gather_later, use_task_group, cancel_first)
-}
+WAYS: dict[str, Callable[[], Awaitable[int]]] = {each.__name__: each for each in (gather, use_task_group, cancel_first)}
 
 
 class Parent(Actor):

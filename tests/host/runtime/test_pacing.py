@@ -1,0 +1,119 @@
+"""Admission control for turns that compute after an `await`, when the host can no longer hold them back."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator
+
+import pytest
+
+from callboard.host import Actor, OutcomeUnknownError, method, persistent
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import Processor, compute
+from harness.benchmarks.overload.generator import Phase, offer_load
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+
+
+class Worker(Actor):
+    @method
+    async def stream(self, steps: int, wait_s: float, work_ms: int) -> AsyncIterator[None]:
+        for _ in range(steps):
+            yield None
+            await asyncio.sleep(wait_s)
+            compute(work_ms)
+
+    @method
+    async def work(self, steps: int, wait_s: float, work_ms: int) -> None:
+        async for _ in self.stream(steps, wait_s, work_ms):
+            pass
+
+    @method
+    async def ping(self) -> None:
+        pass
+
+
+class Counter(Actor):
+    count = persistent(int)
+
+    @method
+    async def add(self) -> int:
+        await asyncio.sleep(0.1)
+        compute(50)
+        self.count += 1
+        return self.count
+
+
+WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(4)]
+"""Each type has its own flows."""
+
+
+async def call(worker: Worker, name: str, steps: int, wait_s: float, work_ms: int) -> None:
+    if name == "work":
+        await worker.work(steps, wait_s, work_ms)
+    else:
+        async for _ in worker.stream(steps, wait_s, work_ms):
+            pass
+
+
+@pytest.mark.parametrize("factor", [0.8, 3])
+@pytest.mark.parametrize(
+    ("shape", "flows", "timeout_ms"),
+    [
+        pytest.param(("work", 1, 0.1, 50), 1, 2_000, id="one step"),
+        pytest.param(("work", 5, 0.02, 20), 1, 2_000, id="several steps"),
+        pytest.param(("work", 1, 0.1, 100), 4, 4_000, id="several flows"),
+        pytest.param(("stream", 20, 1, 20), 1, 10_000, id="streams"),
+    ],
+)
+async def test_steady_load(shape: tuple[str, int, float, int], flows: int, timeout_ms: int, factor: float) -> None:
+    _, steps, _, work_ms = shape
+    capacity, numbers, kinds = 1000 / (steps * work_ms), itertools.count(), itertools.cycle(WORKERS[:flows])
+
+    def pick() -> Worker:
+        return cluster.client.actor(next(kinds), str(next(numbers)), timeout_ms=timeout_ms)
+
+    async with ActorTestCluster(WORKERS, slot_bits=4) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        load, light = Phase(factor * capacity, 30), Phase(4, 30)
+        await asyncio.gather(
+            offer_load([lambda: call(pick(), *shape)], load), offer_load([lambda: pick().ping()], light)
+        )
+        assert (load.rejected > 0) == (factor > 1)
+        assert load.unknown_share < 0.01
+        assert len(load.latencies_s) >= 0.85 * min(factor, 1) * capacity * load.seconds
+        assert light.rejected + light.unknown == 0
+        assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
+
+
+@pytest.mark.parametrize("name", ["work", "stream"])
+async def test_long_idle_turns_do_not_delay_a_burst(name: str) -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        for size, steps in ((20, 120), (200, 2)):
+            workers = [cluster.client.actor(Worker, str(number), timeout_ms=200_000) for number in range(size)]
+            async with asyncio.timeout(steps + 1):
+                await asyncio.gather(*(call(each, name, steps, 1, 1) for each in workers))
+
+
+async def test_paced_flow_delays_no_other() -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        workers = [cluster.client.actor(Worker, str(number)) for number in range(30)]
+        await asyncio.gather(*(each.work(1, 0.1, 100) for each in workers))
+        paced = asyncio.gather(*(each.work(1, 5, 0) for each in workers))
+        for _ in range(20):
+            async with asyncio.timeout(0.02):
+                await cluster.client.actor(Worker, "other").ping()
+        await paced
+
+
+async def test_only_the_first_burst_loses_the_lease() -> None:
+    async with ActorTestCluster([Counter]) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        counters = [cluster.client.actor(Counter, str(number), timeout_ms=30_000) for number in range(200)]
+        first = await asyncio.gather(*(each.add() for each in counters), return_exceptions=True)
+        assert {type(each) for each in first} - {int} == {OutcomeUnknownError}
+        await cluster.advance(60_000)
+        second = await asyncio.gather(*(each.add() for each in counters))
+        assert all(after == 2 for before, after in zip(first, second, strict=True) if before == 1)
+        assert 1 in second, "turns committed after the lease had expired"
