@@ -1,4 +1,4 @@
-"""What a swap of slots may change, and what balancing must achieve (tla/handoff/Balancing.tla)."""
+"""What a swap of slots may change, and what balancing must achieve (tla/hosts/Balancing.tla)."""
 
 from __future__ import annotations
 

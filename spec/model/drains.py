@@ -1,4 +1,4 @@
-"""Which hosts may be drained automatically (tla/handoff/AutoDrain.tla)."""
+"""Which hosts may be drained automatically (tla/hosts/AutoDrain.tla)."""
 
 from __future__ import annotations
 

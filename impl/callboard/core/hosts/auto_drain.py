@@ -1,4 +1,4 @@
-"""Decides which hosts the leader drains and readmits (tla/handoff/AutoDrain.tla).
+"""Decides which hosts the leader drains and readmits (tla/hosts/AutoDrain.tla).
 
 Each renewal or hello is one observation of its host. It shows a fault if the host has stopped admitting calls for lack
 of a lease, if it cannot reach its store, or if two witnesses cannot reach its port. The time since the previous
