@@ -23,6 +23,7 @@ class ModelSidecar(ModernSidecar):
         """See `SidecarProtocol`."""
         return self.is_locked
 
+    # @spec: tla/barrier/BarrierDissemination.tla::Start, Connect, SessionEnds
     def handle(self, event: Event, now: float) -> list[Effect]:
         """See `SidecarProtocol`."""
         match event:
@@ -50,6 +51,7 @@ class ModelSidecar(ModernSidecar):
         report = Report(order.operation.upper(), self.spec.namespace, self.spec.app_id, version=order.version)
         return [Send(report)] if obeyed else []
 
+    # @spec: tla/barrier/BarrierDissemination.tla::RecvLock, RecvUpdate, RecvUnlock
     def _apply_order(self, order: Order) -> bool:
         """Apply an order, and return False if it is ignored."""
         version = order.version

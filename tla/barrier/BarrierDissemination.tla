@@ -21,10 +21,13 @@
 (* its leader, the harder case for the host), and deposed leaders that     *)
 (* keep sending. Their earlier messages stay in flight, but a leader       *)
 (* admits a stream only after a quorum has confirmed its epoch.            *)
-(*                                                                         *)
-(* The server actions correspond to the core's barrier rounds and stream   *)
-(* handling. The host checks versions more strictly than Dapr's sidecar.   *)
 (***************************************************************************)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* The hosts are Dapr's sidecars, so their @code is the harness's model, which checks versions more strictly.
+\* To check the code against this module, after `make setup`:
+\*     .venv/bin/python -m harness.conformance --spec BarrierDissemination
+\*     .venv/bin/python -m pytest tests/properties/reference/test_machines.py -k barrier
 EXTENDS Naturals, FiniteSets, Sequences
 
 CONSTANTS
@@ -112,6 +115,8 @@ SendTo(S, ms) ==
                             ELSE net[h]]
 
 \* A host says hello on a new stream; the newest stream of a name replaces the older one.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._open
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 Attach(h) ==
     \E s \in 1..Len(net[h]) :
@@ -129,6 +134,8 @@ Attach(h) ==
     /\ UNCHANGED <<replicated, batch, phase, hostVars, took>>
 
 \* The leader notices a broken stream.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._forget
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 StreamEnds(h) ==
     /\ stream[h] # 0 /\ ~net[h][stream[h]].open
@@ -139,6 +146,8 @@ StreamEnds(h) ==
     /\ UNCHANGED <<replicated, unseen, leaving, batch, phase, hostVars, took>>
 
 \* Queue a disconnected member for removal, unless it is within the grace period.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._diff_member
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 GiveUp(h) ==
     /\ h \in members \ leaving
@@ -148,6 +157,8 @@ GiveUp(h) ==
     /\ UNCHANGED <<replicated, unseen, stream, waiting, batch, phase, acked, hostVars, net, took>>
 
 \* The new leader's grace period expires.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._expire
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 GraceEnds ==
     /\ unseen # {}
@@ -159,6 +170,8 @@ Ready    == IF TwoStepBatches THEN batch ELSE ComeUp
 With(b)  == (members \ b.leave) \cup b.join
 
 \* Propose all queued additions and removals. Later ones wait for the next batch.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._propose
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 ProposeBatch ==
     /\ TwoStepBatches
@@ -168,6 +181,8 @@ ProposeBatch ==
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
 
 \* The proposal definitely failed, so its changes are queued again.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_batch_failed
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 BatchFails ==
     /\ batch # NoBatch
@@ -175,6 +190,8 @@ BatchFails ==
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, phase, acked, hostVars, net, took>>
 
 \* A batch commits as one version, and a round starts for the hosts in that table.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._begin_round
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 StartRound ==
     /\ phase = "idle"
@@ -189,6 +206,8 @@ StartRound ==
     /\ UNCHANGED <<epoch, unseen, stream, hostVars, took>>
 
 \* Send a reconnected member all three orders together, without blocking other hosts.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._push
+\* @check: tla/check MCBarrierDissemination_Reconnect
 \* @actor: server
 Push(h) ==
     /\ phase = "idle"
@@ -201,6 +220,8 @@ Push(h) ==
     /\ UNCHANGED <<replicated, unseen, leaving, stream, batch, phase, acked, hostVars, took>>
 
 \* An acknowledgement counts only for the operation and the version that are being waited for.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._on_acknowledgement
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 RecvAck(h) ==
     /\ stream[h] # 0
@@ -215,6 +236,8 @@ RecvAck(h) ==
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, phase, hostVars, took>>
 
 \* All participants have acknowledged: start the next phase or finish the round.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._advance_round
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 Advance ==
     /\ phase # "idle"
@@ -227,6 +250,8 @@ Advance ==
     /\ UNCHANGED <<replicated, unseen, leaving, stream, waiting, batch, hostVars, took>>
 
 \* Close the streams that owe an acknowledgement. The round continues with the rest.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._expire
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 RoundTimeout ==
     /\ phase # "idle"
@@ -240,6 +265,8 @@ RoundTimeout ==
 
 \* A new leader keeps only the replicated members and version. An in-flight batch has either
 \* committed by now or never will.
+\* @code: impl/callboard/core/dapr/barrier.py::BarrierNamespace._start
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -255,6 +282,8 @@ NewLeader ==
 (* The hosts.                                                              *)
 
 \* A process starts as a new incarnation with no state.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -262,6 +291,8 @@ Start(h) ==
     /\ UNCHANGED <<replicated, soft, session, locked, lk, installed, table, active, net, took>>
 
 \* The host opens a stream and says hello.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 Connect(h) ==
     /\ up[h] /\ session[h] = 0
@@ -270,6 +301,8 @@ Connect(h) ==
     /\ UNCHANGED <<replicated, soft, up, locked, lk, installed, table, active, took>>
 
 \* The host notices a broken stream. It blocks calls and stops its actors, but keeps its table.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar.handle
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 SessionEnds(h) ==
     /\ up[h] /\ session[h] # 0 /\ ~net[h][session[h]].open
@@ -283,6 +316,8 @@ SessionEnds(h) ==
 Heard(h) == IF LateOrders THEN 1..Len(net[h]) ELSE {session[h]} \ {0}
 
 \* Lock: hold back new calls, unless this very version is installed already.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvLock(h) ==
     /\ up[h]
@@ -299,6 +334,8 @@ RecvLock(h) ==
     /\ UNCHANGED <<replicated, soft, up, session, installed, table, active>>
 
 \* Update: install the locked version, and stop actors that moved before acknowledging.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvUpdate(h) ==
     /\ up[h]
@@ -316,6 +353,8 @@ RecvUpdate(h) ==
     /\ UNCHANGED <<replicated, soft, up, session, locked, lk>>
 
 \* Unlock: resume serving if the order matches the installed table and no later lock arrived.
+\* @code: harness/conformance/model_sidecar.py::ModelSidecar._apply_order
+\* @check: tla/check MCBarrierDissemination_TwoSteps
 \* @actor: host h
 RecvUnlock(h) ==
     /\ up[h]
@@ -335,6 +374,7 @@ RecvUnlock(h) ==
 (* The environment.                                                        *)
 
 \* A process crashes, losing its state and breaking its streams.
+\* @check: tla/check MCBarrierDissemination
 \* @actor: environment
 Crash(h) ==
     /\ up[h]

@@ -7,6 +7,11 @@ EXTENDS MCBarrierDissemination
 
 CONSTANTS Budget, Slow
 
+ASSUME Assert(MaxTotal = 0 /\ MaxVersion = 0 /\ MaxEpoch = 0 /\ Steady = {},
+              "MaxTotal, MaxVersion, MaxEpoch, Steady: this model ignores them. Raise Budget instead.")
+ASSUME Assert((MaxStreams = 0) = (Slow = {}),
+              "MaxStreams, Slow: MaxStreams bounds the streams of the hosts in Slow. Set both or neither.")
+
 VARIABLE budget
 
 LVars == <<vars, budget>>

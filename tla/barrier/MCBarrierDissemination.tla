@@ -9,6 +9,21 @@ CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch,
 
 ASSUME Hosts \subseteq Nat
 
+\* The configs of LIVEBarrierDissemination set this. They bound faults differently.
+Liveness == FALSE
+
+\* Reject bounds that the model cannot use, so that no run seems to cover more than it does.
+ASSUME Assert(\A j, k \in Keys : j = k \/ \E n \in 1..Cardinality(Hosts) : j % n # k % n,
+              "Keys: two keys have the same owner in every table. Add Hosts.")
+ASSUME Assert(Liveness \/ Cardinality(Hosts) <= MaxTotal,
+              "Hosts: each host needs a stream. Raise MaxTotal.")
+ASSUME Assert(Liveness \/ MaxStreams <= MaxTotal,
+              "MaxStreams: MaxTotal bounds the streams of all hosts together. Raise it too.")
+ASSUME Assert(Liveness \/ MaxTotal <= Cardinality(Hosts) * MaxStreams,
+              "MaxTotal: MaxStreams bounds the streams of each host. Raise it too, or add Hosts.")
+ASSUME Assert(Liveness \/ MaxVersion <= 2 * MaxTotal,
+              "MaxVersion: each stream causes at most a join and a removal. Raise MaxStreams and MaxTotal.")
+
 \* the (k mod n)-th smallest name of the table runs key k
 MCOwner(t, k) ==
     CHOOSE h \in t : Cardinality({g \in t : g < h}) = k % Cardinality(t)

@@ -16,10 +16,12 @@
 (* counts as running every actor that it would admit). Delayed messages    *)
 (* cover deposed leaders, which can only send deltas or snapshots of       *)
 (* committed versions.                                                     *)
-(*                                                                         *)
-(* The server actions correspond to the core's table feed, and the host    *)
-(* actions to its host protocol.                                           *)
 (***************************************************************************)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* To check the code against this module, after `make setup`:
+\*     .venv/bin/python -m harness.conformance --spec EventualDissemination
+\*     .venv/bin/python -m pytest tests/core/test_protocol_stateful.py -k eventual
 EXTENDS Naturals, FiniteSets, Sequences
 
 CONSTANTS
@@ -89,6 +91,8 @@ Init ==
 (* The leader.                                                             *)
 
 \* Reject a report from a removed incarnation, forcing the host to start a new one.
+\* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._send_gone
+\* @check: tla/check MCEventualDissemination_Return
 \* @actor: server
 RejectGone(h) ==
     \E m \in Deliverable(h, "report") :
@@ -97,6 +101,8 @@ RejectGone(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
 \* A new incarnation joins, replacing any older one with the same name.
+\* @code: impl/callboard/core/state/slot_membership.py::commit_batch
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 Join(h) ==
     \E m \in Deliverable(h, "report") :
@@ -108,6 +114,9 @@ Join(h) ==
     /\ UNCHANGED <<epoch, base, hostVars, cut>>
 
 \* Record a member's version. After a digest mismatch, treat it as having no table.
+\* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._attach
+\* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._on_table_requested
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 RecvReport(h) ==
     \E m \in Deliverable(h, "report") :
@@ -118,6 +127,8 @@ RecvReport(h) ==
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
 \* Reply to a member's renewal, regardless of which table it reports.
+\* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol._on_quorum_confirmed
+\* @check: tla/check MCEventualDissemination_Return
 \* @actor: server
 ReplyToRenewal(h) ==
     /\ Isolation
@@ -127,6 +138,8 @@ ReplyToRenewal(h) ==
 
 \* Send a delta to a host whose version is still in the history. The leader assumes delivery until a
 \* report says otherwise.
+\* @code: impl/callboard/core/hosts/tables.py::TableFeed.find_deltas
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 SendDelta(h) ==
     /\ members[h] # 0
@@ -137,6 +150,8 @@ SendDelta(h) ==
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
 \* Send the whole table to a host that is new, corrupt, too far behind, or requested it.
+\* @code: impl/callboard/core/hosts/tables.py::TableFeed.find_deltas
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 SendSnapshot(h) ==
     /\ members[h] # 0
@@ -147,6 +162,8 @@ SendSnapshot(h) ==
     /\ UNCHANGED <<replicated, base, hostVars, cut>>
 
 \* Remove a silent host, which may still be alive.
+\* @code: impl/callboard/core/state/slot_membership.py::commit_batch
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 Remove(h) ==
     /\ members[h] # 0
@@ -155,6 +172,8 @@ Remove(h) ==
     /\ UNCHANGED <<epoch, soft, hostVars, msgs, cut>>
 
 \* The leader forgets the history before a version: hosts behind it will need a snapshot.
+\* @code: impl/callboard/core/hosts/tables.py::TableFeed.follow
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 Compact ==
     /\ base < version
@@ -162,6 +181,8 @@ Compact ==
     /\ UNCHANGED <<replicated, known, hostVars, msgs, cut>>
 
 \* A new leader assumes that all hosts are up to date until they report otherwise.
+\* @code: impl/callboard/core/hosts/leader.py::LeaderProtocol.__attrs_post_init__
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: server
 NewLeader ==
     /\ epoch' = epoch + 1
@@ -172,6 +193,8 @@ NewLeader ==
 (* The hosts.                                                              *)
 
 \* A process starts as a new incarnation with no state.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_welcome
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: host h
 Start(h) ==
     /\ ~up[h]
@@ -180,6 +203,9 @@ Start(h) ==
     /\ UNCHANGED <<replicated, soft, installed, table, stopped, msgs, cut>>
 
 \* A host periodically reports its incarnation, version and digest.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol.build_hello
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._renew
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: host h
 SendReport(h) ==
     /\ up[h]
@@ -188,6 +214,8 @@ SendReport(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
 \* Apply a delta if it starts at the installed version and the result matches its digest.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_table
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: host h
 RecvDelta(h) ==
     /\ up[h]
@@ -203,6 +231,8 @@ RecvDelta(h) ==
     /\ UNCHANGED <<replicated, soft, up, incarnation, cut>>
 
 \* A snapshot replaces the table unless it is older.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_table
+\* @check: tla/check MCEventualDissemination_Leaders
 \* @actor: host h
 RecvSnapshot(h) ==
     /\ up[h]
@@ -216,6 +246,8 @@ RecvSnapshot(h) ==
     /\ UNCHANGED <<replicated, soft, up, incarnation, cut>>
 
 \* The host learns that it was removed, drops its state and starts a new incarnation.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._leave
+\* @check: tla/check MCEventualDissemination_Return
 \* @actor: host h
 RecvGone(h) ==
     /\ up[h]
@@ -230,6 +262,8 @@ RecvGone(h) ==
     /\ UNCHANGED <<replicated, soft, up, cut>>
 
 \* A reply from the leader ends the host's isolation.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._on_reply
+\* @check: tla/check MCEventualDissemination_Return
 \* @actor: host h
 RecvSame(h) ==
     /\ up[h]
@@ -239,6 +273,8 @@ RecvSame(h) ==
     /\ UNCHANGED <<replicated, soft, up, incarnation, installed, table, cut>>
 
 \* A host that reaches the isolation limit stops all its actors.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol._expire
+\* @check: tla/check MCEventualDissemination_Return
 \* @actor: host h
 Isolate(h) ==
     /\ Isolation
@@ -268,6 +304,7 @@ Lose(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, cut>>
 
 \* A host's table is silently corrupted by a bug or bad memory.
+\* @check: tla/check LIVEEventualDissemination_OneHost
 \* @actor: environment
 Rot(h) ==
     /\ up[h] /\ installed[h] # 0
@@ -277,6 +314,7 @@ Rot(h) ==
     /\ UNCHANGED <<replicated, soft, up, incarnation, installed, stopped, msgs, cut>>
 
 \* The network stops delivering anything to or from a host ...
+\* @check: tla/check LIVEEventualDissemination_OneHost
 \* @actor: environment
 Cut(h) ==
     /\ h \notin cut
@@ -284,6 +322,7 @@ Cut(h) ==
     /\ UNCHANGED <<replicated, soft, hostVars, msgs>>
 
 \* ... and resumes. What was in flight may still come.
+\* @check: tla/check LIVEEventualDissemination_OneHost
 \* @actor: environment
 Heal(h) ==
     /\ h \in cut

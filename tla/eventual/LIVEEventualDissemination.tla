@@ -8,6 +8,9 @@ EXTENDS MCEventualDissemination
 
 CONSTANT Budget
 
+ASSUME Assert(MaxVersion = 0 /\ MaxIncarnation = 0 /\ MaxEpoch = 0 /\ MaxMsgs = 0,
+              "MaxVersion, MaxIncarnation, MaxEpoch, MaxMsgs: this model ignores them. Raise Budget instead.")
+
 VARIABLE budget
 
 LVars == <<vars, budget>>

@@ -8,6 +8,19 @@ CONSTANTS MaxVersion, MaxIncarnation, MaxEpoch, MaxMsgs, RotOn
 
 ASSUME Hosts \subseteq Nat
 
+\* The configs of LIVEEventualDissemination set this. They bound faults differently.
+Liveness == FALSE
+
+\* Reject bounds that the model cannot use, so that no run seems to cover more than it does.
+ASSUME Assert(\A j, k \in Keys : j = k \/ \E n \in 1..Cardinality(Hosts) : j % n # k % n,
+              "Keys: two keys have the same owner in every table. Add Hosts.")
+ASSUME Assert(Liveness \/ Cardinality(Hosts) <= MaxVersion,
+              "Hosts: each join needs a version. Raise MaxVersion.")
+ASSUME Assert(Liveness \/ MaxIncarnation <= MaxVersion,
+              "MaxIncarnation: each join needs a version. Raise MaxVersion.")
+ASSUME Assert(Liveness \/ MaxVersion <= 2 * Cardinality(Hosts) * MaxIncarnation,
+              "MaxVersion: an incarnation joins and leaves only once. Raise MaxIncarnation, or add Hosts.")
+
 \* the (k mod n)-th smallest name of the table runs key k
 MCOwner(t, k) ==
     CHOOSE h \in t : Cardinality({g \in t : g < h}) = k % Cardinality(t)

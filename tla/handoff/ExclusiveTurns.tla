@@ -8,6 +8,11 @@
 (* Not modelled: concurrent turns in one slot on one host, written values,   *)
 (* reads, and stores without fencing (unsafe if a process freezes between    *)
 (* its lease check and its write).                                           *)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* To check the code against this module, after `make setup`:
+\*     .venv/bin/python -m harness.conformance --spec ExclusiveHandoff
+\*     .venv/bin/python -m pytest tests/core/test_host_protocol.py tests/host/stores/test_stores.py
 EXTENDS ExclusiveHandoff
 
 VARIABLES
@@ -36,6 +41,8 @@ TurnsKept ==
 
 -----------------------------------------------------------------------------
 \* Admit a call if the host owns the slot, holds a matching grant and has a valid lease.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol.admit
+\* @check: tla/check MCExclusiveTurns
 \* @actor: host i
 Admit(i, s) ==
     /\ process[i] = "running"
@@ -48,6 +55,8 @@ Admit(i, s) ==
 
 \* A write passes the lease check if the turn's own grant is still held. After that, only the store
 \* can stop it.
+\* @code: impl/callboard/core/hosts/host.py::HostProtocol.passes_lease_check
+\* @check: tla/check MCExclusiveTurns
 \* @actor: host i
 Effect(i, s) ==
     /\ turn[i][s] # 0
@@ -58,6 +67,8 @@ Effect(i, s) ==
     /\ UNCHANGED <<vars, turn, stored>>
 
 \* The turn finishes, is cancelled, or fails the lease check and reports an unknown outcome.
+\* @code: impl/callboard/host/runtime/executor.py::TurnExecutor._on_turn_ended
+\* @check: tla/check MCExclusiveTurns
 \* @actor: host i
 EndTurn(i, s) ==
     /\ turn[i][s] # 0
@@ -67,6 +78,8 @@ EndTurn(i, s) ==
 \* A write's fencing token must be at least the highest that the store accepted for the slot.
 Acceptable(w) == w.fence >= stored[w.slot]
 
+\* @code: impl/callboard/host/stores/base.py::find_fence_error
+\* @check: tla/check MCExclusiveTurns
 \* @actor: store
 StoreAccepts ==
     /\ \E w \in writes :
@@ -75,6 +88,8 @@ StoreAccepts ==
            /\ writes' = writes \ {w}
     /\ UNCHANGED <<vars, turn>>
 
+\* @code: impl/callboard/host/stores/base.py::find_fence_error
+\* @check: tla/check MCExclusiveTurns
 \* @actor: store
 StoreRejects ==
     /\ \E w \in writes :

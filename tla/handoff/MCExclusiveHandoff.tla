@@ -17,6 +17,19 @@ CONSTANTS MaxVersion,   \* batches stop here; the first grant is of version 1
 \* lower epoch: no grant is ever rejected for its epoch.
 EpochsMatter == HearEpochs \/ Cardinality(Slots) > 1
 
+\* The configs of LIVEExclusiveHandoff set this. They bound faults differently.
+Liveness == FALSE
+
+\* Reject bounds that the model cannot use, so that no run seems to cover more than it does.
+ASSUME Assert(Cardinality(Incarnations \ FirstMembers) < MaxVersion,
+              "Incarnations: each join needs a version. Raise MaxVersion, or add the incarnation to FirstMembers.")
+ASSUME Assert(MaxEpoch = 1 \/ EpochsMatter \/ Liveness,
+              "MaxEpoch: hosts ignore epochs here, and leaders already change without bound. Set HearEpochs = TRUE.")
+ASSUME Assert(MaxLosses <= 1 \/ Liveness,
+              "MaxLosses: 1 already allows any number of losses. Only LIVEExclusiveHandoff counts them.")
+ASSUME Assert(MaxCrashes <= Cardinality(Incarnations),
+              "MaxCrashes: an incarnation crashes at most once. Add Incarnations.")
+
 SlotsOwned == Cordons \/ members' = {} \/ \A s \in Slots : owner'[s] # Nobody
 MCUpsert(i) == version < MaxVersion /\ Upsert(i) /\ SlotsOwned
 MCRemove(i) == version < MaxVersion /\ Remove(i) /\ SlotsOwned
@@ -58,8 +71,8 @@ MCNext ==
 
 MCSpec == MCInit /\ [][MCNext]_vars
 
-\* Incarnations 1, 3 and 5 belong to one host, and 2 and 4 to another.
-MCHostOf == [i \in Incarnations |-> IF i % 2 = 1 THEN "a" ELSE "b"]
+\* Each first member is a host of its own. Any other incarnation restarts host 1 if it is odd, and else host 2.
+MCHostOf == [i \in Incarnations |-> IF i \in FirstMembers THEN i ELSE 2 - (i % 2)]
 
 -----------------------------------------------------------------------------
 \* The incarnation can never hold a grant again: its process or its last possible lease has ended.

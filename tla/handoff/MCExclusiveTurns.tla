@@ -5,6 +5,9 @@ EXTENDS ExclusiveTurns, MCExclusiveHandoff
 
 CONSTANT MaxWrites
 
+ASSUME Assert(MaxWrites <= Cardinality(Slots) * (MaxFence + MaxVersion - 1),
+              "MaxWrites: writes with the same token count as one. Raise MaxFence or MaxVersion.")
+
 MCEffect(i, s) == Cardinality(writes) < MaxWrites /\ Effect(i, s)
 
 MCTurnsInit == MCInit /\ TurnsInit

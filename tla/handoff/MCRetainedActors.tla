@@ -1,6 +1,9 @@
 -------------------------- MODULE MCRetainedActors --------------------------
 (* Bounds of RetainedActors: hosts are symmetric.                            *)
-EXTENDS RetainedProof, TLC
+EXTENDS RetainedProof, FiniteSets, TLC
+
+ASSUME Assert(Cardinality(Hosts) <= MaxVersion,
+              "Hosts: each version gives the slot to one host. Raise MaxVersion.")
 
 Symmetry == Permutations(Hosts)
 

@@ -7,7 +7,10 @@
 (* Every step of RetainedActors is also a step here (CallsKept). If a lease  *)
 (* expires, the host cancels its turns. A cancelled turn has no further      *)
 (* effect, because its fencing token matches no later grant.                 *)
-EXTENDS RetainedActors, TLC
+EXTENDS RetainedActors, FiniteSets, TLC
+
+ASSUME Assert(Cardinality(Hosts) <= MaxVersion,
+              "Hosts: each version gives the slot to one host. Raise MaxVersion.")
 
 CONSTANT MaxTurns   \* concurrent turns per host
 

@@ -8,11 +8,14 @@
 (* the log enforces the limits again with every change of members or marks.  *)
 (*                                                                           *)
 (* In the code: core/hosts/auto_drain.py, core/state/drains.py.              *)
-EXTENDS Naturals, FiniteSets
+EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS
   Hosts,        \* numbers from 1; all have one actor type in common
   Special       \* the hosts of a second actor type
+
+ASSUME Assert(Special \subseteq Hosts,
+              "Special: add the host to Hosts too.")
 
 VARIABLES
   \* @owner: leader

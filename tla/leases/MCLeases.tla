@@ -6,6 +6,12 @@ EXTENDS Leases, TLC
 CONSTANTS MaxRenewals, MaxEpoch,
           Turns, Deregistrations      \* whether turns run, and whether hosts may deregister
 
+\* Reject bounds that the model cannot use, so that no run seems to cover more than it does.
+ASSUME Assert(Cardinality(Replicas) <= MaxEpoch,
+              "Replicas: a replica acts only as the leader of an epoch. Raise MaxEpoch.")
+ASSUME Assert(Turns \/ (Drain = 0 /\ (Margin - 1) * Unit < Fast),
+              "Drain, Margin: they affect only turns. Set Turns = TRUE.")
+
 \* Which replica leads first makes no difference.
 FirstReplica == CHOOSE r \in Replicas : \A q \in Replicas : r <= q
 

@@ -11,9 +11,12 @@
 (* The leader is stable. Links are FIFO, and a restart empties them.         *)
 (*                                                                           *)
 (* In the code: consensus/pysyncobj_engine/reads.py.                         *)
-EXTENDS Naturals, Sequences
+EXTENDS Naturals, Sequences, TLC
 
 CONSTANTS MaxIndex, MaxReads
+
+ASSUME Assert(MaxReads <= MaxIndex,
+              "MaxReads: each read needs a log entry. Raise MaxIndex.")
 
 VARIABLES
   \* @owner: server

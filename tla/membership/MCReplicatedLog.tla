@@ -11,6 +11,9 @@ CONSTANTS
   First, Second,\* the candidates in odd and even terms; Nobody allows any
   Settled       \* TRUE: no value and no second leader before all replicas have applied the first leader's entry
 
+ASSUME Assert(Faults \subseteq {"kill", "power"},
+              "Faults: only kill and power exist. Message loss and partitions are always included.")
+
 Log == INSTANCE ReplicatedLog
 
 Symmetry == Permutations(Replicas)

@@ -20,10 +20,12 @@
 (* The code orders only non-overlapping commands. A leader's commands may  *)
 (* overlap and then take effect in any order: each supersedes only those   *)
 (* older than the oldest one in flight when it was issued.                 *)
-(*                                                                         *)
-(* In the code: the core's membership state machine and sessions, and the  *)
-(* engine interface's guarantees for proposals and reads.                  *)
 (***************************************************************************)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* To check the code against this module, after `make setup`:
+\*     .venv/bin/python -m harness.conformance --spec Membership
+\*     .venv/bin/python -m pytest tests/properties/reference/test_machines.py::TestMembership
 EXTENDS Naturals, FiniteSets
 
 CONSTANTS
@@ -94,6 +96,8 @@ Init ==
   /\ after = [r \in Reads |-> {}]
   /\ got = [r \in Reads |-> NoReply]
 
+\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @check: tla/check MCMembership
 Call(c) ==
   /\ c \notin called
   /\ \A d \in Commands : (SessionOf(d) = SessionOf(c) /\ SeqOf(d) < SeqOf(c)) => d \in called
@@ -109,22 +113,30 @@ BecomesTable(t) ==
   /\ past' = past \cup {t}
   /\ may' = [r \in Reads |-> IF r \in open THEN may[r] \cup {t} ELSE may[r]]
 
+\* @code: impl/callboard/core/state/membership.py::apply
+\* @check: tla/check MCMembership
 Apply(c) ==
   /\ c \in called
   /\ MayTakeEffect(table, c)
   /\ BecomesTable(TableAfter(table, c))
   /\ UNCHANGED <<called, acked, open, after, got>>
 
+\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @check: tla/check MCMembership
 Reply(c) ==
   /\ c \in table.applied
   /\ acked' = acked \cup {c}
   /\ UNCHANGED <<called, table, past, open, may, after, got>>
 
+\* @code: impl/callboard/core/state/membership.py::_open_session
+\* @check: tla/check MCMembership
 Expire(s) ==
   /\ s \notin table.expired
   /\ BecomesTable([table EXCEPT !.expired = @ \cup {s}])
   /\ UNCHANGED <<called, acked, open, after, got>>
 
+\* @code: impl/callboard/server/admin/service.py::AdminService.list_members
+\* @check: tla/check MCMembership
 ReadCall(r) ==
   /\ r \notin open
   /\ got[r] = NoReply
@@ -133,6 +145,8 @@ ReadCall(r) ==
   /\ after' = [after EXCEPT ![r] = acked \cup UNION {got[q].applied : q \in {x \in Reads : got[x] # NoReply}}]
   /\ UNCHANGED <<called, acked, table, past, got>>
 
+\* @code: impl/callboard/server/admin/service.py::AdminService.list_members
+\* @check: tla/check MCMembership
 ReadReply(r) ==
   /\ r \in open
   /\ \E t \in may[r] : got' = [got EXCEPT ![r] = t]
@@ -144,6 +158,8 @@ ReadReply(r) ==
 (* An operator restores an earlier table under an unused generation.       *)
 (* Changes made after the backup are lost, and open reads must be retried. *)
 (***************************************************************************)
+\* @code: impl/callboard/core/state/membership.py::_begin_restore
+\* @check: tla/check MCMembership
 Restore(g) ==
   /\ \A t \in past : g > t.gen
   /\ \E t \in past :

@@ -12,10 +12,13 @@
 (*                                                                         *)
 (* The omissions of ReplicatedLog apply here too. A restored backup        *)
 (* replaces the initial state.                                             *)
-(*                                                                         *)
-(* In the code: the membership machine of the core (ApplyEntry), and the   *)
-(* server (Submit, Answer, barriers before reads).                         *)
 (***************************************************************************)
+
+\* Above an action, @code names its Python function, and @check a model in which TLC takes it.
+\* Log!Name is defined in ReplicatedLog.tla. The code of those steps guards the PySyncObj library, which runs Raft.
+\* To check the code against this module, after `make setup`:
+\*     .venv/bin/python -m harness.conformance --spec RaftMembership
+\*     .venv/bin/python -m pytest tests/consensus/test_engine_walks.py tests/server/test_proposer.py
 EXTENDS Integers, FiniteSets, Sequences
 
 CONSTANTS
@@ -140,24 +143,39 @@ Init ==
 -----------------------------------------------------------------------------
 (* The steps of the log. Only those that apply entries, and crashes, change a state. *)
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._guard_campaign
+\* @check: tla/check MCFailover
 \* @actor: replica r
 Timeout(r) == Log!Timeout(r) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_request_vote
+\* @check: tla/check MCFailover
 \* @actor: replica r
 GrantVote(r, c) == Log!GrantVote(r, c) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_request_vote
+\* @check: tla/check MCFailover
 \* @actor: replica r
 RejectVote(r, c) == Log!RejectVote(r, c) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_vote
+\* @check: tla/check MCFailover
 \* @actor: replica r
 BecomeLeader(r) == Log!BecomeLeader(r) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/guards.py::GuardedRaft._on_append
+\* @check: tla/check MCFailover
 \* @actor: replica r
 RecvAppend(r, i) == Log!RecvAppend(r, i) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/journal.py::Journal.sync
+\* @check: tla/check MCFailover
 \* @actor: replica r
 Sync(r) == Log!Sync(r) /\ UNCHANGED serviceVars
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.apply_entry
+\* @code: impl/callboard/core/state/membership.py::apply
+\* @check: tla/check MCFailover
 \* @actor: replica r
 Apply(r) ==
   /\ Log!Apply(r)
@@ -170,15 +188,19 @@ Forgets(r) ==
   /\ state' = [state EXCEPT ![r] = base]
   /\ UNCHANGED <<clientVars, operatorVars, states, bound>>
 
+\* @check: tla/check MCRaftMembership_Retries
 \* @actor: environment
 Kill(r) == Log!Kill(r) /\ Forgets(r)
 
+\* @check: tla/check MCRaftMembership_Retries
 \* @actor: environment
 LosePower(r) == Log!LosePower(r) /\ Forgets(r)
 
 -----------------------------------------------------------------------------
 (* Clients, and the service above the engine. *)
 
+\* @code: impl/callboard/server/leader/proposer.py::Proposer.propose_at
+\* @check: tla/check MCRaftMembership_Retries
 \* @actor: client
 Call(c) ==
   /\ c \notin requests
@@ -191,12 +213,16 @@ Submits(sub) ==
   /\ submissions' = submissions \cup {sub}
   /\ UNCHANGED <<logVars, state, requests, successes, readRequests, readReplies, operatorVars, states, bound>>
 
+\* @code: impl/callboard/server/leader/proposer.py::Proposer._propose_with_retries
+\* @check: tla/check MCFailover
 \* @actor: replica r
 Submit(r, c) ==
   /\ Log!EpochStarted(r)
   /\ c \in requests
   /\ Submits(Submission("command", c, state[r].epoch))
 
+\* @code: impl/callboard/server/leader/proposer.py::Proposer.open
+\* @check: tla/check MCRaftMembership_ExpiredRetry
 \* @actor: replica r
 SubmitExpiry(r, s) ==
   /\ Log!EpochStarted(r)
@@ -206,6 +232,8 @@ SubmitExpiry(r, s) ==
 (* The engine's leader appends what was submitted, also by earlier leaders *)
 (* and possibly twice.                                                     *)
 (***************************************************************************)
+\* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.take_entries
+\* @check: tla/check MCFailover
 \* @actor: replica r
 AppendSubmitted(r, kind, what, epoch) ==
   /\ Submission(kind, what, epoch) \in submissions
@@ -216,6 +244,8 @@ AppendSubmitted(r, kind, what, epoch) ==
 (* A replica that has applied the command acknowledges it. Once a later    *)
 (* command in the session supersedes it, its outcome is unknown.           *)
 (***************************************************************************)
+\* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.apply_entry
+\* @check: tla/check MCFailover
 \* @actor: replica r
 Reply(r, c) ==
   /\ state[r].last[SessionOf(c)] = SeqOf(c)
@@ -223,6 +253,8 @@ Reply(r, c) ==
   /\ successes' = successes \cup {c}
   /\ UNCHANGED <<logVars, state, requests, submissions, readRequests, readReplies, operatorVars, states, bound>>
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/core.py::Core.read_barrier
+\* @check: tla/check MCFailover
 \* @actor: client
 ReadCall(d) ==
   /\ d \notin readRequests
@@ -236,6 +268,8 @@ ReadCall(d) ==
 (* has applied the barrier may respond, and the client takes the first     *)
 (* response.                                                               *)
 (***************************************************************************)
+\* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.attach
+\* @check: tla/check MCFailover
 \* @actor: replica r
 AppendBarrier(r, d) ==
   /\ d \in readRequests
@@ -247,6 +281,8 @@ BarrierPassed(r, d) ==
     /\ log[r][i].kind = "barrier"
     /\ log[r][i].what = d
 
+\* @code: impl/callboard/consensus/pysyncobj_engine/reads.py::LinearizableReads.on_applied
+\* @check: tla/check MCFailover
 \* @actor: replica r
 ReadReply(r, d) ==
   /\ BarrierPassed(r, d)
@@ -257,6 +293,7 @@ ReadReply(r, d) ==
 -----------------------------------------------------------------------------
 (* The operator. *)
 
+\* @check: tla/check MCRaftMembership_OneRestore
 \* @actor: environment
 TakeBackup(r) ==
   /\ backup # state[r]
@@ -276,6 +313,7 @@ TablesSinceRestore == {TableOf(CommittedState(n)) : n \in 0..Len(states)}
 (* retry their requests. No other message carries over, because the new    *)
 (* cluster has a different identity.                                       *)
 (***************************************************************************)
+\* @check: tla/check MCRaftMembership_OneRestore
 \* @actor: environment
 Restore ==
   LET known == IF reported > backup.gen THEN reported ELSE backup.gen

@@ -7,6 +7,11 @@ CONSTANTS
   MaxLog,
   Standing   \* directories that stand for election
 
+ASSUME Assert(Survivors \subseteq Standing,
+              "Survivors: add each one to Standing too. Otherwise it never leads, and Symmetry is unsound.")
+ASSUME Assert(Standing \subseteq Survivors \cup New,
+              "Standing: add the directory to Survivors or New too.")
+
 Raft == INSTANCE ReplicaReplacement
 
 MCTimeout(d) ==

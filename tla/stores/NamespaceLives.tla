@@ -25,7 +25,6 @@ EXTENDS Naturals, TLC
 CONSTANTS
   Hosts,              \* incarnations: each becomes a member at most once
   Generations,        \* of clusters; 0 is the first one
-  Numbers,            \* number of versions, and of fencing tokens, per generation
   FormerClusterStops
 
 VARIABLES
@@ -56,6 +55,8 @@ Nobody == "nobody"
 Former == "former"
 NoWatermark == [version |-> 0, fence |-> 0]
 
+\* Versions, and fencing tokens, per generation. This bounds nothing: TypeOK checks that they suffice.
+Numbers == 100
 First(g) == g * Numbers
 Highest(a, b) == IF a > b THEN a ELSE b
 Merge(a, b) == [version |-> Highest(a.version, b.version), fence |-> Highest(a.fence, b.fence)]

@@ -8,6 +8,16 @@ CONSTANTS MaxStreams, MaxTotal, MaxVersion, MaxEpoch,
 
 ASSUME Hosts \subseteq Nat
 
+\* Reject bounds that the model cannot use, so that no run seems to cover more than it does.
+ASSUME Assert(\A j, k \in Keys : j = k \/ \E n \in 1..Cardinality(Hosts) : j % n # k % n,
+              "Keys: two keys have the same owner in every table. Add Hosts.")
+ASSUME Assert(Cardinality(Hosts) <= MaxTotal /\ Cardinality(Hosts) <= MaxVersion,
+              "Hosts: each host needs a stream and a version. Raise MaxTotal and MaxVersion.")
+ASSUME Assert(MaxStreams <= MaxTotal,
+              "MaxStreams: MaxTotal bounds the streams of all hosts together. Raise it too.")
+ASSUME Assert(MaxTotal <= Cardinality(Hosts) * MaxStreams,
+              "MaxTotal: MaxStreams bounds the streams of each host. Raise it too, or add Hosts.")
+
 \* the (k mod n)-th smallest name of the table runs key k
 MCOwner(t, k) ==
     CHOOSE h \in t : Cardinality({g \in t : g < h}) = k % Cardinality(t)

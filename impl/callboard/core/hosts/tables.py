@@ -202,11 +202,13 @@ class TableFeed:
     def __attrs_post_init__(self) -> None:
         self._steps = deque(maxlen=self.steps_kept)
 
+    # @spec: tla/eventual/EventualDissemination.tla::Compact
     def follow(self, namespace: HostNamespace) -> None:
         """Advance to the namespace's current version and record the delta."""
         earlier, self.view, self._snapshot = self.view, build_view(namespace), None
         self._steps.append((earlier.digest, diff(earlier, self.view)))
 
+    # @spec: tla/eventual/EventualDissemination.tla::SendDelta, SendSnapshot
     def find_deltas(self, version: int, digest: bytes | None = None) -> list[TableDelta]:
         """Return the deltas from `version` to the latest table, falling back to a snapshot.
 
