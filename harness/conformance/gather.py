@@ -71,6 +71,8 @@ class Subject:
                 continue
             if trace.lines:
                 into.traces.append(trace)
+            else:
+                into.left_out["the trace has no steps"] += 1
 
 
 def _project_slots(records: list[Record]) -> Iterable[Projection]:

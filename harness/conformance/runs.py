@@ -12,7 +12,6 @@ from attrs import evolve
 
 from callboard.consensus.interface import ApplyResult, QueueFull
 from callboard.consensus.pysyncobj_engine.options import CoreSettings
-from callboard.core.hosts.host import HostProtocol
 from callboard.core.state import membership as replicated
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
@@ -72,20 +71,12 @@ RAFT: Kinds = {
 
 def record_exclusive(seed: int) -> Recording:
     """Record three hosts whose slots move about once a second."""
-    return _record_exclusive(_plan_exclusive(seed, 4000))
+    return record(_plan_exclusive(seed, 4000))
 
 
 def record_leases(seed: int) -> Recording:
     """Record a shorter `exclusive` run, with turns that outlast their leases."""
-    return _record_exclusive(evolve(_plan_exclusive(seed, 1500), long_percent=60, long_ms=1500))
-
-
-def _record_exclusive(plan: Plan) -> Recording:
-    """Record a plan. Every fourth seed disables actor retention, so that slot moves interrupt store accesses."""
-    if plan.seed % 4 != 2:
-        return record(plan)
-    with patch.object(HostProtocol, "_retains", return_value=False):
-        return record(plan)
+    return record(evolve(_plan_exclusive(seed, 1500), long_percent=60, long_ms=1500))
 
 
 def _plan_exclusive(seed: int, until_ms: int) -> Plan:
@@ -93,9 +84,9 @@ def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)
     if seed % 4 == 1:  # cordon all hosts and remove one, which leaves its slots unowned for a while
         faults += [*(Fault(100 + host, "mark", host, for_ms=1900) for host in range(3)), Fault(700, "remove")]
-    if seed % 4 == 2:  # hosts leave or die with accesses to a slow store in flight
+    if seed % 4 == 2:  # hosts are removed or die, and so retain no actors, with accesses to a slow store in flight
         slow = Fault(200, "slow_store", other=899, for_ms=4500)
-        faults = [slow, *(Fault(at_ms, "leave", at_ms % 2) for at_ms in (900, 1501, 2600))]
+        faults = [slow, *(Fault(at_ms, "remove", at_ms % 2) for at_ms in (900, 1501, 2600))]
         faults += [Fault(1700, "join"), Fault(1200, "kill_host", 2, for_ms=300)]
     if seed % 4 == 3:  # two partitioned leaders both wait for a removed host's lease to expire
         frozen, removed = Fault(500, "freeze_host", for_ms=3000), Fault(510, "remove")

@@ -134,16 +134,21 @@ def print_result(result: Result, console: Console) -> None:
     for action in dict.fromkeys([*list_actions(subject), *list_observations(subject), *sorted(result.seen)]):
         table.add_row(action, str(result.seen[action]), Text(NEVER.get(result.name, {}).get(action, "")))
     console.print(table)
-    for reason, count in gathered.left_out.items():
-        console.print(f"left out {count} times: {reason}", markup=False)
-    if gathered.not_checked:
-        console.print(f"not checked: {gathered.not_checked} further traces of these runs; see --slots", markup=False)
+    for line in describe_skipped([gathered]):
+        console.print(line, markup=False)
     for problem in result.zero:
         console.print(f"{result.name}: {problem}", markup=False)
     if result.zero:
         console.print(f"{result.name} FAILED: every action must occur in an accepted trace; try more --runs")
     for trace, stuck in result.stuck:
         print_stuck(subject, trace, stuck, console)
+
+
+def describe_skipped(sets: Sequence[TraceSet]) -> list[str]:
+    """Return the number of traces that TLC did not get, and a line for each reason."""
+    reasons = sum((each.left_out for each in sets), Counter[str]())
+    reasons += Counter({"not sampled; see --slots": sum(each.not_checked for each in sets)})
+    return [f"{reasons.total()} traces skipped", *(f"{count:7}  {reason}" for reason, count in reasons.most_common())]
 
 
 def print_stuck(subject: Subject, trace: Trace, stuck: Mismatch, console: Console) -> None:
@@ -190,6 +195,10 @@ def traces(*, names: Sequence[str], source: str, runs: int, seed: int, slots: in
             print_result(result, console)
     except (TlaError, TraceError, ProcessError, TimeoutError) as error:
         raise click.UsageError(str(error)) from None
+    if len(results) > 1:
+        accepted, sets = sum(len(each.accepted) for each in results), [each.gathered for each in results]
+        console.print(f"\nTotal: {accepted} of {sum(len(each.traces) for each in sets)} traces accepted")
+        console.print("\n".join(describe_skipped(sets)), markup=False)
     if not all(result.good for result in results):
         sys.exit(1)
 

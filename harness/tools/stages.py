@@ -60,7 +60,7 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
             Stage("types", "mypy --strict", ["mypy"]),
         ]
     if "fast" in tiers:
-        stages.append(Stage("spec", "TLC on the one-page specification", ["tla/check"]))
+        stages.append(Stage("spec", "TLC: CP membership, convergence, one owner", ["tla/check"]))
     if "slow" in tiers:
         tlc = "python -m harness.modelcheck"
         stages += [

@@ -8,8 +8,11 @@ A call has one of three outcomes:
     not run   it was not executed and may be retried automatically
     unknown   it may have run, so only the caller may retry it
 
-Not modelled: interleaving methods, streamed results, retained actors and load shedding. Turns in lost slots are
-cancelled after the drain time.
+When the slots move, the host retains the actors that are in a turn. Their turns continue until the retention limit or
+the end of the lease.
+
+Not modelled: interleaving methods, streamed results, load shedding, and slots that return to a host that still retains
+their actors (see spec.model.exclusive).
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ class Host:
     All times are in milliseconds on the host's clock. See spec.model.leases for the lease deadlines.
 
     Attributes:
+        retention: How long a turn may continue after its slot has moved.
         admits_until: When the lease stops admitting new turns.
         cancels_at: When running turns are cancelled because the lease is about to expire.
         lease_expires_at: When the lease expires.
@@ -58,7 +62,7 @@ class Host:
     mailbox_max: int
     early_max: int
     early_wait: int
-    drain: int
+    retention: int
     now: int = 0
     owner: bool = False
     granted: bool = False
@@ -153,7 +157,7 @@ class Host:
             self.actors.pop(name, None)
 
     def holds_grant(self) -> bool:
-        """Return whether the host holds a grant, including one that is draining."""
+        """Return whether the host holds a grant, including one that it keeps only for retained actors."""
         return self.granted
 
     # -- placement events
@@ -180,9 +184,9 @@ class Host:
                     self.early.append(call)
 
     def revoke_slots(self) -> None:
-        """Give the slots to another owner, rejecting queued calls and draining running turns."""
+        """Give the slots to another owner, rejecting queued calls and retaining the busy actors."""
         self.owner = False
-        self.cancel_lost_at = self.now + self.drain + 1
+        self.cancel_lost_at = self.now + self.retention
         for name, actor in list(self.actors.items()):
             for call in actor.waiting:
                 self._end(call, NOT_RUN)

@@ -45,7 +45,8 @@ def check_healed(network: ProtocolNetwork) -> None:
     """No faults any more: within a bound of true time everybody has the newest table, and each slot has one server."""
     for process in network.processes:
         process.paused = False
-        process.turns = [turn for turn in process.turns if not turn.stubborn and not turn.cut_off]
+        for turn in list(process.turns):  # a retained actor moves only when its turn ends
+            process.end_turn(turn)
     reconnect_lonely(network)
     bound_ms = 3 * (network.settings.failure_timeout_ms + network.settings.wait_ms()) + 1000
     if not _is_well_within(network, bound_ms):

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from random import Random
-from typing import Any, ClassVar
+from typing import Any
 
 from attrs import Factory, define, evolve
 
@@ -21,6 +21,7 @@ from callboard.core.hosts.host_events import (
     Disconnected,
     Drained,
     Ended,
+    EndReason,
     GoneReceived,
     Granted,
     GrantsReceived,
@@ -29,6 +30,8 @@ from callboard.core.hosts.host_events import (
     HostEvent,
     NotAdmitted,
     ReplyReceived,
+    ReportTurns,
+    Retained,
     SendDeregistration,
     SendHello,
     SendRenewal,
@@ -37,6 +40,8 @@ from callboard.core.hosts.host_events import (
     Stopped,
     TableInstalled,
     TableReceived,
+    TurnScope,
+    TurnsLeft,
     WelcomeReceived,
 )
 from callboard.core.hosts.leader import LeaderProtocol
@@ -98,7 +103,6 @@ class ProtocolNetwork:
     relays move all streams.
     """
 
-    host_class: ClassVar[type[HostProtocol]] = HostProtocol
     random: Random | None = None
     policy: Policy = Policy.EXCLUSIVE
     settings: HandoffSettings = SETTINGS
@@ -110,13 +114,14 @@ class ProtocolNetwork:
     entries: list[Entry] = Factory(list)
     digests: dict[int, bytes] = Factory(dict)
     highest_fence: dict[Slot, int] = Factory(dict)
-    stored: dict[Slot, int] = Factory(dict)
+    stored: dict[tuple[Slot, str], int] = Factory(dict)
     removed: set[int] = Factory(set)
     members: set[int] = Factory(set)
     streams: int = 0
     tokens: int = 0
     grants_seen: int = 0
     rejoins: int = 0
+    retentions: int = 0
 
     def __attrs_post_init__(self) -> None:
         self._apply(StartEpoch("r", "0"))
@@ -221,7 +226,7 @@ class ProtocolNetwork:
     def _protocol(self, name: str, kinds: tuple[str, ...]) -> HostProtocol:
         self.tokens += 1
         record = HostRecord(name, f"{name}:{self.tokens}", kinds, f"token-{self.tokens}")
-        return self.host_class(NAMESPACE, self.policy, record)
+        return HostProtocol(NAMESPACE, self.policy, record)
 
     def connect(self, process: Process, leader_epoch: LeaderEpoch | None = None) -> None:
         """A new session, whatever became of the one before. `epoch`: that a relay still takes for the leader's."""
@@ -330,7 +335,7 @@ class ProtocolNetwork:
     # ---- turns
 
     def admit(
-        self, process: Process, kind: str, slot: int, actor_id: str | None = None, *, stubborn: bool = False
+        self, process: Process, kind: str, slot: int, actor_id: str, *, stubborn: bool = False
     ) -> HeldGrant | NotAdmitted | None:
         """A call comes. The protocol says whether it may start a turn. None: the process does nothing at all."""
         now_ms = process.clock.read(self.true_ms)
@@ -353,9 +358,8 @@ class ProtocolNetwork:
         now_ms = process.clock.read(self.true_ms)
         if process.crashed or not process.protocol.passes_lease_check(turn.grant, now_ms):
             return
-        key = (turn.grant.actor_type, turn.grant.slot)
-        live = process.protocol._held_grants.live.get(key[0], {}).get(key[1])
-        if live is None or live.fence != turn.grant.fence:
+        key = (turn.slot, turn.actor_id)
+        if turn.cut_off:
             raise PropertyViolation("TurnsInsideGrants", f"{process.name} writes to {key} under a right that ended")
         if self.policy is Policy.EXCLUSIVE:
             if turn.grant.fence < self.stored.get(key, 0):
@@ -363,13 +367,14 @@ class ProtocolNetwork:
             self.stored[key] = turn.grant.fence
 
     def drain(self, process: Process) -> bool:
-        """The runtime reports slots in which nothing runs any more."""
+        """The runtime reports busy actors, and slots in which nothing runs any more."""
         if process.paused or process.crashed:
             return False
         reports, process.reports = process.reports, []
-        for report in reports:
-            self.tell_host(process, report)
-        busy = {(turn.grant.actor_type, turn.grant.slot) for turn in process.turns if not turn.cut_off}
+        for grant in reports:
+            actor_ids = {turn.actor_id for turn in process.turns if turn.grant is grant}
+            self.tell_host(process, TurnsLeft(grant, tuple(sorted(actor_ids))))
+        busy = {turn.slot for turn in process.list_turns(process.draining, retained=False)}
         done = sorted(process.draining - busy)
         process.draining &= busy
         self._drained(process, done)
@@ -466,19 +471,30 @@ class ProtocolNetwork:
                 for span in spans:
                     for slot in slots_of(span):
                         self._grant_begins(process, slot, span.fence)
-            case StopAdmitting(spans):
-                process.draining.update(slots_of(*spans))
-            case CancelTurns(spans):
-                self._cancel(process, slots_of(*spans))
-            case Ended(spans):
-                for turn in process.turns:
-                    if (turn.grant.actor_type, turn.grant.slot) in slots_of(*spans):
-                        turn.cut_off = True
-                process.draining.difference_update(slots_of(*spans))
             case Stopped(returns=True):
                 self._reborn(process)
             case Stopped():
                 process.stopped = True
+            case _:
+                self._tell_runtime(process, effect)
+
+    def _tell_runtime(self, process: Process, effect: HostEffect) -> None:
+        match effect:
+            case StopAdmitting(spans):
+                process.draining.update(slots_of(*spans))
+            case ReportTurns(spans):
+                turns = process.list_turns(slots_of(*spans), retained=False)
+                process.reports.extend(dict.fromkeys(turn.grant for turn in turns))
+            case Retained(grant):
+                self.retentions += 1
+                process.draining.discard((grant.actor_type, grant.slot))
+            case CancelTurns(spans, turns_of=scope):
+                for turn in process.list_turns(slots_of(*spans), retained=scope is TurnScope.ALL):
+                    self._cancel(process, turn)
+            case Ended(spans, reason):
+                for turn in process.list_turns(slots_of(*spans), retained=reason is not EndReason.RELEASED):
+                    turn.cut_off = True
+                process.draining.difference_update(slots_of(*spans))
 
     def _send_up(
         self, process: Process, effect: SendHello | SendRenewal | SendDeregistration | SendTableRequest
@@ -514,16 +530,12 @@ class ProtocolNetwork:
             raise PropertyViolation("FenceMonotonic", text)
         self.highest_fence[key] = fence
 
-    def _cancel(self, process: Process, slots: list[Slot]) -> None:
-        now_ms = process.clock.read(self.true_ms)
-        for turn in list(process.turns):
-            if (turn.grant.actor_type, turn.grant.slot) not in slots or turn.cut_off:
-                continue
-            if now_ms - turn.admitted_ms <= self.settings.drain_ms:
-                text = f"a turn of {process.name} is cancelled after {now_ms - turn.admitted_ms} ms"
-                raise PropertyViolation("DrainIsGiven", text)
-            if not turn.stubborn:
-                process.turns.remove(turn)
+    def _cancel(self, process: Process, turn: Turn) -> None:
+        ran_ms = process.clock.read(self.true_ms) - turn.admitted_ms
+        if ran_ms <= self.settings.drain_ms:
+            raise PropertyViolation("DrainIsGiven", f"a turn of {process.name} is cancelled after {ran_ms} ms")
+        if not turn.stubborn:
+            process.end_turn(turn)
 
     def alive(self) -> list[Process]:
         return [each for each in self.processes if not each.crashed and not each.stopped]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 
 from attrs import Factory, define
 
@@ -22,6 +23,8 @@ SETTINGS = HandoffSettings(
 )
 NAMES = ("a", "b", "c")
 KINDS = ("cart", "user")
+ACTORS = ("ada", "bob")
+"""The actors of each slot."""
 STEP_MS = 5
 
 Slot = tuple[str, int]
@@ -30,13 +33,6 @@ Slot = tuple[str, int]
 def slots_of(*spans: SlotRun | HeldSpan | SlotSpan | FenceSpan) -> list[Slot]:
     """List the slots of these spans one by one, each with its actor type."""
     return [(span.actor_type, slot) for span in spans for slot in range(span.first, span.first + span.count)]
-
-
-class PlainHost(HostProtocol):
-    """Retains no actors of slots that move, as in the models."""
-
-    def _retains(self) -> bool:
-        return False
 
 
 @define
@@ -57,8 +53,12 @@ class Turn:
     grant: HeldGrant
     admitted_ms: int
     stubborn: bool
-    actor_id: str | None = None
+    actor_id: str
     cut_off: bool = False
+
+    @property
+    def slot(self) -> Slot:
+        return self.grant.actor_type, self.grant.slot
 
 
 @define(eq=False)
@@ -87,10 +87,20 @@ class Process:
     connections: int = 0
     turns: list[Turn] = Factory(list)
     draining: set[Slot] = Factory(set)
-    reports: list[HostEvent] = Factory(list)
-    """Events that the runtime is about to report, besides slots that have drained."""
+    reports: list[HeldGrant] = Factory(list)
+    """Grants whose busy actors the runtime is about to report."""
     version: int = 0
     stopped: bool = False
+
+    def list_turns(self, slots: Collection[Slot], *, retained: bool) -> list[Turn]:
+        """Return the turns in these slots whose grant has not ended. `retained`: also those of retained actors."""
+        turns = (turn for turn in self.turns if turn.slot in slots and not turn.cut_off)
+        return [turn for turn in turns if retained or not self.protocol.retains(turn.grant)]
+
+    def end_turn(self, turn: Turn) -> None:
+        self.turns.remove(turn)
+        if self.protocol.retains(turn.grant):
+            self.reports.append(turn.grant)
 
 
 @define(eq=False)

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from callboard.core.hosts.host_events import (
-    CancelTurns,
     Drained,
     Ended,
     EndReason,
@@ -33,11 +32,9 @@ from callboard.core.hosts.host_events import (
     HostEvent,
     LeaveRequested,
     ReplyReceived,
-    ReportTurns,
     StopAdmitting,
     Stopped,
     TableReceived,
-    TurnsLeft,
     WelcomeReceived,
 )
 from callboard.core.hosts.leader_events import (
@@ -100,7 +97,7 @@ class ProtocolPlayer(ProtocolNetwork):
         turn = next(each for each in process.turns if each.actor_id == actor_id)
         passes = process.protocol.passes_lease_check(turn.grant, self.true_ms)
         self._write(f"{label} ends the turn of {actor_id}, which {'may' if passes else 'may not'} answer")
-        self._turn_ended(process, turn)
+        process.end_turn(turn)
 
     def do_leave(self, label: str) -> None:
         self.tell_host(self._process(label), LeaveRequested("the application stops"))
@@ -208,29 +205,17 @@ class ProtocolPlayer(ProtocolNetwork):
                 self._write(f"{label} serves {_held(spans)}")
             case StopAdmitting(spans):
                 self._write(f"{label} admits no calls to {_runs(spans)}")
-            case ReportTurns(spans):
-                for grant in {turn.grant: None for turn in _turns(process, spans)}:
-                    self._report_turns(process, grant)
-            case CancelTurns(spans):
-                for turn in _turns(process, spans):
-                    self._write(f"{label} cancels the turn of {turn.actor_id}")
-                    self._turn_ended(process, turn)
             case Ended(spans, reason):
                 self._write(f"{label} serves {_runs(spans)} no more: {reason.value}")
                 if reason is not EndReason.RELEASED:
-                    for turn in _turns(process, spans):
+                    for turn in process.list_turns(slots_of(*spans), retained=True):
                         self._write(f"{label} cuts off the turn of {turn.actor_id}, which can neither write nor answer")
                         process.turns.remove(turn)
         super()._carry_out_host(process, effect)
 
-    def _turn_ended(self, process: Process, turn: Turn) -> None:
-        process.turns.remove(turn)
-        if process.protocol.retains(turn.grant):
-            self._report_turns(process, turn.grant)
-
-    def _report_turns(self, process: Process, grant: HeldGrant) -> None:
-        actors = tuple(turn.actor_id for turn in process.turns if turn.grant is grant and turn.actor_id is not None)
-        process.reports.append(TurnsLeft(grant, actors))
+    def _cancel(self, process: Process, turn: Turn) -> None:
+        self._write(f"{self._label(process)} cancels the turn of {turn.actor_id}")
+        super()._cancel(process, turn)
 
     def _process(self, label: str) -> Process:
         return next(each for each in self.processes if self._label(each) == label)
@@ -310,12 +295,6 @@ def _held(spans: Iterable[HeldSpan]) -> str:
         f"{_runs(held)}{' without ' + ' '.join(without) if without else ''} (fence {_fence(fence)})"
         for (fence, without), held in groups.items()
     )
-
-
-def _turns(process: Process, spans: Iterable[SlotRun]) -> list[Turn]:
-    """The turns of a process in these slots."""
-    slots = slots_of(*spans)
-    return [turn for turn in process.turns if (turn.grant.actor_type, turn.grant.slot) in slots]
 
 
 def _news(renewal: Renewal) -> str:

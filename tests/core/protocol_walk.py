@@ -9,7 +9,7 @@ from callboard.core.hosts.host_events import LeaveRequested
 from callboard.core.hosts.leader_events import RenewalReceived
 from tests.core.protocol_checks import check_grants
 from tests.core.protocol_network import ProtocolNetwork
-from tests.core.protocol_parts import KINDS, NAMES, SLOT_BITS, Path, Process
+from tests.core.protocol_parts import ACTORS, KINDS, NAMES, SLOT_BITS, Path, Process
 
 KIND_SETS: tuple[tuple[str, ...], ...] = (("cart",), ("cart", "user"), ("cart", "user"))
 Step = Callable[[ProtocolNetwork, Random], None]
@@ -163,7 +163,8 @@ def admit(network: ProtocolNetwork, random: Random) -> None:
         process = _process(network, random)
         if process is not None and len(process.turns) < 20:
             stubborn = random.random() < 0.1
-            network.admit(process, random.choice(KINDS), random.randrange(1 << SLOT_BITS), stubborn=stubborn)
+            kind, slot = random.choice(KINDS), random.randrange(1 << SLOT_BITS)
+            network.admit(process, kind, slot, random.choice(ACTORS), stubborn=stubborn)
 
 
 def effect(network: ProtocolNetwork, random: Random) -> None:
@@ -175,7 +176,7 @@ def effect(network: ProtocolNetwork, random: Random) -> None:
 def end_turn(network: ProtocolNetwork, random: Random) -> None:
     process = _process(network, random)
     if process is not None and process.turns:
-        process.turns.remove(random.choice(process.turns))
+        process.end_turn(random.choice(process.turns))
 
 
 def start_epoch(network: ProtocolNetwork, random: Random) -> None:

@@ -1,4 +1,4 @@
-"""Tests the host protocol in isolation at exact clock readings (rules H1 to H8).
+"""Tests the host protocol in isolation at exact clock readings.
 
 protocol_transcripts covers normal operation.
 """
@@ -57,7 +57,7 @@ from tests.core.host_driver import (
 GAP_MS = SETTINGS.tick_ms // 8
 
 
-# ---- joining (H1)
+# ---- joining
 
 
 def test_a_hello_identifies_the_host_and_repeats_until_answered() -> None:
@@ -108,7 +108,7 @@ def test_an_answer_may_come_before_the_first_table(policy: Policy) -> None:
     assert driver.effects == [SendTableRequest(1, TableRequest(ME, 0))], "that table was lost on its way"
 
 
-# ---- admission and the gate (H4, H5)
+# ---- admission and the gate
 
 
 def test_each_deadline_is_exact() -> None:
@@ -174,7 +174,7 @@ def test_call_rejection_reasons() -> None:
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.LEAVING
 
 
-# ---- grants (H3)
+# ---- grants
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_a_slot_that_comes_back_is_accepted_only_after_it_is_drained() -> None:
     assert not driver.of(CancelTurns)
 
 
-# ---- tables (H2)
+# ---- tables
 
 
 def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_no_table_any_more() -> None:
@@ -251,7 +251,7 @@ def test_a_turn_that_resists_its_cancellation_costs_its_host_one_slot() -> None:
     grant, other = driver.held_grant(0), driver.held_grant(1)
     driver.now_ms = lost_ms = START_MS + 50
     lose_slot_0(driver)
-    cancel_ms = lost_ms + SETTINGS.drain_ms + 1
+    cancel_ms = lost_ms + SETTINGS.drain_ms + SETTINGS.tick_ms + 1  # the runtime gets a tick to report busy actors
     shuts_ms = cancel_ms + SETTINGS.margin_ms
     driver.run_until(cancel_ms - 1)
     assert not driver.of(CancelTurns)
@@ -286,7 +286,7 @@ def test_host_stalls_do_not_count_against_turns() -> None:
     assert driver.phase is HostPhase.RUNNING
 
 
-# ---- renewals (H6) and leases
+# ---- renewals and leases
 
 
 def test_only_former_owners_report_a_table_immediately_even_when_their_slots_move_on() -> None:
@@ -352,7 +352,7 @@ def test_requests_to_renew_expired_grants_are_bounded(monkeypatch: pytest.Monkey
     assert driver.renewals[-1].requests == (HeldSpan("cart", 2, 1, 4, 7), HeldSpan("cart", 3, 1, 4, 8))
 
 
-# ---- leaving (H8)
+# ---- leaving
 
 
 def test_a_graceful_stop_keeps_renewing_until_all_turns_are_done() -> None:

@@ -1,4 +1,4 @@
-"""Tests the leader's handling of grants, fencing tokens, tombstones and overdue members (rules L1 to L4)."""
+"""Tests the leader's handling of grants, fencing tokens, tombstones and overdue members."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TIMEOUT_MS = SETTINGS.failure_timeout_ms
 OVERDUE_MS = overdue_after_ms(SETTINGS)
 
 
-# ---- releases and grants (L1, L3)
+# ---- releases and grants
 
 
 def test_a_member_is_granted_the_slots_of_a_type_that_it_adds() -> None:
@@ -112,7 +112,7 @@ def test_an_actor_is_retained_even_while_no_host_has_its_type() -> None:
     assert grants_without(driver) == [(second, 3, ("x",), (first,))]
 
 
-# ---- removed tombstones (L2)
+# ---- removed tombstones
 
 
 def test_deregistration_of_an_unknown_incarnation_waits_for_a_quorum_check() -> None:

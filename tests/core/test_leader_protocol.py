@@ -1,4 +1,4 @@
-"""Tests the leader's handling of streams, members and renewals at exact clock readings (rule L5)."""
+"""Tests the leader's handling of streams, members and renewals at exact clock readings."""
 
 from __future__ import annotations
 
@@ -309,7 +309,7 @@ def test_snapshot_requests_are_rate_limited() -> None:
     assert driver.of(SendTable)
 
 
-# ---- renewals and leadership checks (L5)
+# ---- renewals and leadership checks
 
 
 def test_renewals_are_collected_for_a_tick_then_confirmed_then_answered() -> None:

@@ -31,6 +31,7 @@ def test_walks_serve_slots_and_lose_them() -> None:
         check_healed(network)
     assert sum(network.grants_seen for network in networks) > 200
     assert sum(network.rejoins for network in networks) > 0
+    assert sum(network.retentions for network in networks) > 10
 
 
 @pytest.mark.slow

@@ -1,8 +1,9 @@
-"""Tests how a host retains busy actors of a moved slot while the next owner serves the rest (H3, H5, H6 and H8)."""
+"""Tests how a host retains busy actors of a moved slot while the next owner serves the rest."""
 
 from __future__ import annotations
 
 import pytest
+from attrs import evolve
 
 from callboard.core.hosts.host import RETAIN_AFTER_MS, HostPhase
 from callboard.core.hosts.host_events import (
@@ -97,6 +98,22 @@ def test_a_moved_slot_is_released_except_for_busy_actors() -> None:
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ()),)
     assert not driver.protocol.passes_lease_check(grant, driver.now_ms)
     assert driver.protocol.live_runs() == SLOT_1
+
+
+@pytest.mark.parametrize("drain_ms", [0, 100, RETAIN_AFTER_MS, RETAIN_AFTER_MS + 10])
+@pytest.mark.parametrize("late_ms", [0, 1, 20])
+def test_late_timer_cancels_no_turn(drain_ms: int, late_ms: int) -> None:
+    driver = serving()
+    driver.protocol.settings = evolve(SETTINGS, drain_ms=drain_ms)
+    grant = driver.held_grant(0)
+    lose_slot_0(driver)
+    due_ms = START_MS + min(drain_ms, RETAIN_AFTER_MS)
+    if drain_ms:
+        driver.run_until(due_ms - 1)
+    assert ReportTurns(SLOT_0) in driver.at(due_ms + late_ms)
+    driver.now_ms += late_ms
+    driver.event(TurnsLeft(grant, ("ada",)))
+    assert (driver.of(Retained), driver.of(CancelTurns)) == ([Retained(grant)], [])
 
 
 def test_a_host_retains_only_busy_actors_of_a_draining_grant() -> None:

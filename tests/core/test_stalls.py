@@ -8,6 +8,7 @@ import pytest
 from attrs import define, evolve, field
 
 from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, HostEffect, StopAdmitting, TurnScope
+from callboard.core.hosts.messages import RETAINED_BYTES_MAX
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs.handoff import BUGS
@@ -19,6 +20,8 @@ TIMES = evolve(SETTINGS, tick_ms=10)
 """Of the time of a stall, turns may lose a tick."""
 STALL_MAX_MS = 5 * TIMES.lease_ms
 STEPS = 20
+UNRETAINABLE = "x" * (RETAINED_BYTES_MAX + 1)
+"""An actor id that exceeds the retention limit, so that a move cancels its turn."""
 
 
 @define(eq=False)
@@ -84,7 +87,7 @@ def stall_at_any_step(seed: int, policy: Policy) -> int:
     for _ in range(STEPS):
         for process in network.alive():
             slot, stubborn = random.randrange(1 << SLOT_BITS), random.random() < 0.5
-            network.admit(process, random.choice(KINDS), slot, stubborn=stubborn)
+            network.admit(process, random.choice(KINDS), slot, UNRETAINABLE, stubborn=stubborn)
         match random.randrange(4):
             case 0 if len(network.alive()) < 3:
                 network.start(f"host{network.tokens}", KINDS)

@@ -28,7 +28,6 @@ from callboard.host.runtime.driver import HostRunner
 from callboard.system import System
 from callboard.testing.network import Network
 from callboard.testing.virtual_time import get_virtual_loop, settle
-from tests.core.protocol_parts import PlainHost
 from tests.support.leaks import at_end
 
 NAMESPACE = "default"
@@ -93,7 +92,6 @@ class LoneHost(Host):
             apply_effect=self.apply_effect,
             system=system,
         )
-        runner.connection.host = PlainHost(NAMESPACE, Policy.EXCLUSIVE, record)
         runner.host = self
         self.tell(Tick())
         self.tell(Connected(1))

@@ -22,11 +22,13 @@ from callboard.host.common.limits import RuntimeLimits
 from callboard.testing.virtual_time import VirtualLoop, advance, settle
 from spec.model import leases
 from spec.model.actors import DONE, NOT_RUN, UNKNOWN, Call, DefiniteOrUnknown, Host, TurnBased
+from spec.model.exclusive import RETAIN_AFTER_MS
 from spec.model.leases import Times
 from tests.host.lone_host import SETTINGS, LoneHost
 from tests.properties.reference.support import SideBySide, agree, require
 
 MAILBOX, EARLY, EARLY_WAIT_MS = 2, 3, 400
+RETAIN_MS = 400
 STEP_MS = 25
 REENTRANT = frozenset({"Reentrant/a", "Reentrant/b"})
 TIMES = Times(SETTINGS.lease_ms, SETTINGS.drain_ms, SETTINGS.margin_ms, SETTINGS.tick_ms, Fraction(1, 100), 1500)
@@ -72,13 +74,14 @@ class ActorMachine(SideBySide):
         self.tasks: dict[int, asyncio.Task[bytes]] = {}
         Serial.machine = self
         self.host = self.loop.run_until_complete(self._host())
-        self.model = Host(MAILBOX, EARLY, EARLY_WAIT_MS, SETTINGS.drain_ms, reentrant=REENTRANT)
+        self.model = Host(MAILBOX, EARLY, EARLY_WAIT_MS, RETAIN_AFTER_MS + RETAIN_MS, reentrant=REENTRANT)
         self.model.now = self.host.clock.now_ms()
         self._follow_lease()
         self.grant_all()
 
     async def _host(self) -> LoneHost:
-        host = LoneHost(Serial, Reentrant, limits=RuntimeLimits(early_calls_max=EARLY, early_wait_ms=EARLY_WAIT_MS))
+        limits = RuntimeLimits(early_calls_max=EARLY, early_wait_ms=EARLY_WAIT_MS, retain_ms=RETAIN_MS)
+        host = LoneHost(Serial, Reentrant, limits=limits)
         await settle()
         return host
 

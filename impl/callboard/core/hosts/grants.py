@@ -1,4 +1,4 @@
-"""Tracks the grants that one incarnation holds, and which slots are admitting or draining (rules H3 to H7)."""
+"""Tracks the grants that one incarnation holds, and which slots are admitting or draining."""
 
 from __future__ import annotations
 
@@ -29,11 +29,13 @@ class Drain:
     Attributes:
         left_ms: Time until their turns are cancelled or, once `cancelled`, until their grants are released.
         retain_at_ms: When to release the slots except for their busy actors, if the host may retain actors.
+        asked: Whether the runtime has been asked for those actors.
     """
 
     slots: set[Slot]
     left_ms: int
     retain_at_ms: int
+    asked: bool = False
     cancelled: bool = False
 
 
@@ -73,6 +75,7 @@ class HeldGrants:
 
     def list_held(self) -> tuple[tuple[HeldSpan, ...], tuple[RetainedActors, ...]]:
         """Return all held grants and all retained actors."""
+        # Include draining grants. The leader takes a missing slot as released, and would grant it while turns run here.
         held = merge_held_runs(
             (kind, slot, grant.since, grant.fence)
             for kind, of_kind in sorted(self.live.items())
@@ -95,6 +98,7 @@ class HeldGrants:
 
     def _find_retained(self, slots: Iterable[Slot]) -> tuple[RetainedActors, ...]:
         """Return the retained actors of each slot, merged across all grants for that slot."""
+        # These slots are reported as released. An actor that is missing here would start on the new owner in mid-turn.
         found: dict[Slot, frozenset[str]] = dict.fromkeys(sorted(slots), NO_ACTORS)
         for grant, actor_ids in self.retained.items():
             key = (grant.actor_type, grant.slot)
@@ -142,7 +146,7 @@ class HeldGrants:
         return covers_more
 
     def list_requests(self) -> tuple[HeldSpan, ...]:
-        """Return the lapsed grants to request again (rule H7)."""
+        """Return the lapsed grants to request again."""
         return merge_held_runs((*key, *last) for key, last in sorted(self.lapsed.items()))[:REQUESTS_MAX]
 
     def grant(self, kind: str, slot: int, since: int, fence: int, without: Mapping[str, int] | None = None) -> None:
@@ -153,11 +157,14 @@ class HeldGrants:
         self.fences.setdefault(kind, {})[slot] = fence
         self.lapsed.pop((kind, slot), None)
         self.unreported[kind, slot] = grant
+        # `HostProtocol.admit` rejects these actors. Otherwise they would run here and on their previous owner.
         if without:
             self.without[kind, slot] = dict(without)
 
     def may_accept(self, kind: str, slot: int, fence: int) -> bool:
         """Return whether `fence` is the slot's highest token so far and no older grant is still live."""
+        # The leader repeats a grant until the host reports it, so a copy can arrive after the lease has expired.
+        # Accepting an equal token would revive that grant, and the store could not tell its old writes from new ones.
         return fence > self.fences.get(kind, {}).get(slot, -1) and slot not in self.live.get(kind, {})
 
     def find_lost_slots(self, before: TableView | None, after: TableView) -> list[Slot]:
@@ -186,6 +193,7 @@ class HeldGrants:
         """Stop admitting turns to these slots. See `Drain` for the times."""
         drain = Drain(set(slots), left_ms, retain_at_ms)
         for kind, slot in drain.slots:
+            # New turns would keep the slot busy, and be cancelled without their drain time.
             del self.admitting[kind][slot]
         self.drains.append(drain)
 
@@ -211,6 +219,7 @@ class HeldGrants:
         for key in [(kind, slot) for kind, of_kind in self.live.items() for slot in of_kind]:
             self._end(key)
         self._retained_unreported |= {(grant.actor_type, grant.slot) for grant in self.retained}
+        # Retained grants end too. Otherwise the next lease would revive them, and an aborted turn could commit.
         self.admitting, self.drains, self.retained, self._retained_bytes = {}, [], {}, 0
         return ended
 
