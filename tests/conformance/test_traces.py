@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from harness.conformance.tracelines import TraceError, read_files
 from harness.conformance.traces import (
     NEVER,
     check_coverage,
+    describe_skipped,
     gather_from_processes,
     list_actions,
     list_known_lines,
@@ -144,3 +146,9 @@ def test_a_file_of_a_run_on_virtual_time_is_rejected(tmp_path: Path) -> None:
     path.write_text(reply % (0, 1000) + reply % (50_000_000, 8000))
     with pytest.raises(TraceError, match="host h1 counted 7000 ms in 50 ms of real time: a run on virtual time"):
         read_files([path])
+
+
+def test_skipped_traces_are_counted_by_reason() -> None:
+    sets = [TraceSet(left_out=Counter(retained=2), not_checked=4), TraceSet(left_out=Counter(retained=1))]
+    lines = [line.strip() for line in describe_skipped(sets)]
+    assert lines == ["7 traces skipped", "4  not sampled; see --slots", "3  retained"]

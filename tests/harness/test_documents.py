@@ -91,9 +91,15 @@ def test_only_existing_targets_are_named() -> None:
     assert {each: path for each, path in named.items() if unknown(f"`{each}`", REPOSITORY)} == {}
 
 
+@pytest.mark.parametrize("document", ["README.md", "spec/guide/model-checking.md"])
+def test_quoted_model_verdicts_are_current(document: str) -> None:
+    text, suite = " ".join((REPOSITORY / document).read_text().split()), load_suite(REPOSITORY / "tla")
+    for model in map(suite.config, ("MCFailover", "LIVEExclusiveHandoff", "Placement")):
+        assert f"{model.bounds} {model.distinct} states: tla/check {model.name}" in text
+
+
 def test_the_output_in_the_readme_is_current() -> None:
-    readme, model = (REPOSITORY / "README.md").read_text(), load_suite(REPOSITORY / "tla").config("Placement")
-    assert f"{model.generated} states generated, {model.distinct} distinct states found" in readme
+    readme = (REPOSITORY / "README.md").read_text()
     assert re.findall(r"^  valid +(\w+): (.*)", readme, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
@@ -11,9 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.modelcheck.manifest import load_suite
 from harness.modelcheck.tools import find_tools
 
 CHECK = Path(__file__).parents[3] / "tla" / "check"
+MANUAL = CHECK.parents[1] / "harness" / "modelcheck" / "README.md"
 
 
 def check(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -51,7 +54,7 @@ def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, compl
 
 @pytest.mark.slow
 def test_the_plain_command_in_the_readme_works(tmp_path: Path) -> None:
-    command = re.findall(r"```\n(java .*?)```", CHECK.with_name("README.md").read_text(), re.DOTALL)[0]
+    command = re.findall(r"```\n(java .*?)```", MANUAL.read_text(), re.DOTALL)[0]
     for name in ("tla", ".venv"):
         (tmp_path / name).symlink_to(CHECK.parents[1] / name)
     command = command.replace("java", shlex.quote(str(find_tools().java)), 1)
@@ -184,8 +187,77 @@ def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Pa
 
 @pytest.mark.slow
 def test_the_readmes_model_of_three_hosts_passes(tmp_path: Path) -> None:
-    readme = CHECK.with_name("README.md").read_text()
+    readme = MANUAL.read_text()
     for name, text in re.findall(r"`(Three\.\w+)`:\n\n```\n(.*?)```", readme, re.DOTALL):
         (tmp_path / name).write_text(text)
     done = check(tmp_path, "Three.tla")
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_list_shows_every_module(tmp_path: Path) -> None:
+    output, suite = check(tmp_path, "list").stdout, load_suite(CHECK.parent)
+    models = re.findall(r"^\w+ +tla/check (\w+) +\d+ s\n    .+\?$", output, re.MULTILINE)
+    manifests = {each.source for each in suite.configs if each.kind != "simulation"}
+    assert {suite.config(name).source for name in models} == manifests
+    assert max(map(len, output.splitlines())) <= 80
+
+
+@pytest.mark.slow
+def test_tutorial_breaks_each_verdict(tmp_path: Path) -> None:
+    tutorial = (CHECK.parents[1] / "spec" / "guide" / "model-checking.md").read_text()
+    copy = re.findall(r"```sh\n(mkdir.*?)```", tutorial, re.DOTALL)[0]
+    exercises = re.findall(r"\$ (sed .*)\n\$ (.*)\n\.\.\.\n(Result: .*)\nSteps: ([^.]*)", tutorial)
+    assert len(exercises) == 3
+    for edit, command, result, steps in exercises:
+        script = f"{copy}{edit}\n{command}".replace(".build", str(tmp_path))
+        done = subprocess.run(
+            ["bash", "-ec", script], cwd=CHECK.parents[1], capture_output=True, text=True, check=False
+        )
+        (found,) = re.findall(f"{result}\nSteps: ([^.]*)", done.stdout)
+        # With several workers, TLC may reorder the steps or add some.
+        assert set(re.findall(r"\w+", steps)) <= set(re.findall(r"\w+", found))
+
+
+@pytest.mark.slow
+def test_summary_follows_edits_without_python(tmp_path: Path) -> None:
+    tla, tools = shutil.copytree(CHECK.parent, tmp_path / "tla", symlinks=True), find_tools()
+    (tmp_path / "harness").mkdir()
+    for name, old, new in (
+        ("membership/ReplicatedLog.tla", "Quorum(Holders(r, k))", "TRUE"),
+        ("handoff/LIVEExclusiveHandoff.cfg", "MaxCrashes = 0", "MaxCrashes = 3"),
+        ("Placement.cfg", "{a, b, c}", "{a, b}"),
+    ):
+        (tla / name).write_text((tla / name).read_text().replace(old, new))
+    environment = os.environ | {"TLA2TOOLS_JAR": str(tools.jar), "JAVA_HOME": str(tools.java.parents[1])}
+    done = subprocess.run([tla / "check"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert (done.returncode != 0, done.stderr) == (True, "")
+    assert re.findall(r"^  (\w+)", done.stdout, re.MULTILINE) == ["invalid", "error", "valid"]
+    for text in ("DurableMembership is violated", "Add Incarnations", "see tla/Placement.cfg 1388 states"):
+        assert text in " ".join(done.stdout.split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "constants", "advice"),
+    [
+        ("MCMembership", 'Hosts = {"h1", "h2"}', "add b1 to Commands"),
+        ("MCRaftMembership", 'Hosts = {"h1", "h2"}', "add b1 to Commands"),
+        ("MCRaftMembership", 'Reads = {"d"}', "Raise MaxLog"),
+        ("MCFailover", "MaxTerm = 3", "Raise MaxLog"),
+        ("MCExclusiveHandoff", "MaxEpoch = 2", "Set HearEpochs"),
+        ("MCExclusiveHandoff", "MaxLosses = 2", "any number of losses"),
+        ("MCLeases", "Replicas = {1, 2, 3}", "Raise MaxEpoch"),
+        ("MCUpstreamBarrier", "Hosts = {1, 2, 3}", "Raise MaxTotal"),
+        ("MCBarrierDissemination", "Hosts = {1, 2, 3}", "Raise MaxTotal"),
+        ("MCEventualDissemination", "Hosts = {1, 2, 3}", "Raise MaxVersion"),
+        ("LIVEEventualDissemination", "MaxVersion = 3", "Raise Budget"),
+        ("MCReplicaReplacement", "Survivors = {a, b, c, d}", "to Standing"),
+    ],
+)
+def test_unusable_bound_is_rejected(tmp_path: Path, model: str, constants: str, advice: str) -> None:
+    config = load_suite(CHECK.parent).config(model).read().override(f"CONSTANTS {constants}")
+    (tmp_path / "Own.tla").write_text(f"---- MODULE Own ----\nEXTENDS {model}\n====\n")
+    (tmp_path / "Own.cfg").write_text(config.render_file())
+    done = check(tmp_path, "Own.tla")
+    assert done.returncode != 0
+    assert advice in " ".join(done.stdout.partition("the constants fail an ASSUME")[2].split())

@@ -1,46 +1,41 @@
-"""Tests that the property catalogue is current, and that drift is detected."""
+"""Tests that the property catalogue is current, and names only checks that exist."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
+from attrs import evolve
 
-from spec import catalogue
-from spec.catalogue import find_drift, main
+from spec.catalogue import BEGIN, END, NONE, README, ROOT, load_properties, render_table
 
 
-@pytest.mark.slow
 def test_readme_table_is_current() -> None:
-    assert main(["--check"]) == 0, "python -m spec.catalogue --write"
+    section = f"{BEGIN}\n\n{render_table(load_properties())}\n\n{END}"
+    assert section in README.read_text(encoding="utf-8"), "run python -m spec.catalogue --write"
 
 
 @pytest.mark.slow
+def test_named_tests_exist() -> None:
+    tests = sorted({each.test for each in load_properties() if not each.test.startswith(NONE)})
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", *tests]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.parametrize(
-    ("find", "put", "words"),
+    ("field", "value"),
     [
-        ("| `ApplyOnce` |", "| `AppliedTwice` |", "ApplyOnce has no row"),
-        ("takes effect only once |", "has some effect |", "ApplyOnce: the statement differs"),
-        (
-            "(../tests/properties/reference/membership_machine.py)",
-            "(model/ring.py)",
-            "names model/ring.py, which does not mention it",
-        ),
-        (
-            "(../tests/properties/reference/membership_machine.py)",
-            "(model/gone.py)",
-            "names model/gone.py, which does not mention it",
-        ),
-        (
-            "(../tests/properties/reference/membership_machine.py)",
-            "(../harness/checkers/tables.py)",
-            "names ../harness/checkers/tables.py, which does not mention it",
-        ),
-        ("| - (", "| [x](README.md) (", "it should be - ("),
-        (" configs |", "00 configs |", "00 configs, there are"),
+        ("config", "MCMissing"),
+        ("config", "MCLeases"),
+        ("test", "tests/missing.py::test_a"),
+        ("checker", "missing"),
+        ("checker", NONE),
+        ("bug", "missing"),
+        ("bug", "weights_are_ignored"),
     ],
 )
-def test_drift_is_detected(find: str, put: str, words: str) -> None:
-    """A change to a single cell is enough."""
-    text = catalogue.README.read_text(encoding="utf-8")
-    at = text.index(find, text.index("| `ApplyOnce` |"))
-    changed = text[:at] + put + text[at + len(find) :]
-    assert any(words in problem for problem in find_drift(changed)), find_drift(changed)
+def test_wrong_check_is_rejected(field: str, value: str) -> None:
+    with pytest.raises(ValueError, match=f"LinearizableMembership: {field} '{value}' is not a"):
+        render_table([evolve(load_properties()[0], **{field: value})])
