@@ -82,12 +82,14 @@ def record_leases(seed: int) -> Recording:
 def _plan_exclusive(seed: int, until_ms: int) -> Plan:
     random = Random(f"exclusive {seed}")
     faults = generate_faults(random, EXCLUSIVE, (4, 10), until_ms)
+    callers = 1
     if seed % 4 == 1:  # cordon all hosts and remove one, which leaves its slots unowned for a while
         faults += [*(Fault(100 + host, "mark", host, for_ms=1900) for host in range(3)), Fault(700, "remove")]
-    if seed % 4 == 2:  # hosts are removed or die, and so retain no actors, with accesses to a slow store in flight
-        slow = Fault(200, "slow_store", other=899, for_ms=4500)
-        faults = [slow, *(Fault(at_ms, "remove", at_ms % 2) for at_ms in (900, 1501, 2600))]
-        faults += [Fault(1700, "join"), Fault(1200, "kill_host", 2, for_ms=300)]
+    if seed % 4 == 2:  # hosts die with slow store accesses in flight, which their successors overtake; then one leaves
+        faults, callers = [Fault(until_ms, "leave")], 3
+        for at_ms in range(200, until_ms - 1000, 1200):
+            faults.append(Fault(at_ms, "slow_store", other=899, for_ms=150))
+            faults += [Fault(at_ms + 150, "kill_host", for_ms=10)] * 3
     if seed % 4 == 3:  # two partitioned leaders both wait for a removed host's lease to expire
         frozen, removed = Fault(500, "freeze_host", for_ms=3000), Fault(510, "remove")
         faults = [frozen, removed, Fault(700, "isolate_leader", for_ms=2000)]
@@ -99,7 +101,7 @@ def _plan_exclusive(seed: int, until_ms: int) -> Plan:
         handoff=HANDOFF,
         clock_error_ppm=RATE_ERROR_PPM,
         log=LogTimes(check_quorum=seed % 4 < 2),
-        callers=1,
+        callers=callers,
         actors=4,
         think_ms=(5, 60),
         long_percent=20,
