@@ -30,6 +30,15 @@ def _format_counts(name: str, counts: Counter[str]) -> str:
     return textwrap.fill(text, WIDTH, initial_indent=f"  {name:12}", subsequent_indent=" " * 14).replace("~", " ")
 
 
+def format_situations(reached: Counter[str], examples: int) -> str:
+    """Return how many of the cluster's examples reached each situation, and name those that none did."""
+    lines = [f"Situations, and how many of the {examples:,} cluster examples reached them:"]
+    lines += [f"  {count:5,}  {name}" for name, count in reached.items() if count]
+    if missed := [name for name, count in reached.items() if not count]:
+        lines += ["Not reached (search longer with TIME=20m ONLY=cluster):", *(f"{'':9}{name}" for name in missed)]
+    return "\n".join(lines)
+
+
 def _choose_machine(bug: str) -> str:
     """Return the reference machine of the bug's component if there is one, and otherwise the cluster machine."""
     if bug not in BUGS:
@@ -57,13 +66,15 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
         names, time_ms = names or [chosen], time_ms or BUG_SEARCH_MS
         click.echo(textwrap.fill(f"Seeded bug: {BUGS[bug].what}.", WIDTH))
     totals, cpu_s = {name: Counter[str]() for name in names or MACHINES}, 0.0
+    reached = Counter[str]()
     click.echo(f"Searching: {', '.join(totals)}")
     for name, batch_seed, batch in search(list(totals), seed, time_ms or 0, jobs, bug):
         totals[name].update(batch.counts)
+        reached.update(batch.reached)
         cpu_s += batch.search_s
         examples = totals[name]["examples"]
         if batch.failure:
-            click.echo("\n".join(["", *batch.steps, "", batch.failure, ""]))
+            click.echo("\n".join(["", *batch.steps, *batch.final_steps, "", batch.failure, ""]))
             click.echo(f"Found in {examples} examples and {cpu_s:.0f} CPU seconds; shrunk in {batch.shrink_s:.0f}.")
             click.echo(f"Repeat: make properties ONLY={name} SEED={batch_seed}" + f" BUG={bug}" * bool(bug))
             if bug and name == "cluster" and (violation := replay(batch.steps[1:-1])):  # only workers have the bug
@@ -73,6 +84,8 @@ def main(*, names: Sequence[str], time_ms: int | None, bug: str | None, seed: in
     click.echo(f"\nNo property was violated in {cpu_s:.0f} CPU seconds. Exercised:")
     for name, counts in totals.items():
         click.echo(_format_counts(name, counts))
+    if reached:
+        click.echo(f"\n{format_situations(reached, totals['cluster']['examples'])}")
     if bug:
         raise click.ClickException(f"{bug} was not found. Search longer, or try: python -m tests.seeded_bugs {bug}")
 

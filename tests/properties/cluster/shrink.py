@@ -25,7 +25,9 @@ def replay(steps: Sequence[str]) -> PropertyViolation | None:
                 exec(step, {"state": state})  # noqa: S102 - Hypothesis printed it
             state.check_end()
         except PropertyViolation as violation:
-            return PropertyViolation(violation.name, violation.text)  # a traceback would keep the cluster in memory
+            found = PropertyViolation(violation.name, violation.text)  # a traceback would keep the cluster in memory
+            found.__notes__ = getattr(violation, "__notes__", [])
+            return found
     return None
 
 
