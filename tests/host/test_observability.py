@@ -115,6 +115,7 @@ async def test_baggage_follows_calls() -> None:
             if hops:
                 self.context.start_timer("later", self.forward, due_ms=1000)
                 await self.context.actor(Relay, "inner").forward(hops - 1)
+                await self.context.start_task(self.forward())
 
     async with ActorTestCluster(actors=[Relay]) as cluster:
         for request in ("first", "second"):
@@ -123,7 +124,7 @@ async def test_baggage_follows_calls() -> None:
             context.detach(token)
         await cluster.client.actor(Relay, "a").forward()
         await cluster.advance(2000)
-    assert seen == ["first", "first", "second", "second", None, None]
+    assert seen == ["first", "first", None, "second", "second", None, None, None]
 
 
 async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> None:

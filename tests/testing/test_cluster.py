@@ -172,7 +172,7 @@ async def test_nested_calls_inherit_the_deadline_of_their_turn() -> None:
             with suppress(CallError):
                 await cluster.client.actor(Asks, "a", timeout_ms=700).ask(cart)
             await settle()
-        assert sorted(ends_ms) == [700 - 2 * REPLY_MS, 700 - REPLY_MS], "each host answers a little earlier"
+        assert ends_ms == [700 - 2 * REPLY_MS] * 2, "each nested call ends a little earlier"
 
 
 async def test_an_isolated_host_stops_automatically_and_its_late_writes_are_rejected() -> None:

@@ -1,6 +1,6 @@
 """Checks that a turn is an ordinary task, with anyio's own tests. They depend on the exact order of a task's steps.
 
-A few of them fail on virtual time or beside a cluster's tasks, so the same tests in a plain task are the control.
+A test could also fail because of virtual time, so the same tests in a plain task are the control.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 
@@ -43,6 +44,33 @@ class Counter(Actor):
         compute(50)
         self.count += 1
         return self.count
+
+
+class Renderer(Actor):
+    """Waits and then computes, in the place that its id names."""
+
+    async def on_activate(self) -> None:
+        if self.context.actor_id.startswith("on_activate"):
+            await self.render()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.render()
+
+    async def render(self) -> None:
+        await asyncio.sleep(1)
+        compute(250)
+
+    @method
+    async def start(self) -> None:
+        match self.context.actor_id.partition("/")[0]:
+            case "timer":
+                self.context.start_timer("render", self.render, due_ms=1000)
+            case "reminder":
+                await self.context.remind("render", due_ms=1000)
+            case "after nested calls":
+                for _ in range(10):
+                    await self.context.actor(Worker, self.context.actor_id).ping()
+                await self.render()
 
 
 WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(4)]
@@ -94,6 +122,31 @@ async def test_long_idle_turns_do_not_delay_a_burst(name: str) -> None:
             workers = [cluster.client.actor(Worker, str(number), timeout_ms=200_000) for number in range(size)]
             async with asyncio.timeout(steps + 1):
                 await asyncio.gather(*(call(each, name, steps, 1, 1) for each in workers))
+
+
+@pytest.mark.parametrize("place", ["on_activate", "timer", "reminder", "after nested calls"])
+async def test_burst_of_known_work_keeps_the_lease(place: str) -> None:
+    async with ActorTestCluster([Renderer, Worker]) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        for size in (10, 11, 50):
+            actors = (cluster.client.actor(Renderer, f"{place}/{size}/{n}", timeout_ms=60_000) for n in range(size))
+            await asyncio.gather(*(each.start() for each in actors))
+            await cluster.advance(30_000)
+        assert "lease" not in cluster.hosts["host-1"].runtime.stats.deactivations
+
+
+async def test_one_slow_turn_does_not_delay_a_burst() -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        await cluster.client.actor(Worker, "slow").work(1, 0.1, 500)
+        await asyncio.gather(*(cluster.client.actor(Worker, str(number)).work(1, 9, 0) for number in range(300)))
+
+
+async def test_occasional_long_turns_are_not_shed() -> None:
+    async with ActorTestCluster([Worker]) as cluster:
+        cluster.processes["host-1"].processor = Processor(0)
+        calls = [partial(cluster.client.actor(Worker, str(n)).work, 1, 0.1, 0 if n % 4 else 300) for n in range(400)]
+        await offer_load(calls, load := Phase(0.8 * 4 / 0.3, 30))
+        assert load.rejected + load.unknown == 0
 
 
 async def test_paced_flow_delays_no_other() -> None:

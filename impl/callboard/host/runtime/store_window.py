@@ -16,7 +16,8 @@ from collections import OrderedDict
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from callboard.host.common.tickets import SLICE_MS, WAIT_SHARE, Ticket
+from callboard.host.common.pacing import SLICE_MS
+from callboard.host.common.tickets import WAIT_SHARE, Ticket
 from callboard.system import Clock
 
 Result = TypeVar("Result")

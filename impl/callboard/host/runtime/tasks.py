@@ -8,7 +8,8 @@ from contextvars import copy_context
 from typing import Any, TypeVar
 
 from callboard.host.actor.scope import Scope, check_scope, enter_scope
-from callboard.host.actor.turn import enter_turn
+from callboard.host.actor.turn import enter_turn, get_current_turn
+from callboard.host.client import tracing
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.runtime.activation import Activation
 
@@ -29,6 +30,8 @@ def start_task(
     scope, variables = Scope(activation.key, is_open=False, parent=parent), copy_context()
     variables.run(enter_scope, scope)
     variables.run(enter_turn, None)  # the task's calls have their own deadlines and call chains
+    if (turn := get_current_turn()) is not None and turn.trace_context:
+        variables.run(tracing.clear_baggage)  # the task outlives the request
     name = f"{activation.key}.task {getattr(work, '__name__', '')}"
     task = activation.loop.create_task(work, name=name, context=variables)
 
