@@ -158,7 +158,7 @@ def walks(bug: Bug, limits: Limits) -> Finding:
 
 def cluster(bug: Bug, limits: Limits) -> Finding:
     """The Hypothesis machine that drives a whole cluster."""
-    if bug.part != "cluster":
+    if bug.name not in REQUIRED_DETECTORS["cluster"]:
         return NOT_ITS_BUSINESS
     with inject_bug(bug):
         for seed in range(1, limits.seeds + 1):
@@ -286,7 +286,11 @@ DETECTORS: dict[str, Detector] = {
 REQUIRED_DETECTORS = {
     "machines": tuple(name for name, bug in BUGS.items() if find_machine(bug)),
     "walks": tuple(name for name, bug in BUGS.items() if find_walk(bug)),
-    "cluster": tuple(name for name, bug in BUGS.items() if bug.part == "cluster"),
+    "cluster": (
+        *(name for name, bug in BUGS.items() if bug.part == "cluster"),
+        "grant_covers_retained",
+        "turns_reply_before_commit",
+    ),
     "traces": (
         "grant_ignores_pending",
         "answered_without_a_round",
