@@ -35,7 +35,7 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
         (
             "ExclusiveHandoff",
             "closing_counts_as_deregistration",
-            "ExclusiveHandoff.tla:205:39: no declared element kind",
+            "ExclusiveHandoff.tla:222:39: no declared element kind",
         ),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
         ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendReply"),
