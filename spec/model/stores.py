@@ -43,7 +43,8 @@ class Cluster:
         """Try to admit a host that uses `store`, assuming that no member uses a different store.
 
         The first host claims the store, and it is claimed again after a failover. A cluster may switch stores and
-        return, but needs an operator's permission to take one from another cluster.
+        return, but needs an operator's permission to take one from another cluster. A join is atomic here; for late
+        hellos and lost records, see StoreOwners in tla/.
 
         Returns:
             Whether the host may join.
