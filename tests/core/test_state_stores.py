@@ -11,6 +11,8 @@ from itertools import product
 
 import pytest
 from attrs import evolve
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from callboard.core.hosts.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
 from callboard.core.state.commands import (
@@ -300,6 +302,62 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
+def fail_over(stored: StoreOwnership, number: int) -> StoreOwnership:
+    return evolve(stored, owner=f"{stored.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
+
+
+@given(st.lists(st.sampled_from(["fail over", "lose writes", "read"]) | st.integers(0, 3), max_size=30), st.booleans())
+@example(["fail over", "read", "fail over", "read", 1, 0], False)
+@example(["lose writes", "read", "fail over", "read", 1, 0], True)
+def test_late_hellos_need_no_operator(steps: list[str | int], was_foreign: bool) -> None:
+    """FailoversNeedNoOperator and FailoverEndsGeneration. A number delivers one of the hellos that were read."""
+    log, standby = start_takeover(), OTHER if was_foreign else NONE
+    log.batch(host("a", standby))
+    stored, hellos, ended = ours(log), list[StoreOwnership](), set[int]()
+    for number, step in enumerate(steps):
+        if step == "read":
+            hellos.append(stored)
+        elif isinstance(step, str):
+            ended.add(stored.fence)
+            stored = standby = fail_over(standby if step == "lose writes" else stored, number)
+        elif hellos:
+            found = hellos.pop(step % len(hellos))
+            if log.batch(host("a", found, process=f"q{number}")).succeeded and found.owner == stored.owner:
+                stored = ours(log)
+                assert stored.fence not in ended
+        assert find_store_owner_problem("shop", log.namespace, host("b", stored)) is None
+
+
+def test_old_dumps_and_future_claims_are_rejected() -> None:
+    log = LogDriver()
+    log.batch(host("a", NONE))
+    dump, deposed = ours(log), log.namespace
+    for number in (1, 2):
+        log.batch(host("a", fail_over(ours(log), number), process=f"q{number}"))
+    for namespace, found in ((log.namespace, dump), (log.namespace, fail_over(dump, 3)), (deposed, ours(log))):
+        assert "may be an old dump" in str(find_store_owner_problem("shop", namespace, host("b", found)))
+
+
+def test_eventual_claim_is_repeated_after_a_failover() -> None:
+    """The failover may have lost another cluster's claim on the same generation."""
+    log = LogDriver(Policy.EVENTUAL)
+    log.add(TakeStore("shop"))
+    log.batch(host("a", OTHER))
+    first = ours(log)
+    log.batch(host("b", fail_over(first, 1)))
+    assert ours(log) == first, "a claim that reached the store stays valid"
+    log.batch(host("c", fail_over(OTHER, 2)))
+    assert ours(log).fence > first.fence
+
+
+def test_repeated_hello_cannot_hide_a_failover() -> None:
+    """The host's welcome was lost, and the database failed over before its next hello."""
+    driver = LeaderDriver()
+    driver.join(1, host("a", NONE))
+    driver.hello(1, host("a", fail_over(driver.namespace.stores[0].floor, 1)))
+    assert [type(each) for each in driver.effects] == [SendGone]
+
+
 @pytest.mark.slow
 def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
     """Tries each order of five steps. A store would serve two clusters that have the same generation."""
@@ -312,7 +370,7 @@ def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
             if step == "replicate":
                 standby = stored
             elif step == "fail over":
-                stored = evolve(standby, owner=f"{standby.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
+                stored = fail_over(standby, number)
             else:
                 logs[step].add(TakeStore("shop"))
                 assert logs[step].batch(host("a", stored, process=f"p{number}")).succeeded

@@ -11,6 +11,7 @@ import pytest
 from callboard.cli.dev_server import WAIT_NOTICE, announce_waits
 from callboard.core.state.commands import RaiseGeneration
 from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.state.versions import latest_generation
 from callboard.host import (
     Actor,
     ActorFailedError,
@@ -25,6 +26,7 @@ from callboard.host import (
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
+from tests.core.test_state_stores import fail_over
 from tests.support.cart import Cart
 
 DAY_MS = 86_400_000
@@ -193,3 +195,48 @@ async def test_no_stored_generation_makes_a_store_permanently_unusable(fence: in
             await cluster.until(lambda: not cluster.settled(), "the hosts have to join again")
             await cluster.until(cluster.settled)
             assert await cart.add() == number + 1
+
+
+class LateStore(MemoryStore):
+    """Answers the next reads with the records in `late`, as if those answers had been delayed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.late: list[StoreOwnership] = []
+
+    async def get_ownership(self, namespace: str) -> StoreOwnership:
+        return self.late.pop() if self.late else await super().get_ownership(namespace)
+
+    def fail_over(self, number: int) -> StoreOwnership:
+        self._ownerships[NAMESPACE] = fail_over(self._ownerships[NAMESPACE], number)
+        return self._ownerships[NAMESPACE]
+
+
+@pytest.mark.parametrize("apart_ms", [0, 15_000])
+async def test_host_joins_after_a_late_hello(apart_ms: int) -> None:
+    store = LateStore()
+    async with ActorTestCluster([Cart], store=store) as cluster:
+        first = store.fail_over(1)
+        await cluster.advance(apart_ms)
+        store.fail_over(2)
+        await cluster.advance(15_000)
+        store.late.append(first)
+        await cluster.add_host()
+        await cluster.until(cluster.settled)
+        assert await cluster.client.actor(Cart, "a").add() == 1
+
+
+async def test_failovers_can_use_up_the_generations(caplog: pytest.LogCaptureFixture) -> None:
+    """The error names the cause, and the guide's remedy works."""
+    store = LateStore()
+    async with ActorTestCluster([Cart], store=store) as cluster:
+        cart, owner = cluster.client.actor(Cart, "a"), store.fail_over(1).owner
+        store._ownerships[NAMESPACE] = StoreOwnership(owner, latest_generation(cluster.clock.wall_ms()) << 32)
+        await cluster.advance(15_000)
+        assert "failovers have used up the generations" in caplog.text
+        store._ownerships[NAMESPACE] = StoreOwnership(owner, -1)
+        await cluster.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
+        for number in (1, 2):
+            await cluster.advance(15_000)
+            assert await cart.add() == number
+            store.fail_over(number + 1)
