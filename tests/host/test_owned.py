@@ -21,6 +21,7 @@ from callboard.host import (
     Policy,
     RuntimeLimits,
     StaleFenceError,
+    Stored,
     method,
     owned,
 )
@@ -115,6 +116,68 @@ async def test_lease_loss_cancels_without_grace_and_is_not_a_crash() -> None:
             await cluster.advance(6_000)
             assert len(work.ends) == losses
             await cluster.rejoin("host-1")
+
+
+class SlowStore(MemoryStore):
+    """Delays each load by `delay_s`, and counts those that are waiting."""
+
+    delay_s = 0.0
+    waiting = 0
+
+    async def load(self, key: ActorKey, fence: int) -> Stored:
+        self.waiting += 1
+        try:
+            await asyncio.sleep(self.delay_s)
+        finally:
+            self.waiting -= 1
+        return await super().load(key, fence)
+
+
+async def test_slow_store_is_not_a_crash() -> None:
+    work, store = Work(), SlowStore()
+    store.delay_s = 3
+    async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:
+        for _ in range(5):
+            await cluster.advance(5_000)
+            assert work.holds(["only"])
+            await cluster.isolate("host-1")
+            await cluster.advance(10_000)
+            await cluster.rejoin("host-1")
+
+
+async def test_clearing_a_marker_is_bounded() -> None:
+    work, store = Work(), SlowStore()
+    function = owned("Work", keys=["only"], grace_ms=0)(work.run)
+    async with ActorTestCluster([function], hosts=2, store=store) as cluster:
+        await cluster.advance(5_000)
+        store.delay_s = 3_600
+        moving = asyncio.ensure_future(cluster.move(function, "only"))
+        await cluster.until(lambda: store.waiting == 1)
+        store.delay_s = 0
+        await moving
+        await cluster.advance(25_000)
+        assert work.starts[-1] - work.ends[-1] == pytest.approx(1, abs=0.5)
+        assert store.waiting == 1
+        await cluster.advance(10_000)
+        assert store.waiting == 0
+
+
+async def test_late_clearing_spares_the_next_marker() -> None:
+    work, store, delays_s = Work(), SlowStore(), [5]
+
+    @owned("Work", keys=["only"])
+    async def returns_once(key: OwnedKey) -> None:
+        if delays_s:
+            store.delay_s = delays_s.pop()
+        else:
+            await work.run(key)
+
+    async with ActorTestCluster([returns_once], store=store) as cluster:
+        await cluster.until(lambda: not delays_s and store.waiting == 1)
+        store.delay_s = 0
+        await cluster.advance(7_000)
+        assert work.holds(["only"])
+        assert (await store.load(ActorKey("test", "Work", "only"), 0)).value is not None
 
 
 async def test_a_paused_owner_cleans_up_and_survives() -> None:

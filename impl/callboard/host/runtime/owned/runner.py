@@ -13,7 +13,7 @@ from callboard.host.runtime.activation import Activation
 from callboard.host.runtime.admission import Admission
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.owned.crashes import STABLE_MS, CrashBackoff
-from callboard.host.stores.base import StateStore
+from callboard.host.stores.base import ActorKey, StateStore
 from callboard.system import System
 from callboard.util.permits import Permits
 
@@ -23,6 +23,8 @@ START_MS = 20
 """How long a function keeps its start permit, so that starts are paced even if the store responds immediately."""
 CLEAR_TIMEOUT_MS = 1_000
 """How long the deletion of a start marker may delay a handoff."""
+CLEAR_BACKGROUND_MS = 30_000
+"""How much longer it continues in the background. A marker that stays counts as a crash."""
 
 
 class FunctionRunner:
@@ -42,7 +44,8 @@ class FunctionRunner:
         self._crashes = CrashBackoff(store, system, limits.reminders)
         self._starts = Permits("starts of owned keys", limits.owned_starts_max)
         self.running: dict[Activation, asyncio.Task[BaseException | None]] = {}
-        self._clearing: set[asyncio.Task[None]] = set()
+        self._clearing: dict[tuple[ActorKey, int], asyncio.Task[None]] = {}
+        """The tasks that delete start markers, by key and fencing token."""
 
     async def run(self, activation: Activation, definition: OwnedFunction, *, has_waited: bool) -> int:
         """Run the function in the current turn, propagating its exceptions.
@@ -54,6 +57,10 @@ class FunctionRunner:
         try:
             if activation.closing is not None:
                 return 0
+            # The store cannot tell two runs with one token apart, so the last one would delete this one's marker.
+            if clearing := self._clearing.get((activation.key, activation.grant.fence)):
+                clearing.cancel()
+                await asyncio.wait([clearing])
             if wait_ms := await self._crashes.record_start(
                 activation.key, activation.grant.fence, has_waited=has_waited
             ):
@@ -85,6 +92,7 @@ class FunctionRunner:
 
     async def _hold(self, activation: Activation, task: asyncio.Task[BaseException | None], grace_ms: int) -> None:
         """Keep the turn open until the task ends, because ending the turn releases the key."""
+        key, fence = activation.key, activation.grant.fence
 
         async def clear_marker() -> None:
             await asyncio.wait([task], timeout=STABLE_MS / 1000)
@@ -92,12 +100,11 @@ class FunctionRunner:
             is_stable = not task.done() or (
                 activation.closing is None and not task.cancelled() and task.result() is None
             )
-            await self._crashes.record_survival(activation.key, activation.grant.fence, is_stable=is_stable)
+            await self._crashes.record_survival(key, fence, is_stable=is_stable)
 
         leaving = asyncio.ensure_future(activation.wait_until_closing())
-        clearing = asyncio.ensure_future(clear_marker())
-        self._clearing.add(clearing)
-        clearing.add_done_callback(self._clearing.discard)
+        clearing = self._clearing[key, fence] = asyncio.ensure_future(clear_marker())
+        clearing.add_done_callback(lambda _: self._clearing.pop((key, fence)))
         try:
             try:
                 await asyncio.wait([task, leaving], return_when=asyncio.FIRST_COMPLETED)
@@ -108,7 +115,8 @@ class FunctionRunner:
             await asyncio.wait([clearing], timeout=CLEAR_TIMEOUT_MS / 1000)
         finally:
             leaving.cancel()
-            clearing.cancel()
+            timer = activation.loop.call_later(CLEAR_BACKGROUND_MS / 1000, clearing.cancel)
+            clearing.add_done_callback(lambda _: timer.cancel())
 
     async def _stop(self, activation: Activation, task: asyncio.Task[BaseException | None]) -> None:
         """Cancel the task and wait for it, even if the turn is cancelled again."""
@@ -131,7 +139,7 @@ class FunctionRunner:
     async def wait_for_markers(self) -> None:
         """Wait until no start marker is being deleted. The executor does not wait for turns whose grant has ended."""
         if self._clearing:
-            _, late = await asyncio.wait(self._clearing, timeout=CLEAR_TIMEOUT_MS / 1000)
+            _, late = await asyncio.wait(self._clearing.values(), timeout=CLEAR_TIMEOUT_MS / 1000)
             for task in late:
                 task.cancel()
             await asyncio.gather(*late, return_exceptions=True)
