@@ -1,0 +1,191 @@
+"""`PostgresStore` under the conditions of hosted databases, imitated on a local server."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import pytest
+
+from callboard.core.state.slot_records import UNFENCED
+from callboard.core.state.store_owners import FAILOVER
+from callboard.host import (
+    ActorKey,
+    Commit,
+    PostgresStore,
+    Reminder,
+    StaleFenceError,
+    StoreOwnership,
+    StoreUnavailableError,
+)
+from harness.cluster.postgres import PgBouncer, PostgresServer
+from harness.cluster.processes import wait_until
+from tests.host.stores.test_fence_check import context
+from tests.host.stores.test_shared_database import opened
+
+pytestmark = pytest.mark.slow
+
+KEY = ActorKey("shop", "Cart", "ada")
+OURS = StoreOwnership("ours", 0, 6000)
+GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "sql.md"
+GRANT = " ".join(GUIDE.read_text().split("```sql")[1].split("```")[0].split())
+REVOKE_WAL = "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC"
+DISABLE_WAL = (
+    "ALTER FUNCTION pg_current_wal_lsn RENAME TO unavailable; "
+    "CREATE FUNCTION pg_catalog.pg_current_wal_lsn() RETURNS pg_lsn LANGUAGE plpgsql "
+    "AS 'BEGIN RAISE object_not_in_prerequisite_state;\nEND'"
+)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        server.run_sql(*(f"CREATE ROLE {role} LOGIN" for role in ("migrator", "app", "anon")))
+        yield server
+
+
+@pytest.fixture
+def dsn(server: PostgresServer) -> str:
+    """The superuser's URL of a database that belongs to `migrator`."""
+    dsn = server.new_database()
+    server.run_sql(f"ALTER DATABASE {dsn.rpartition('/')[2]} OWNER TO migrator")
+    return dsn
+
+
+def as_role(dsn: str, role: str) -> str:
+    return dsn.replace("callboard@", f"{role}@")
+
+
+async def run_sql(dsn: str, statements: str) -> Any:
+    """Return the first value of the last statement. A semicolon and a space separate statements."""
+    connection = await asyncpg.connect(dsn)
+    try:
+        return [await connection.fetchval(each) for each in statements.split("; ") if each][-1]
+    finally:
+        await connection.close()
+
+
+async def write_in_every_way(dsn: str) -> None:
+    async with opened(dsn) as store:
+        await store.set_ownership("shop", OURS, replaces="")
+        await store.load(KEY, 1)
+        await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
+        await store.save_reminder(Reminder(KEY, "r", 1, None, b"", "token"), fence=1)
+        await store.commit(Commit(KEY, expected_version=1, fence=1, delete=True))
+
+
+async def test_new_store_is_private(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
+    owner, anon = as_role(dsn, "migrator"), as_role(dsn, "anon")
+    for kind in ("TABLES", "FUNCTIONS"):
+        await run_sql(owner, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO anon, PUBLIC")
+    await run_sql(owner, "CREATE TABLE callboard_notes ()")
+    await write_in_every_way(owner)
+    tables = "pg_class WHERE relname LIKE 'callboard%' AND has_table_privilege(oid, 'SELECT, UPDATE, TRUNCATE')"
+    functions = "pg_proc WHERE proname LIKE 'callboard%' AND has_function_privilege(oid, 'EXECUTE')"
+    assert await run_sql(anon, f"SELECT array_agg(relname) FROM {tables}") == ["callboard_notes"]  # noqa: S608
+    assert await run_sql(anon, f"SELECT count(*) FROM {functions}") == 0  # noqa: S608
+    assert not caplog.text
+
+
+async def test_error_names_the_grant(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
+    owner, app = as_role(dsn, "migrator"), as_role(dsn, "app")
+    async with opened(owner):
+        with pytest.raises(StoreUnavailableError, match="As the store's owner, run: GRANT") as raised:
+            await PostgresStore(app, timeout_ms=60_000).open()
+    await run_sql(owner, str(raised.value).partition("run: ")[2])
+    await write_in_every_way(app)
+    await run_sql(app, PostgresStore.fence_check(context(2)))
+    assert not caplog.text
+
+
+async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
+    owner = as_role(dsn, "migrator")
+    await write_in_every_way(owner)
+    await run_sql(owner, "GRANT SELECT ON callboard_actor TO anon; COMMENT ON TABLE callboard_store IS 'revision 2'")
+    async with opened(owner):
+        assert await run_sql(as_role(dsn, "anon"), "SELECT count(*) FROM callboard_actor") == 1
+    assert "roles='anon'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("restriction", "is_failover"),
+    [
+        (REVOKE_WAL, True),
+        (DISABLE_WAL, True),
+        ("REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC", True),
+        (f"{REVOKE_WAL}; GRANT EXECUTE ON FUNCTION pg_current_wal_lsn TO migrator", False),
+    ],
+    ids=["revoked", "disabled", "no control file", "owner only"],
+)
+async def test_restart_without_wal_functions(
+    server: PostgresServer, dsn: str, restriction: str, is_failover: bool
+) -> None:
+    app, eventual = as_role(dsn, "app"), ActorKey("blog", "Post", "a")
+    await run_sql(dsn, restriction)
+    async with opened(as_role(dsn, "migrator")) as store:
+        await store.set_ownership("shop", OURS, replaces="")
+        await store.set_ownership("blog", StoreOwnership(f"ours{UNFENCED}"), replaces="")
+    await run_sql(dsn, f"{GRANT} COMMENT ON TABLE callboard_store IS NULL")
+    for each in (dsn, f"{app}?options=-cTimeZone=Asia/Tokyo+-cDateStyle=German"):  # the superuser migrates again
+        async with opened(each) as store:
+            assert await store.get_ownership("shop") == OURS
+    server.stop()
+    server.start()
+    async with opened(app) as store:
+        assert (FAILOVER in (await store.get_ownership("shop")).owner) == is_failover
+        assert await store.commit(Commit(eventual, b"v", expected_version=0, fence=0)) == 1
+        accesses = store.load(KEY, 1), run_sql(app, store.fence_check(context(1)))
+        for outcome in await asyncio.gather(*accesses, return_exceptions=True):
+            assert ("has failed over" in str(outcome)) == isinstance(outcome, Exception) == is_failover
+
+
+@pytest.mark.parametrize("has_pooler", [False, True])
+async def test_store_loses_its_wal_functions(server: PostgresServer, dsn: str, has_pooler: bool) -> None:
+    await write_in_every_way(dsn)
+    await run_sql(dsn, DISABLE_WAL)
+    with ExitStack() as stack:
+        async with opened(stack.enter_context(PgBouncer(server)).dsn(dsn) if has_pooler else dsn) as store:
+            with pytest.raises(StaleFenceError, match="has failed over"):
+                await store.load(KEY, 1)
+
+
+@pytest.mark.parametrize("has_pooler", [False, True])
+@pytest.mark.parametrize(("default", "expected"), [("off", "on"), ("remote_apply", "remote_apply")])
+async def test_commits_are_synchronous(
+    server: PostgresServer, dsn: str, default: str, expected: str, has_pooler: bool
+) -> None:
+    """A deferred trigger records the level at each commit."""
+    server.run_sql(f"ALTER DATABASE {dsn.rpartition('/')[2]} SET synchronous_commit = {default}")
+    async with opened(dsn):
+        await run_sql(
+            dsn,
+            "CREATE TABLE commits (level TEXT); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN\n"
+            "INSERT INTO commits VALUES (current_setting('synchronous_commit'));\nRETURN NULL;\nEND $$",
+        )
+    for table in ("actor", "floor", "reminder"):
+        trigger = f"AFTER INSERT OR UPDATE ON callboard_{table} INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"
+        await run_sql(dsn, f"CREATE CONSTRAINT TRIGGER note {trigger}")
+    with ExitStack() as stack:
+        await write_in_every_way(stack.enter_context(PgBouncer(server)).dsn(dsn) if has_pooler else dsn)
+    assert await run_sql(dsn, f"{PostgresStore.fence_check(context(2))}; SHOW synchronous_commit") == default
+    assert await run_sql(dsn, "SELECT array_agg(DISTINCT level) FROM commits") == [expected]
+
+
+@pytest.mark.parametrize("patience_s", [None, 1])
+async def test_silent_first_server_is_skipped(dsn: str, patience_s: int | None) -> None:
+    """A full accept queue drops packets. The caller may give up before the first server's timeout."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.create_connection(silent.getsockname()):
+        store = PostgresStore(dsn.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout_ms=2_000)
+
+        async def opens() -> bool:
+            with suppress(TimeoutError, StoreUnavailableError):
+                return bool(await asyncio.wait_for(store.open(), patience_s))
+            return False
+
+        await wait_until(opens, deadline_s=30, what="the store reaches the second server")
+        await store.close()
