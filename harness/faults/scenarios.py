@@ -211,6 +211,21 @@ SCENARIOS = (
         times=HandoffSettings(),
         store="postgres",
     ),
+    *(
+        Schedule(
+            name,
+            55,
+            30,
+            (on("network", "store_restart", "all", 1, 2), on("network", "store_restart", "all", 10, 2, times=5)),
+            f"PostgreSQL crashes once, then five times in a row: {outcome}, and no write is lost",
+            store="postgres",
+            has_wal_functions=has_wal_functions,
+        )
+        for name, has_wal_functions, outcome in (
+            ("postgres-restarts", True, "hosts reconnect"),
+            ("postgres-restarts-no-wal", False, "hosts treat each start as a failover"),
+        )
+    ),
     Schedule(
         "harsh-network",
         33,

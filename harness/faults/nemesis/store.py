@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 
+from harness.cluster.postgres import PostgresServer
 from harness.faults.links import BOTH_WAYS, DOWNSTREAM, STORE, UPSTREAM, Link, apply_to_links
 from harness.faults.nemesis.network import degrade, filter_responsive, find_links, wait_responsive
-from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError
+from harness.faults.nemesis.registry import Choice, Course, Nemesis, NoEffectError, Number
 from harness.faults.schedules import FaultSpec, Schedule
 from harness.faults.world import World, join_names
 
 LATE_MS = 1500
 """Late writes arrive this long after the host's failure timeout."""
-SWITCHOVER_S = 15.0
-"""Hosts must write to the new primary within this time after its promotion."""
+RECOVERY_S = 15.0
+"""Hosts must write again within this time after a promotion or a restart."""
 
 
 def _find_problem(spec: FaultSpec, schedule: Schedule) -> str:
@@ -53,7 +54,7 @@ async def store_outage(spec: FaultSpec, world: World) -> Course:
 
 
 def _find_switchover_problem(spec: FaultSpec, schedule: Schedule) -> str:
-    if sum(each.kind in {"switchover", "store_outage"} for each in schedule.faults) > 1:
+    if sum(each.kind in {"switchover", "store_outage", "store_restart"} for each in schedule.faults) > 1:
         return "this fault must be the only one that hits the store: there is one standby, without a proxy"
     return _find_problem(spec, schedule)
 
@@ -66,11 +67,36 @@ async def switchover(spec: FaultSpec, world: World) -> Course:
         standby = world.cluster.standby
         assert standby is not None
         await asyncio.to_thread(standby.switch_over)
-        world.cluster.postgres, promoted_s = standby, time.time()
-        query = f"SELECT DISTINCT entry->>5 FROM access WHERE (entry->>0)::bigint > {promoted_s * 1000}"  # noqa: S608
-        waiting = {host.name for host in hosts}
-        while waiting := waiting - set((await asyncio.to_thread(standby.run_sql, query)).split()):
-            if time.time() > promoted_s + SWITCHOVER_S:
-                raise NoEffectError(f"{', '.join(sorted(waiting))} saved nothing within {SWITCHOVER_S:g} s")
-            await asyncio.sleep(0.25)
-        yield f"each host saved to the new primary within {time.time() - promoted_s:.1f} s"
+        world.cluster.postgres = standby
+        took_s = await _wait_for_saves(standby, {host.name for host in hosts})
+        yield f"each host saved to the new primary within {took_s:.1f} s"
+
+
+@Nemesis(hits="links", parameters={"times": Number((1, 2), minimum=1, default=1)}, find_problem=_find_problem)
+async def store_restart(spec: FaultSpec, world: World) -> Course:
+    """Crash and restart PostgreSQL, a second apart if several times. Hosts must then write within 15 s."""
+    async with world.reserve(spec.target, world.cluster.hosts) as hosts:
+        yield join_names(hosts)
+        server = world.cluster.postgres
+        assert server is not None
+        for number in range(int(spec.parameters["times"])):
+            await asyncio.sleep(1 if number else 0)
+            stopped_s = time.time()
+            await asyncio.to_thread(server.stop)
+            await asyncio.to_thread(server.start)
+            started_s = await asyncio.to_thread(server.run_sql, "SELECT extract(epoch FROM pg_postmaster_start_time())")
+            if float(started_s) < stopped_s:
+                raise NoEffectError("PostgreSQL has the same start time as before")
+        took_s = await _wait_for_saves(server, {host.name for host in hosts})
+        yield f"PostgreSQL has a new start time, and each host saved within {took_s:.1f} s"
+
+
+async def _wait_for_saves(server: PostgresServer, hosts: set[str]) -> float:
+    """Return the seconds until each host has saved to the server."""
+    began_s = time.time()
+    query = f"SELECT DISTINCT entry->>5 FROM access WHERE (entry->>0)::bigint > {began_s * 1000}"  # noqa: S608
+    while hosts := hosts - set((await asyncio.to_thread(server.run_sql, query)).split()):
+        if time.time() > began_s + RECOVERY_S:
+            raise NoEffectError(f"{', '.join(sorted(hosts))} saved nothing within {RECOVERY_S:g} s")
+        await asyncio.sleep(0.25)
+    return time.time() - began_s
