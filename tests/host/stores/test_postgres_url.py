@@ -86,6 +86,7 @@ def test_servers(rest: str, name: str) -> None:
         ("db/shop?host=other", "sets host twice"),
         ("db:1/shop?port=2", "sets port twice"),
         ("db,/shop", "not a valid database URL"),
+        ("app:%ff@db", "% as %25"),
         ("db:65536", "a port is a number up to 65535"),
         ("a,b?port=1,2,3", "3 ports for 2 servers"),
         ("db?schema=public", "unsupported parameter 'schema': remove it"),
