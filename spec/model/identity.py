@@ -12,7 +12,8 @@ def find_cluster(configured: Sequence[str], answers: Sequence[tuple[str, str]]) 
     """Return the cluster that a caller belongs to after a series of responses.
 
     The first response sets the cluster. The caller switches once another cluster is the latest responder at a majority
-    of the configured addresses, counting only responses since it last heard from its own.
+    of the configured addresses, counting only responses since it last heard from its own. With fewer than three
+    addresses it never switches, because one stale backend of a load balancer could answer at all of them.
 
     Args:
         configured: The caller's configured replica addresses.
@@ -22,6 +23,6 @@ def find_cluster(configured: Sequence[str], answers: Sequence[tuple[str, str]]) 
     for count, (_, cluster) in enumerate(answers, start=1):
         latest = dict(answers[since:count])
         votes = sum(latest.get(address) == cluster for address in configured)
-        if own in {"", cluster} or 2 * votes > len(configured):
+        if own in {"", cluster} or (len(configured) >= 3 and 2 * votes > len(configured)):
             own, since = cluster, count
     return own

@@ -79,12 +79,13 @@ def is_valid(times: Times) -> bool:
     )
 
 
-def lengthen(times: Times, lease_ms: int) -> Times | None:
-    """Return the settings after an operator asks for a lease, or None if it is shorter than the current one.
+def lengthen(times: Times, lease_ms: int, *, has_durable_store: bool) -> Times | None:
+    """Return the settings after an operator asks for a lease, or None if that is rejected.
 
+    A lease never shrinks, and grows only if a durable store can record it.
     The failure timeout exceeds the lease wait by as much as before.
     """
-    if lease_ms < times.lease_ms:
+    if lease_ms < times.lease_ms or (lease_ms > times.lease_ms and not has_durable_store):
         return None
     longer = replace(times, lease_ms=lease_ms)
     return replace(longer, failure_timeout_ms=wait_ms(longer) + times.failure_timeout_ms - wait_ms(times))

@@ -7,6 +7,11 @@
 (* caller changes its cluster only when a majority of its configured         *)
 (* addresses name the same new one, and it drops its routes when it does.    *)
 (*                                                                           *)
+(* An address may have several backends, as a load balancer or a name with   *)
+(* several records does.  One stale backend then answers for the address, so *)
+(* a caller with fewer than three addresses never changes its cluster.  A    *)
+(* longer list must name each replica separately.                            *)
+(*                                                                           *)
 (* In the code: core/hosts/replicas.py, host/service.py.                     *)
 EXTENDS Naturals, FiniteSets
 
@@ -14,7 +19,8 @@ CONSTANTS
   Clusters,     \* numbers from 1; the caller begins in cluster 1
   Names,        \* of hosts; all clusters use the same ones
   Configured,   \* replica addresses in the caller's settings
-  Redirected    \* replica addresses that it has learned from a redirect
+  Redirected,   \* replica addresses that it has learned from a redirect
+  Backends      \* the replicas' own addresses; any other address leads to all of them
 
 VARIABLES
   \* @owner: host
@@ -22,36 +28,40 @@ VARIABLES
   named,        \* address: the other cluster that responded there, 0 if none
   routes,       \* hosts in its table and hints
   \* @owner: network
+  stale,        \* the backends at which another cluster has ever responded
   executed      \* the last call that ran: its caller's cluster, its target, and where it ran
 
-vars == <<cluster, named, routes, executed>>
+vars == <<cluster, named, routes, stale, executed>>
 
 Addresses == Configured \cup Redirected
+BackendsOf(a) == IF a \in Backends THEN {a} ELSE Backends
 Hosts == [cluster : Clusters, name : Names]
 NoAnswers == [a \in Addresses |-> 0]
 IsMajority(addresses) == 2 * Cardinality(addresses \cap Configured) > Cardinality(Configured)
 
-Init == cluster = 1 /\ named = NoAnswers /\ routes = {} /\ executed = {}
+Init == cluster = 1 /\ named = NoAnswers /\ routes = {} /\ stale = {} /\ executed = {}
 
 \* A replica of the caller's cluster sends a table.
 \* @actor: host
 Install(n) ==
     /\ routes' = {[cluster |-> cluster, name |-> n]}
     /\ named' = NoAnswers
-    /\ UNCHANGED <<cluster, executed>>
+    /\ UNCHANGED <<cluster, stale, executed>>
 
 \* A replica of another cluster rejects the caller, and names its own.
 \* @actor: host
 Mismatch(a, c) ==
     /\ c # cluster
     /\ named' = [named EXCEPT ![a] = c]
+    /\ \E b \in BackendsOf(a) : stale' = stale \cup {b}
     /\ UNCHANGED <<cluster, routes, executed>>
 
 \* @actor: host
 Adopt(c) ==
+    /\ Cardinality(Configured) >= 3
     /\ IsMajority({a \in Addresses : named[a] = c})
     /\ cluster' = c /\ named' = NoAnswers /\ routes' = {}
-    /\ UNCHANGED executed
+    /\ UNCHANGED <<stale, executed>>
 
 \* Any host may listen at the target's address.
 \* @actor: host
@@ -60,7 +70,7 @@ Call(reached) ==
         /\ reached.cluster = cluster
         /\ reached.name = target.name
         /\ executed' = {[caller |-> cluster, target |-> target, at |-> reached]}
-        /\ UNCHANGED <<cluster, named, routes>>
+        /\ UNCHANGED <<cluster, named, routes, stale>>
 
 Next ==
     \/ \E n \in Names : Install(n)
@@ -75,6 +85,9 @@ CallsStayInCluster == \A call \in executed : call.at = call.target /\ call.at.cl
 
 \* Neither a redirect nor a minority of reused addresses moves a caller to another cluster.
 AdoptsFromConfigured == [][cluster' # cluster => IsMajority({a \in Configured : named[a] = cluster'})]_vars
+
+\* One stale backend never moves a caller to another cluster.
+ToleratesStaleBackend == Cardinality(stale) <= 1 => cluster = 1
 
 TypeOK == cluster \in Clusters /\ named \in [Addresses -> Clusters \cup {0}] /\ routes \subseteq Hosts
 =============================================================================

@@ -13,9 +13,15 @@
 (* owner tokens, so each lease has its own token (`revision`). Otherwise a   *)
 (* write based on an earlier read could replace the longer lease.            *)
 (*                                                                           *)
+(* A host without a durable store neither writes nor reads that record. So   *)
+(* the lease grows only in a namespace with such a store, and that namespace *)
+(* admits no host without one, even after take-store or a restore.           *)
+(*                                                                           *)
 (* Time passes in whole ticks at one rate, and a reply includes its quorum   *)
 (* check; see Leases for both. As in NamespaceLives, the cluster has stopped *)
 (* before its successor starts to wait. Its hosts may still be running.      *)
+(* The backup has the namespace, and its store has been neither replaced nor *)
+(* rolled back since. Otherwise the operator must wait for the lease.        *)
 (*                                                                           *)
 (* In the code: core/state/store_owners.py, host/stores/ownership.py.        *)
 EXTENDS Naturals
@@ -40,9 +46,10 @@ VARIABLES
   leader,           \* the replica whose commands commit, or Nobody once the cluster has stopped
   welcomes,         \* they may arrive late, repeatedly and in any order
   replyAge,         \* ticks since the newest reply to each host was sent
-  ownership         \* the store's record
+  ownership,        \* the store's record
+  store             \* the namespace's durable store: "none", "claimed", or "any" after take-store
 
-vars == <<view, silence, found, uses, left, successor, log, leader, welcomes, replyAge, ownership>>
+vars == <<view, silence, found, uses, left, successor, log, leader, welcomes, replyAge, ownership, store>>
 
 Nobody == 0
 Higher(a, b) == IF a > b THEN a ELSE b
@@ -55,6 +62,7 @@ IsUnchanged(read) == ownership.owner = read.owner /\ ownership.revision = read.r
 
 Init ==
     /\ log = [lease |-> 1, members |-> Hosts]
+    /\ store \in {"none", "claimed"}
     /\ leader = 1
     /\ view = [r \in Replicas |-> log]
     /\ silence = [r \in Replicas |-> [h \in Served |-> 0]]
@@ -73,7 +81,7 @@ Tick ==
     /\ replyAge' = [h \in Hosts |-> Older(replyAge[h])]
     /\ left' = [h \in Hosts |-> Minus(left[h], 1)]
     /\ successor' = [successor EXCEPT !.wait = Minus(@, 1)]
-    /\ UNCHANGED <<view, found, uses, log, leader, welcomes, ownership>>
+    /\ UNCHANGED <<view, found, uses, log, leader, welcomes, ownership, store>>
 
 -----------------------------------------------------------------------------
 \* Replicas lead in the order of their numbers. The predecessor keeps its view, and may not notice.
@@ -83,41 +91,48 @@ StartEpoch(r) ==
     /\ leader' = r
     /\ view' = [view EXCEPT ![r] = log]
     /\ silence' = [silence EXCEPT ![r] = [h \in Served |-> 0]]
-    /\ UNCHANGED <<found, uses, left, successor, log, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<found, uses, left, successor, log, welcomes, replyAge, ownership, store>>
 
 \* @actor: replica r
 Lengthen(r) ==
-    /\ r = leader
+    /\ r = leader /\ store = "claimed"
     /\ \E lease \in (log.lease + 1)..MaxLease : log' = [log EXCEPT !.lease = lease]
     /\ view' = [view EXCEPT ![r] = log']
-    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership, store>>
+
+\* The namespace forgets which store it has, but not that it needs a durable one.
+\* @actor: replica r
+TakeStore(r) ==
+    /\ r = leader /\ store = "claimed"
+    /\ store' = "any"
+    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, leader, welcomes, replyAge, ownership>>
 
 \* @actor: replica r
 Remove(r, h) ==
     /\ r = leader /\ h \in log.members \cap Served
     /\ log' = [log EXCEPT !.members = @ \ {h}]
     /\ view' = [view EXCEPT ![r] = [@ EXCEPT !.members = log'.members]]
-    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<silence, found, uses, left, successor, leader, welcomes, replyAge, ownership, store>>
 
 \* A welcome needs no quorum check, so a deposed leader sends them too.
 \* @actor: replica r
 SendWelcome(r, h) ==
     /\ h \in view[r].members
     /\ welcomes' = welcomes \cup {[to |-> h, lease |-> view[r].lease]}
-    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, leader, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, found, uses, left, successor, log, leader, replyAge, ownership, store>>
 
 \* @actor: replica r
 SendReply(r, h) ==
     /\ r = leader /\ h \in view[r].members \cap Served
     /\ replyAge' = [replyAge EXCEPT ![h] = 0]
     /\ silence' = [silence EXCEPT ![r] = [@ EXCEPT ![h] = 0]]
-    /\ UNCHANGED <<view, found, uses, left, successor, log, leader, welcomes, ownership>>
+    /\ UNCHANGED <<view, found, uses, left, successor, log, leader, welcomes, ownership, store>>
 
 -----------------------------------------------------------------------------
 \* @actor: host h
 Read(h) ==
     /\ found' = [found EXCEPT ![h] = ownership]
-    /\ UNCHANGED <<view, silence, uses, left, successor, log, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, uses, left, successor, log, leader, welcomes, replyAge, ownership, store>>
 
 Offered(h) == {m.lease : m \in {x \in welcomes : x.to = h}}
 
@@ -127,7 +142,7 @@ Adopt(h, lease, record) ==
     /\ IsUnchanged(found[h])
     /\ ownership' = record
     /\ uses' = [uses EXCEPT ![h] = lease]
-    /\ UNCHANGED <<view, silence, found, left, successor, log, leader, welcomes, replyAge>>
+    /\ UNCHANGED <<view, silence, found, left, successor, log, leader, welcomes, replyAge, store>>
 
 \* A joining host writes the record of its welcome. This drops a predecessor's lease.
 \* @actor: host h
@@ -142,11 +157,18 @@ RecordLease(h) ==
         /\ lease > uses[h]
         /\ Adopt(h, lease, Ours(Higher(found[h].revision, lease), Higher(found[h].lease, lease)))
 
+\* A host without a durable store uses whatever lease it is offered.
+\* @actor: host h
+UseWithoutStore(h) ==
+    /\ store = "none"
+    /\ \E lease \in Offered(h) : lease > uses[h] /\ uses' = [uses EXCEPT ![h] = lease]
+    /\ UNCHANGED <<view, silence, found, left, successor, log, leader, welcomes, replyAge, ownership, store>>
+
 \* The reply may be older than the welcome.
 \* @actor: host h
 RecvReply(h) ==
     /\ left' = [left EXCEPT ![h] = Higher(@, Minus(uses[h], replyAge[h]))]
-    /\ UNCHANGED <<view, silence, found, uses, successor, log, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, found, uses, successor, log, leader, welcomes, replyAge, ownership, store>>
 
 -----------------------------------------------------------------------------
 \* A host of the successor reads the record for its hello.
@@ -154,7 +176,7 @@ RecvReply(h) ==
 SuccessorReads ==
     /\ successor.phase = "absent"
     /\ successor' = [successor EXCEPT !.phase = "read", !.read = ownership]
-    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge, ownership, store>>
 
 \* The successor's own lease is the shortest, as after restoring the oldest backup.
 \* @actor: environment
@@ -162,7 +184,7 @@ SuccessorClaims ==
     /\ successor.phase = "read"
     /\ leader' = Nobody
     /\ successor' = [successor EXCEPT !.phase = "claimed", !.wait = successor.read.lease]
-    /\ UNCHANGED <<view, silence, found, uses, left, log, welcomes, replyAge, ownership>>
+    /\ UNCHANGED <<view, silence, found, uses, left, log, welcomes, replyAge, ownership, store>>
 
 \* If the record has changed, the operator must repeat the takeover.
 \* @actor: server
@@ -173,12 +195,20 @@ SuccessorWrites ==
                 /\ successor' = [successor EXCEPT !.phase = "owns"]
            ELSE /\ successor' = [successor EXCEPT !.phase = "absent"]
                 /\ UNCHANGED ownership
-    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge>>
+    /\ UNCHANGED <<view, silence, found, uses, left, log, leader, welcomes, replyAge, store>>
+
+\* The successor's first host has no store, so it waits only for the lease in its backup.
+\* @actor: environment
+SuccessorSkipsStore ==
+    /\ successor.phase = "absent" /\ store = "none"
+    /\ leader' = Nobody
+    /\ successor' = [successor EXCEPT !.phase = "owns", !.wait = 1]
+    /\ UNCHANGED <<view, silence, found, uses, left, log, welcomes, replyAge, ownership, store>>
 
 Next ==
-    \/ Tick \/ SuccessorReads \/ SuccessorClaims \/ SuccessorWrites
-    \/ \E h \in Hosts : Read(h) \/ Join(h) \/ RecordLease(h) \/ RecvReply(h)
-    \/ \E r \in Replicas : StartEpoch(r) \/ Lengthen(r)
+    \/ Tick \/ SuccessorReads \/ SuccessorClaims \/ SuccessorWrites \/ SuccessorSkipsStore
+    \/ \E h \in Hosts : Read(h) \/ Join(h) \/ RecordLease(h) \/ UseWithoutStore(h) \/ RecvReply(h)
+    \/ \E r \in Replicas : StartEpoch(r) \/ Lengthen(r) \/ TakeStore(r)
     \/ \E r \in Replicas, h \in Hosts : Remove(r, h) \/ SendWelcome(r, h) \/ SendReply(r, h)
 
 Spec == Init /\ [][Next]_vars
@@ -196,6 +226,7 @@ StoreCoversLeases == \A h \in Hosts : uses[h] <= ownership.lease
 
 TypeOK ==
     /\ log.lease \in 1..MaxLease /\ log.members \subseteq Hosts
+    /\ store \in {"none", "claimed", "any"}
     /\ leader \in Replicas \cup {Nobody}
     /\ \A h \in Hosts : uses[h] \in 0..log.lease /\ left[h] \in 0..uses[h]
 =============================================================================
