@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequen
 from typing import Any
 
 import pytest
+import uvloop
 from hypothesis import HealthCheck, Phase, Verbosity, settings
 
 from callboard.testing.virtual_time import VirtualLoop
@@ -92,7 +93,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Tests with the marker `virtual_time` need no real time."""
+    """Tests with the marker `virtual_time` need no real time. Those with `also_on_uvloop` run twice."""
+    if item.get_closest_marker("also_on_uvloop"):
+        return {"real": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     if item.get_closest_marker("virtual_time") is None:
         return {"real": asyncio.new_event_loop}
     return {"virtual": VirtualLoop}

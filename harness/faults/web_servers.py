@@ -24,9 +24,9 @@ WORKERS = 3
 TIMEOUT_S = 20
 """The web server kills a worker that hangs or fails to start for this long."""
 SERVERS = {
-    "uvicorn": "--port={port} --no-access-log --timeout-worker-healthcheck={timeout}",
+    "uvicorn": "--port={port} --loop=asyncio --no-access-log --timeout-worker-healthcheck={timeout}",
     "gunicorn": "--bind=127.0.0.1:{port} --worker-class=asgi --timeout={timeout} --graceful-timeout=60 "
-    "--asgi-lifespan=on --no-control-socket",
+    "--asgi-loop=asyncio --asgi-lifespan=on --no-control-socket",
 }
 """The options of each server. spec/guide/web.md explains the times."""
 WARN = {"PYTHONWARNINGS": "default,ignore:unclosed <socket.socket fd=3:ResourceWarning"}

@@ -1,4 +1,4 @@
-"""The tenants example on three uvicorn workers, with three replicas, TLS and PostgreSQL."""
+"""The tenants example on three uvicorn workers, with uvloop, three replicas, TLS and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def service(tmp_path: Path, database_server: PostgresServer) -> AsyncItera
     }
     command = [sys.executable, "-m", "uvicorn", "tenants:app", f"--app-dir={EXAMPLES / 'tenants'}", "--workers=3"]
     # By default, uvicorn would kill the paused worker before its late write.
-    command += [f"--port={lease.ports[0]}", "--no-access-log", "--timeout-worker-healthcheck=300"]
+    command += [f"--port={lease.ports[0]}", "--loop=uvloop", "--no-access-log", "--timeout-worker-healthcheck=300"]
     uvicorn = Process("uvicorn", command, tmp_path / "uvicorn.log", environment)
     async with AsyncExitStack() as stack:
         stack.callback(lease.release)

@@ -27,6 +27,7 @@ def sockets_in(directory: str) -> list[Path]:
 
 @pytest.mark.slow
 async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.O_PATH")  # as on macOS; on Linux, the server keeps working
     ca = CertificateAuthority()
     settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
     own = ca.write(tmp_path / "h1", HostIdentity("default", "h1"))

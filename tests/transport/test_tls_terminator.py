@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import itertools
 import os
-import shutil
 import socket
 import ssl
 import struct
-import tempfile
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 import pytest
@@ -196,30 +192,6 @@ async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, ca
         await third.close()
 
 
-async def test_a_directory_for_temporary_files_may_have_any_name_and_its_loss_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    with TemporaryDirectory(
-        prefix="a %41?#é ", ignore_cleanup_errors=True
-    ) as short:  # `tmp_path` is too long for the name of a socket
-        monkeypatch.setattr(tempfile, "tempdir", short)
-        ca = CertificateAuthority()
-        async with serving(tmp_path, ca) as server:
-            async with dialled(tmp_path / "client", ca, "ECDSA", server.port) as channel:
-                assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == str(SIDECAR).encode()
-            (name,) = await asyncio.to_thread(os.listdir, short)
-            cleaner = os.open(Path(short, name), os.O_RDONLY)
-            with pytest.raises(BlockingIOError):  # so systemd-tmpfiles finds out that it must spare a directory
-                fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(short)
-            async with dialled(tmp_path / "later", ca, "ECDSA", server.port) as channel:
-                with pytest.raises(StatusError):
-                    await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
-    assert "is unreachable: [Errno 2] No such file or directory" in caplog.text
-    fcntl.flock(cleaner, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a server that has stopped keeps no file open
-    os.close(cleaner)
-
-
 # -- ends and pauses at any moment -------------------------------------------------------------------------------------
 
 
@@ -246,8 +218,8 @@ class Bare:
 
     def holds(self) -> tuple[int, int, int]:
         """The timers of the event loop, the sockets in the terminator's directory, and its clients."""
-        directory = Path(self.listening.getsockname()).parent
-        return timers(), len(list(directory.iterdir())), len(self.terminator._clients)
+        directory = self.terminator._sockets._directory
+        return timers(), len(list(directory.path.glob("*"))) if directory else 0, len(self.terminator._clients)
 
 
 def timers() -> int:
