@@ -144,7 +144,8 @@ def operators() -> list[Command | Request]:
         *(keeps("h6", "file", "third", 9 << 32, 1), keeps("h7", "file", "third", -1), TakeStore("nowhere")),
         keeps("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
         *(ConfigureNamespace("carts", lease_ms) for lease_ms in (12_000, 12_000, 6000, 1 << 40, 0)),
-        ConfigureNamespace("nowhere", 12_000),
+        *(ConfigureNamespace("nowhere", 12_000), TakeStore("carts"), ConfigureNamespace("carts", 20_000)),
+        CommitHostBatch(1, "carts", (host("h9"),), keeps_store=True),
         *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), asks("one", removal)),
     ]
 

@@ -92,7 +92,7 @@ class Manifest:
     sha256: bytes
 
 
-FORMAT = 5
+FORMAT = 6
 """The layout version. Replicas reject a prefix with any other version."""
 
 
