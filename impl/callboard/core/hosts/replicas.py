@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+ADOPTION_ADDRESSES_MIN = 3
+"""A process with fewer configured addresses never adopts another cluster. They may be load balancers, where one stale
+backend can answer at all of them."""
+
 
 def find_cluster_mismatch(reached: str, expected: str) -> str | None:
     """Return a one-line error if a connection has reached the wrong cluster. An empty `expected` matches any."""
@@ -28,6 +32,7 @@ class ReplicaAddresses:
         self._foreign: dict[str, str] = {}
         """The foreign cluster seen at each configured address since the expected cluster last responded."""
         self._configured = list(configured)
+        self._may_adopt = len(set(configured)) >= ADOPTION_ADDRESSES_MIN
         self._given = tuple(configured)
         """The configured addresses, or those of the latest redirect."""
         self._first = first
@@ -35,6 +40,9 @@ class ReplicaAddresses:
         """All known addresses, with the newest group's first."""
         self.former: frozenset[str] = frozenset()
         """The configured addresses outside the newest group. Hosts and routers pause only briefly after these."""
+        self.unconfirmed: tuple[str, ...] = ()
+        """The addresses that the cluster lists, but at which this process has yet to reach a replica."""
+        self._advertised: tuple[str, ...] = ()
         self._next = first
         self._step = -1 if first >> 16 & 1 else 1
 
@@ -46,20 +54,23 @@ class ReplicaAddresses:
         """How many addresses of the current group this client was given, rather than has learned."""
         return len(set(self._given))
 
-    def learn(self, advertised: Sequence[str]) -> bool:
-        """Replace the addresses that the cluster listed earlier.
+    def learn(self, advertised: Sequence[str]) -> None:
+        """Replace the addresses that the cluster listed earlier. New ones are dialed only after `confirm`.
 
-        The given addresses stay, because the advertised ones may be unreachable from here. Learned addresses never
-        count towards adopting another cluster.
-
-        Returns:
-            Whether the addresses have changed.
+        The replicas may be reachable only through a load balancer, and dialing them after a crash would then use up a
+        host's lease. Learned addresses never count towards adopting another cluster.
         """
-        before = self.addresses
-        learned = (each for each in advertised if each not in self.former)
+        self._advertised = tuple(each for each in advertised if each not in self.former)
+        self.unconfirmed = tuple(each for each in self._advertised if each not in self.addresses)
+        learned = (each for each in self._advertised if each in self.addresses)
         others = dict.fromkeys(each for each in (*learned, *self._configured) if each not in self._given)
         self.addresses = (*self._given, *others)
-        return self.addresses != before
+
+    def confirm(self, address: str) -> None:
+        """Record that a replica has responded at an address that the cluster lists."""
+        if address in self.unconfirmed:
+            self.addresses += (address,)
+            self.learn(self._advertised)
 
     def next(self, avoid: str = "") -> str:
         """Return the address to dial now. Skips `avoid` unless it is the only one."""
@@ -68,6 +79,13 @@ class ReplicaAddresses:
         address = self.addresses[self._next % len(self.addresses)]
         self._next += self._step
         return address
+
+    def find_mismatch(self, cluster_id: str) -> str | None:
+        """Return a one-line error if a response comes from another cluster."""
+        mismatch = find_cluster_mismatch(cluster_id, self.cluster_id)
+        if mismatch is None or self._may_adopt:
+            return mismatch
+        return f"{mismatch}; if the cluster was restored or replaced, restart this process"
 
     def record_cluster(self, address: str, cluster_id: str) -> bool:
         """Record which cluster responded at an address (rule C5).
@@ -80,10 +98,11 @@ class ReplicaAddresses:
         if is_foreign:
             if address in self._configured:
                 self._foreign[address] = cluster_id
-            if 2 * list(self._foreign.values()).count(cluster_id) <= len(set(self._configured)):
+            votes = list(self._foreign.values()).count(cluster_id)
+            if not self._may_adopt or 2 * votes <= len(set(self._configured)):
                 return False
             self.addresses = self._given = tuple(self._configured)
-            self.former = frozenset()
+            self.former, self.unconfirmed = frozenset(), ()
         self.cluster_id, self._foreign = cluster_id, {}
         return is_foreign
 
@@ -97,7 +116,7 @@ class ReplicaAddresses:
             if self._next % len(self.addresses) >= len(moved):
                 self._next = 0 if self._step > 0 else len(moved) - 1
             return False
-        self._given = moved
+        self._given, self.unconfirmed = moved, ()
         self.addresses = (*moved, *(each for each in self._configured if each not in moved))
         self.former = frozenset(self.addresses[len(moved) :])
         self._next = self._first % len(moved)

@@ -67,7 +67,7 @@ class ProbeReply(_message.Message):
     PEERS_FIELD_NUMBER: _builtins.int
     HOST_STREAMS_FIELD_NUMBER: _builtins.int
     fit: _builtins.bool
-    """to lead"""
+    """to lead and, if it follows, to relay hosts"""
     host_streams: _builtins.int
     """a replica with more than its share redirects hosts to those with fewer"""
     @_builtins.property
