@@ -128,7 +128,7 @@ def plot(calls: Sequence[Call], seconds: int) -> Path:
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--cores", type=click.FloatRange(0.1, 1), default=0.75, help="The load of all four actors together.")
-@click.option("--seconds", type=click.IntRange(BIN_S), default=70, help="Balancing begins after about 35 s.")
+@click.option("--seconds", type=click.IntRange(BIN_S), default=270, help="Balancing begins after about 220 s.")
 def main(cores: float, seconds: int) -> None:
     """Measure, print the table, and save the plot."""
     logging.getLogger("callboard").setLevel(logging.ERROR)  # the first calls wait for the hosts to start

@@ -11,7 +11,8 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.hosts.balancer import CORE, Report, SlotLoads, plan_swaps
+from callboard.core.hosts import balancer
+from callboard.core.hosts.balancer import CORE, LASTING_MS, History, Report, SlotLoads, plan_swaps
 from callboard.core.state.commands import (
     CommitHostBatch,
     ConfirmClear,
@@ -205,6 +206,56 @@ def test_waits_for_current_reports() -> None:
     assert plan_swaps(fleet.namespace, reports)
     assert not plan_swaps(fleet.namespace, {1: reports[1]})
     assert not plan_swaps(fleet.namespace, reports | {2: evolve(reports[2], version=0)})
+
+
+@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+def test_silent_host_blocks_only_its_types(loads: Loads) -> None:
+    fleet = Fleet(100, 100, 100, kinds={3: ("B", "K2")})
+    reports = fleet.report({**loads, "K2": {0: 1, 3: 1, 6: 1}})
+    del reports[3]
+    assert {each.actor_type for each in plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)} == {*loads}
+
+
+def test_load_of_blocked_types_counts() -> None:
+    fleet = Fleet(100, 100, 100, kinds={3: ("B",)})
+    reports = fleet.report({"A": cores(0.4, 0.4, step=2), "B": {1: 8 * CORE // 10}})
+    del reports[3]
+    assert not plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)
+
+
+@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+@pytest.mark.parametrize(
+    ("rounds", "swaps"),
+    [("111", True), ("11", False), ("11-11", False), ("11211", False), ("1???1", False), ("1?1?1", True)],
+)
+def test_imbalance_must_last(loads: Loads, rounds: str, swaps: bool) -> None:
+    """In each round, the first or the second host has all load, there is none, or the reports are missing."""
+    fleet, history = Fleet(100, 100), History()
+    reversed_loads = {kind: {slot + 1: load for slot, load in each.items()} for kind, each in loads.items()}
+    reports = {"1": fleet.report(loads), "2": fleet.report(reversed_loads), "-": fleet.report({}), "?": {}}
+    namespace = evolve(fleet.namespace, balance=Balance.CPU)
+    *earlier, last = (plan_swaps(namespace, reports[each], history, LASTING_MS // 2) for each in rounds)
+    assert (any(earlier), bool(last)) == (False, swaps)
+
+
+def test_reassigned_keys_are_balanced_once() -> None:
+    fleet, history = Fleet(100, 100), History(reassigned={"A", "K"})
+    namespace = evolve(fleet.namespace, balance=Balance.CPU)
+    reports = fleet.report(CROWDED | {"K2": CROWDED["K"], "A": cores(0.4, 0.4, step=2)})
+    assert {each.actor_type for each in plan_swaps(namespace, reports, history)} == {"K"}
+    assert not plan_swaps(namespace, fleet.report({}), history)
+    assert not plan_swaps(namespace, reports, history)
+
+
+def test_tables_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet = Fleet(100, 100)
+    monkeypatch.setattr(balancer, "TABLE_SLOTS_MAX", 3 * fleet.namespace.slots)
+    fleet.balance(dict.fromkeys(KINDS[2:], CROWDED["K"]))
+    assert len({id(each) for each in fleet.namespace.tables.values()}) == 3
+    history = History(reassigned={*KINDS})
+    reports = fleet.report({kind: {20: 1, 22: 1} for kind in ("K", "S4")})
+    assert {each.actor_type for each in plan_swaps(fleet.namespace, reports, history)} == {"K"}, "it has its own table"
+    assert history.unsplit == {"S4"}
 
 
 def test_waits_until_key_lists_agree() -> None:

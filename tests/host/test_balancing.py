@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import accumulate, count, islice
+from random import Random
 from typing import Any
 
 import pytest
@@ -187,7 +188,7 @@ async def test_skewed_load_is_balanced(weights: list[float]) -> None:
     async with balancing_cpu(8) as cluster:
         callers = Callers(cluster, {f"0-{number}": each for number, each in enumerate(weights)}, 8 * 0.4)
         assert await callers.run(30) > 1.8
-        await callers.run(60)
+        await callers.run(270)
         moves = list_moves(cluster)
         assert await callers.run(45) <= 1.25
         assert list_moves(cluster) == moves
@@ -205,9 +206,48 @@ async def test_even_load_moves_nothing() -> None:
 async def test_burst_moves_nothing() -> None:
     async with balancing_cpu(2) as cluster:
         await cluster.advance(30_000)
-        await Callers(cluster, dict.fromkeys(find_actors(cluster, "host-1", 4), 1.0), 0.9).run(18)
+        await Callers(cluster, dict.fromkeys(find_actors(cluster, "host-1", 4), 1.0), 0.9, turn_ms=400).run(120)
         await cluster.advance(30_000)
         assert not list_moves(cluster)
+
+
+@pytest.mark.slow
+async def test_repeated_bursts_are_not_chased() -> None:
+    """For half an hour, twelve actors each use 0.3 cores for one minute, every three to seven minutes."""
+    random = Random(1)
+
+    async def burst(actor_id: str) -> None:
+        end_ms = cluster.clock.now_ms() + 1_800_000
+        pause_s = random.uniform(0, 300)
+        while cluster.clock.now_ms() + 1000 * pause_s < end_ms:
+            await asyncio.sleep(pause_s)
+            await Callers(cluster, {actor_id: 1}, 0.3, turn_ms=300).run(60)
+            pause_s = random.uniform(120, 360)
+
+    async with balancing_cpu(3) as cluster:
+        await asyncio.gather(*(burst(str(number)) for number in range(12)))
+        moves = Counter(slot for each in list_moves(cluster) for slot in (each.swap.slot, each.swap.other))
+        assert max(moves[slot_of("Worker", str(number), SLOT_BITS)] for number in range(12)) <= 2
+
+
+@pytest.mark.slow
+async def test_only_lasting_keys_are_balanced() -> None:
+    keys, names = Keys(), list[str]()
+
+    async def query() -> list[str]:
+        return names
+
+    partition = keys.define("Partition", query)
+    async with ActorTestCluster([partition], hosts=2, slot_bits=SLOT_BITS) as cluster:
+        crowded = [each for each in map(str, range(20)) if cluster.owner(partition, each) == "host-1"][:4]
+        for _ in range(2):
+            names.clear()
+            await cluster.advance(45_000)
+            names += crowded
+            await cluster.advance(120_000)
+        assert not list_moves(cluster)
+        await cluster.advance(120_000)
+        assert sorted(Counter(keys.running.values()).values()) == [2, 2]
 
 
 @pytest.mark.slow
@@ -344,6 +384,16 @@ async def test_ineligible_move_is_rejected(mark: dict[str, Any], target: tuple[s
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, **mark))
         with pytest.raises(StatusError, match=error):
             await move(cluster, actor_id, *target)
+
+
+@pytest.mark.parametrize("dead", ["host-1", "host-2"])
+async def test_move_needs_connected_hosts(dead: str) -> None:
+    async with ActorTestCluster([Worker], hosts=2) as cluster:
+        (actor_id,) = find_actors(cluster, "host-1")
+        await cluster.kill(dead)
+        await cluster.advance(1000)
+        with pytest.raises(StatusError, match=f"{dead} cannot take .* it is not connected"):
+            await move(cluster, actor_id, "host-2")
 
 
 async def test_eventual_policy_has_no_moves() -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from callboard.core.hosts.balancer import plan_swaps
+from callboard.core.hosts.balancer import History, plan_swaps
 from callboard.core.state.commands import ConfigureNamespace
 from callboard.core.state.slot_records import Balance, slot_of
 from callboard.core.state.table_view import build_view
@@ -41,6 +41,7 @@ class Load:
         self._reporters = {
             host: UsageReporter(clock, self._hosts[host], self._meters[host], ["A"], {}) for host in HOSTS
         }
+        self._history = History()
         self._install_table()
 
     def _install_table(self) -> None:
@@ -50,7 +51,7 @@ class Load:
             self._reporters[host].report()
 
     def run(self, seconds: int) -> int:
-        """Return the number of swaps."""
+        """Return the number of rounds with swaps."""
         fleet, cumulative, made = self.fleet, list(accumulate(self._weights)), 0
         calls = round(len(HOSTS) * MEAN_CORES * WINDOW_MS / TURN_MS)
         for _ in range(1000 * seconds // WINDOW_MS):
@@ -59,8 +60,8 @@ class Load:
                 self._meters[owners[self._slots[actor]]].record(self._keys[actor], TURN_MS)
             self._now_ms += WINDOW_MS
             reports = {host: decode_usage(each.report(), len(owners)) for host, each in self._reporters.items()}
-            if swaps := plan_swaps(fleet.namespace, reports):
-                made += len(swaps)
+            if swaps := plan_swaps(fleet.namespace, reports, self._history, WINDOW_MS):
+                made += 1
                 assert fleet.add(fleet.swap(*swaps)).succeeded
                 fleet.finish_handoffs()
                 self._install_table()
@@ -79,7 +80,7 @@ class Load:
 def test_skewed_load_settles(weights: list[float], seed: int) -> None:
     load = Load(weights, seed)
     assert load.measure_imbalance() > 1.3
-    load.run(80)
+    load.run(300)
     assert load.measure_imbalance() <= 1.25
     assert load.run(300) <= 1  # noise can take a host that is just below the threshold above it
     assert not load.run(300)

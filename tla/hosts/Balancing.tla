@@ -6,6 +6,8 @@
 (* Reports and proposals may be outdated.  Each names a table version; here  *)
 (* a flag says whether that version is still the newest.  Marks can change   *)
 (* without a new version.  Load is steady, and all weights are equal.        *)
+(* The code proposes fewer swaps: it waits until an imbalance has lasted,    *)
+(* and bounds the number of tables.                                          *)
 (*                                                                           *)
 (* In the code: core/hosts/balancer.py, swap_slots in core/state.            *)
 EXTENDS Naturals, FiniteSets
