@@ -331,7 +331,7 @@ def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: 
 
 @pytest.mark.parametrize(
     ("former", "present", "rejected"),
-    [("db", "db", False), ("db", "", False), ("db", "file", True), ("db", "memory-2", True), ("memory-1", "db", False)],
+    [("db", "db", False), ("db", "file", True), ("memory-1", "memory-2", False), ("memory-1", "db", False)],
 )
 def test_changing_the_store_requires_an_operator(former: str, present: str, rejected: bool) -> None:
     log = LogDriver()
@@ -342,6 +342,35 @@ def test_changing_the_store_requires_an_operator(former: str, present: str, reje
     assert find_changed_store_problem("shop", log.namespace, host("b", NONE, present)) is None
 
 
+WITHOUT_STORE = [host("b", None, ""), host("b", NONE, "memory-1"), host("b", None, "db")]
+
+
+@pytest.mark.parametrize("other", WITHOUT_STORE)
+def test_durable_store_stays_required(other: HostRecord) -> None:
+    log = LogDriver()
+    log.batch(host("a", NONE))
+    log.batch(removed="a")
+    for _ in range(3):
+        log.rejected(CommitHostBatch(1, "shop", (other,), keeps_store=True), ResultCode.CONFLICT, "no durable state")
+        log.add(TakeStore("shop"))
+
+
+@pytest.mark.parametrize("other", WITHOUT_STORE)
+@pytest.mark.parametrize("order", [1, -1])
+def test_hosts_with_and_without_a_store_never_mix(other: HostRecord, order: int) -> None:
+    log, hosts = LogDriver(), (host("a", NONE), other)[::order]
+    log.rejected(CommitHostBatch(1, "shop", hosts, keeps_store=True), ResultCode.CONFLICT, "store")
+    log.batch(hosts[0])
+    log.rejected(CommitHostBatch(1, "shop", hosts[1:], keeps_store=True), ResultCode.CONFLICT, "store")
+
+
+def test_dev_admits_a_host_without_the_store() -> None:
+    driver = LeaderDriver(limits=LeaderLimits(stores_may_change=True))
+    driver.join(1, host("a", NONE))
+    driver.join(2, host("b", None, ""))
+    assert not driver.of(CloseStream)
+
+
 def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
     log = LogDriver()
     log.add(CreateHostNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
@@ -349,7 +378,7 @@ def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
     assert find_changed_store_problem("restored", restored, host("a", NONE, "file"))
     assert evolve(restored, stores=(OwnedStore("file", NONE),)).store_id == "file"
     log.add(TakeStore("restored"))
-    assert log.state.host_namespaces["restored"].store_id == ""
+    assert not find_changed_store_problem("restored", log.state.host_namespaces["restored"], host("a", NONE, "file"))
 
 
 @pytest.mark.parametrize("may_change", [False, True])

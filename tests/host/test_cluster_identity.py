@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import count
+from itertools import count, cycle
 from random import Random
 from typing import Any
 
 import pytest
 from attrs import evolve
 
-from callboard.core.state.commands import EndGroup, TakeStore
+from callboard.core.state.commands import AwaitState, EndGroup, TakeStore
 from callboard.core.state.snapshot import encode_state
 from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, HostSettings, MemoryStore, NotServedError, Router
@@ -28,7 +28,7 @@ from callboard.testing.cluster import STEADY
 from callboard.testing.network import Network
 from callboard.testing.shared_log import SharedLog
 from callboard.testing.virtual_time import Process, get_virtual_loop, step
-from callboard.transport import StatusError
+from callboard.transport import Channel, StatusError
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.replicas import PORT, make_replica
 from tests.support.cart import Cart
@@ -50,12 +50,22 @@ class Datacenter:
         self.network = Network(Random(1))
         self.processes: dict[str, Process] = {}
         self.clients: list[Client] = []
+        self.balancers: dict[str, Iterator[str]] = {}
+        """For each load balancer, the backends of its next connections."""
         self._policy = policy
         self._seeds = count()
 
     def _boot(self, node: str) -> System:
         self.processes[node] = Process(node)
         transport, random = self.network.transport(node), Random(next(self._seeds))
+        dial_directly = transport.dial
+
+        def dial(address: str, **options: Any) -> Channel:
+            if (name := address.partition(":")[0]) not in self.balancers:
+                return dial_directly(address, **options)
+            return self.network.transport(name).dial(format_addresses(next(self.balancers[name])), **options)
+
+        transport.dial = dial  # type: ignore[method-assign]
         return System(transport, get_virtual_loop(node), random, end_process=lambda: self.kill(node), cpu_s=float)
 
     def kill(self, nodes: str) -> None:
@@ -228,19 +238,72 @@ async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> N
         assert await add_to_all(host.client) == {3}
 
 
-async def test_a_call_that_waits_for_a_grant_is_rejected_when_its_host_changes_cluster() -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("given", ["lb", "lb lb2", "lb lb lb"])
+@pytest.mark.parametrize("is_copy", [False, True], ids=["staging", "restored copy"])
+async def test_stale_backend_moves_nobody(given: str, is_copy: bool) -> None:
     async with open_datacenter() as center:
-        lost = await center.start_cluster("p")
-        settings = HostSettings(limits=RuntimeLimits(early_wait_ms=60_000))
-        host = await center.start_host("h1", "p", MemoryStore(), settings=settings)
-        web = await center.start_router("p q")  # one of two addresses is no majority, so it keeps the old cluster
+        production = await center.start_cluster("p")
+        center.balancers = dict.fromkeys(given.split(), cycle("p"))
+        host, web = await center.start_host("h1", given, MemoryStore()), await center.start_router(given)
+        assert await add_to_all(web) == {1}
+        other = await center.start_cluster("s", await_restore=is_copy)
+        if is_copy:
+            await other.admin.restorer.restore(encode_state(production.state), 0, take_store=True)
+        await center.start_host("s1", "s", MemoryStore())
+        center.balancers = dict.fromkeys(given.split(), cycle("s"))
+        for name in center.balancers:
+            center.network.reset(name, "p")
+        await asyncio.sleep(2)
+        assert "belongs to cluster" in host.runner.no_contact
+        assert host.membership.cluster_id == production.state.cluster_id
+        center.balancers = dict.fromkeys(given.split(), cycle("p"))
+        assert await add_to_all(web) == {2}
+
+
+async def test_one_address_needs_a_restart_after_a_restore(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_datacenter() as center:
+        lost, store = await center.start_cluster("p"), MemoryStore()
+        await center.start_host("h1", "p", store)
+        web = await center.start_router("p")
         assert await add_to_all(web) == {1}
         center.kill("p")
+        await asyncio.sleep(6)
+        restored = await center.start_cluster("p", await_restore=True)
+        await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=True)
+        await assert_not_served(web)
+        assert sum(MISMATCH in each and "restart this process" in each for each in caplog.messages) == 2
+        center.kill("h1 web")
+        await center.start_host("h1", "p", store)
+        assert await add_to_all(await center.start_router("p")) == {2}
+
+
+async def test_one_address_follows_a_resize() -> None:
+    async with open_datacenter() as center:
+        former, successor = await center.start_cluster("p"), await center.start_cluster("q", await_restore=True)
+        host, web = await center.start_host("h1", "p", MemoryStore()), await center.start_router("p")
+        assert await add_to_all(web) == {1}
+        await (await successor.wait_for_leader_epoch()).proposer.propose(AwaitState("next"))
+        end = EndGroup(successor.state.awaiting, (f"q:{PORT}",))
+        await (await former.wait_for_leader_epoch()).proposer.propose(end)
+        await successor.admin.restorer.restore(encode_state(former.state), 0)
+        await asyncio.sleep(10)
+        assert (await add_to_all(web), host.incarnation) == ({2}, 1)
+
+
+async def test_a_call_that_waits_for_a_grant_is_rejected_when_its_host_changes_cluster() -> None:
+    async with open_datacenter() as center:
+        lost = await center.start_cluster("p1 p2 p3")
+        settings = HostSettings(limits=RuntimeLimits(early_wait_ms=60_000))
+        host = await center.start_host("h1", "p1 p2 p3", MemoryStore(), settings=settings)
+        web = await center.start_router("p1")  # with one address, it keeps the old cluster
+        assert await add_to_all(web) == {1}
+        center.kill("p1 p2 p3")
         await asyncio.sleep(10)
         waiting = asyncio.ensure_future(web.actor(Cart, "0", timeout_ms=30_000).add())
         await asyncio.sleep(1)
         assert host.runtime.early.permits.held == 1
-        restored = await center.start_cluster("p", await_restore=True)
+        restored = await center.start_cluster("p1 p2 p3", await_restore=True)
         await restored.admin.restorer.restore(encode_state(lost.state), 0, take_store=True)
         assert await center.processes["h1"].start(add_to_all(host.client)) == {2}
         with pytest.raises(NotServedError):

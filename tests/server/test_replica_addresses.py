@@ -2,47 +2,100 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack
+from itertools import cycle, product
 
 import pytest
 
+from callboard.core.hosts import spreading
 from callboard.core.hosts.replicas import ReplicaAddresses
-from callboard.host import Host, Router
+from callboard.host import Host, MemoryStore, Router
+from callboard.host.common.quorum_probe import CONFIRM_PAUSE_MAX_S
 from callboard.host.runtime.driver import HostRefusedError
 from callboard.server.group import GroupView
 from callboard.server.leader.port_probes import AWAIT_PEERS_S
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE, REPLICA_PORT
+from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
 
 REPLICAS = ("replica-1", "replica-2", "replica-3")
 ADDRESSES = tuple(f"{name}:{REPLICA_PORT}" for name in REPLICAS)
 
 
-def test_learned_addresses_replace_each_other() -> None:
+def learn(replicas: ReplicaAddresses, advertised: str) -> None:
+    replicas.learn(advertised)
+    for address in replicas.unconfirmed:
+        replicas.confirm(address)
+
+
+def test_only_confirmed_addresses_are_dialed() -> None:
     replicas = ReplicaAddresses(["balancer"], 0)
-    assert replicas.learn(["a", "b"])
-    assert not replicas.learn(["a", "b"])
-    assert replicas.learn(["a", "c"])
-    assert {replicas.next() for _ in range(3)} == {"balancer", "a", "c"}
+    learn(replicas, "ab")
+    replicas.learn("acd")
+    for address in "bc":
+        replicas.confirm(address)
+    assert {replicas.next() for _ in range(5)} == {"balancer", "a", "c"}
 
 
 def test_learned_addresses_adopt_no_cluster() -> None:
-    replicas = ReplicaAddresses(["a"], 0, cluster_id="old")
-    replicas.learn(["a", "b", "c"])
-    assert not any(replicas.record_cluster(each, "new") for each in "bc")
+    replicas = ReplicaAddresses("abc", 0, cluster_id="old")
+    learn(replicas, "abcde")
+    assert not any(replicas.record_cluster(each, "new") for each in "cde")
     assert replicas.record_cluster("a", "new")
-    assert replicas.addresses == ("a",)
+    assert replicas.addresses == ("a", "b", "c")
 
 
 def test_redirect_drops_learned_addresses() -> None:
     replicas = ReplicaAddresses(["a"], 0)
-    replicas.learn(["a", "b", "c"])
+    replicas.learn("abc")
+    replicas.confirm("b")
     assert replicas.follow(("x",))
+    replicas.confirm("c")
     assert list(replicas.addresses) == ["x", "a"]
-    replicas.learn(["x", "y", "z"])
+    learn(replicas, "xyz")
     assert not replicas.follow(("x",))
     assert (replicas.addresses, replicas.former) == (("x", "y", "z", "a"), frozenset("a"))
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("fault", ["crash", "freeze"])
+async def test_hidden_replicas_pause_no_host(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A firewall drops all packets to the replicas, except those of the load balancer."""
+    monkeypatch.setattr(spreading, "EXCESS_HOSTS_MAX", 0)
+    async with open_datacenter() as center:
+        await center.start_cluster("p1 p2 p3")
+        center.balancers["lb"] = cycle(["p1", "p2", "p3"])
+        store, names = MemoryStore(), [f"h{number}" for number in range(9)]
+        for name, replica in product(names, ["p1", "p2", "p3"]):
+            center.network.cut(name, replica)
+        hosts = [(await center.start_host(name, "lb", store)).runner for name in names]
+        await asyncio.sleep(5)
+        if fault == "crash":
+            center.kill("p3")
+        else:
+            center.processes["p3"].freeze()
+        center.balancers["lb"] = cycle(["p1", "p2"])
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            assert all(each.protocol.live_runs() and each.connection.address == "lb:50005" for each in hosts)
+        assert sum(each.connection.streams_ended for each in hosts) == 3, "only the hosts of p3 have reconnected"
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_address_is_learned_once_reachable() -> None:
+    async with open_datacenter() as center:
+        await center.start_cluster("p1 p2 p3")
+        center.network.cut("h1", "p3")
+        replicas = (await center.start_host("h1", "p1", MemoryStore())).runner.connection.replicas
+        await asyncio.sleep(20)
+        assert set(replicas.addresses) == {"p1:50005", "p2:50005"}
+        center.network.heal("h1", "p3")
+        await asyncio.sleep(CONFIRM_PAUSE_MAX_S)
+        assert "p3:50005" in replicas.addresses
 
 
 @pytest.mark.parametrize("seed", REPLICAS[:2])

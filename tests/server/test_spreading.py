@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
 from attrs import evolve
 
 from callboard.core.hosts import spreading
+from callboard.host import MemoryStore
 from callboard.host.common import quorum_probe
 from callboard.server.hosts import service as host_service
+from callboard.server.hosts.stream import HostStream
 from callboard.testing import ActorTestCluster, network
+from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
 
 
@@ -81,6 +85,24 @@ async def test_saturated_followers_get_no_hosts(monkeypatch: pytest.MonkeyPatch)
             during.undo()
             await cluster.advance(8000)
             assert count_hosts(cluster) == [2, 4, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_follower_that_cannot_relay_gets_no_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_datacenter() as center:
+        await center.start_cluster("p1 p2 p3")
+        store, targets = MemoryStore(), list[str]()
+        hosts = [await center.start_host(f"h{number}", "p1 p2 p3", store) for number in range(10)]
+        await asyncio.sleep(8)
+        with monkeypatch.context() as during:
+            during.setattr(HostStream, "redirect", lambda _, address: targets.append(address))
+            center.network.cut("p3", "p1")  # the client ports; the log keeps working
+            await asyncio.sleep(15)
+        assert "p3:50005" not in targets
+        center.network.heal("p3", "p1")
+        await asyncio.sleep(15)
+        assert any(each.runner.connection.address == "p3:50005" for each in hosts)
 
 
 @pytest.mark.slow

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from fractions import Fraction
 
 import pytest
@@ -16,21 +18,33 @@ from callboard.core.hosts.messages import Welcome
 from callboard.core.state.commands import CommitHostBatch, ConfigureNamespace, TakeStore
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
+from callboard.core.state.snapshot import encode_state
 from callboard.core.state.store_owners import FAILOVER, find_ownership
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore, StoreOwnership, StoreUnavailableError
+from callboard.host.runtime.driver import HostRefusedError, HostRunner
 from callboard.host.stores.ownership import record_lease, set_ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
+from callboard.testing.virtual_time import step
 from spec.model import leases as model
 from tests.core.log_driver import LogDriver
 from tests.core.test_state_stores import host
 from tests.host.stores.test_ownership import live
+from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
 
 FIRST = StoreOwnership("us/1", 1 << 32, 6000)
 LONGER = StoreOwnership("us/1 lease 30000", 1 << 32, 30_000)
+
+
+class DurableStore(MemoryStore):
+    """A store that counts as outliving its hosts."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.store_id = "database"
 
 
 async def lengthen(cluster: ActorTestCluster, lease_ms: int) -> None:
@@ -48,22 +62,71 @@ async def join(store: MemoryStore, found: StoreOwnership, wanted: StoreOwnership
     return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), wanted))
 
 
-@given(st.lists(st.integers(1, 100_000), max_size=4))
-def test_settings_match_the_model(leases_ms: list[int]) -> None:
+@given(st.lists(st.integers(1, 100_000), max_size=4), st.sampled_from(["db", "memory-1", ""]))
+def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
     log = LogDriver()
+    log.batch(host("a", StoreOwnership(), store_id))
     first = log.namespace.settings
     rho = Fraction(first.rate_error_ppm, 10**6)
     times = model.Times(first.lease_ms, first.drain_ms, first.margin_ms, first.tick_ms, rho, first.failure_timeout_ms)
     for lease_ms in leases_ms:
-        longer = model.lengthen(times, lease_ms)
+        longer = model.lengthen(times, lease_ms, has_durable_store=store_id == "db")
         assert log.add(ConfigureNamespace("shop", lease_ms)).succeeded is (longer is not None)
         times, settings = longer or times, log.namespace.settings
         assert (settings.lease_ms, settings.failure_timeout_ms) == (times.lease_ms, times.failure_timeout_ms)
         assert model.is_valid(times)
 
 
+def test_lease_waits_for_a_claimed_store() -> None:
+    log, longer = LogDriver(), ConfigureNamespace("shop", 30_000)
+    for _ in range(2):
+        log.rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
+        log.batch(host("a", StoreOwnership()))
+        log.add(TakeStore("shop"))
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", ["durable", "memory", "none"])
+async def test_restore_keeps_one_owner(kind: str) -> None:
+    """The backup has a lease of 6 s. Later, an operator asks for 30 s, and a host is cut off."""
+    stores = {"none": None, "memory": MemoryStore(), "durable": DurableStore()}
+
+    async def start_host(name: str, store: MemoryStore | None) -> HostProtocol:
+        runner = HostRunner(
+            cluster=["p:50005"],
+            namespace="default",
+            policy=Policy.EXCLUSIVE,
+            record=HostRecord(name, f"{name}:1", ("Cart",), "-", store_id="" if store is None else store.store_id),
+            apply_effect=lambda _: None,
+            store=store,
+            system=center._boot(name),
+        )
+        await center.processes[name].start(runner.start())
+        return runner.protocol
+
+    async with open_datacenter() as center:
+        lost = await center.start_cluster("p")
+        old = await start_host("old", stores[kind])
+        backup = encode_state(lost.state)
+        await (await lost.wait_for_leader_epoch()).proposer.propose(ConfigureNamespace("default", 30_000))
+        await asyncio.sleep(10)
+        center.network.cut("old", "p")
+        center.kill("p")
+        restored = await center.start_cluster("p", await_restore=True)
+        await restored.admin.restorer.restore(backup, 0)
+        await (await restored.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
+        for name, store in stores.items():
+            with suppress(HostRefusedError):
+                new = await start_host(name, store)
+                break
+        while not new.live_runs():
+            await step(500)
+        assert not old.live_runs()
+
+
 async def test_hosts_keep_serving() -> None:
-    async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
+    async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await cart.add()
         await lengthen(cluster, 30_000)
@@ -75,7 +138,7 @@ async def test_hosts_keep_serving() -> None:
 
 
 async def test_failover_waits_for_the_longer_lease() -> None:
-    async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
+    async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         await lengthen(cluster, 30_000)
         await cluster.advance(10_000)
         owner = cluster.owner(Cart, "a")
@@ -89,7 +152,7 @@ async def test_failover_waits_for_the_longer_lease() -> None:
 
 @pytest.mark.slow
 async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4) as cluster:
+    async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4, store=DurableStore()) as cluster:
         replicas = {each.runner.connection.address.partition(":")[0]: each.runner for each in cluster.hosts.values()}
         replicas.pop(cluster.log.leader or "", None)
         follower, runner = replicas.popitem()
@@ -109,7 +172,7 @@ async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest
 
 
 async def test_lease_is_unused_until_recorded() -> None:
-    class ReadOnly(MemoryStore):
+    class ReadOnly(DurableStore):
         is_read_only = False
 
         async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
@@ -130,7 +193,7 @@ async def test_lease_is_unused_until_recorded() -> None:
 
 async def test_successor_waits_for_the_longer_lease() -> None:
     """It has the earlier lease, like a cluster that was restored from an earlier backup."""
-    store = MemoryStore()
+    store = DurableStore()
     async with ActorTestCluster(actors=[Cart], store=store) as cluster:
         await lengthen(cluster, 30_000)
         await cluster.advance(3000)
