@@ -23,7 +23,7 @@ from callboard.cli.dependent import wrap_command
 from callboard.cli.dev_server import deregister_all, is_listening
 from callboard.cli.main import main
 from callboard.core.state.records import ReplicatedState
-from callboard.host import Host, MemoryStore
+from callboard.host import Host, MemoryStore, Router, SqliteStore
 from callboard.server.settings import HostServiceSettings
 from callboard.server.startup import start_when_possible
 from callboard.transport.listener import AddressError
@@ -31,6 +31,7 @@ from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
 from harness.demo.host import Echo
 from harness.tools.docs import extract_blocks
 from tests.server.support import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
+from tests.support.cart import Cart
 from tests.transport.worlds import Relay
 
 pytestmark = pytest.mark.process
@@ -100,6 +101,18 @@ async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) 
             assert len(names) == 2
             with running(shop, "call.py", address=address) as caller:
                 assert said(caller, r"alice has 2, served by (\S+)")[1] in names
+
+
+@pytest.mark.slow
+async def test_router_outlives_a_restart_of_dev(tmp_path: Path) -> None:
+    lease = PortLease(1)
+    address = f"127.0.0.1:{lease.ports[0]}"
+    async with Router(cluster=address) as router:
+        for count in (1, 2):
+            with running(tmp_path, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--console-port=0"):
+                async with Host(actors=[Cart], cluster=address, store=SqliteStore(tmp_path / "state.db")):
+                    assert await router.client.actor(Cart, "a", timeout_ms=60_000).add() == count
+    lease.release()
 
 
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")

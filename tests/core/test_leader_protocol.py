@@ -39,7 +39,7 @@ SLOTS = 1 << SLOT_BITS
 def test_concurrent_joins_share_a_batch() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
-    assert driver.effects == [Propose(1, CommitHostBatch(1, NAME, (record("a"),)))]
+    assert driver.effects == [Propose(1, CommitHostBatch(1, NAME, (record("a"),), keeps_store=True))]
     driver.hello(2, record("b"))
     driver.hello(3, record("c"))
     assert driver.effects == []

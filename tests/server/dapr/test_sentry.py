@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import shutil
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -114,6 +115,16 @@ async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkey
         monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.5)
         service.spoil = lambda _reply: None
         await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced again")
+        await identity.close()
+
+
+async def test_deleted_certificate_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sentry, "RETRY_S", 0.01)
+    async with serving(tmp_path, Sentry(CertificateAuthority())) as settings:
+        identity = SentryIdentity(settings, GrpcTransport())
+        files = await identity.open()
+        shutil.rmtree(files.certificate.parent)
+        await until(files.certificate.exists, "it is replaced")
         await identity.close()
 
 
