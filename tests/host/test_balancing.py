@@ -221,7 +221,9 @@ async def test_repeated_bursts_are_not_chased() -> None:
         pause_s = random.uniform(0, 300)
         while cluster.clock.now_ms() + 1000 * pause_s < end_ms:
             await asyncio.sleep(pause_s)
-            await Callers(cluster, {actor_id: 1}, 0.3, turn_ms=300).run(60)
+            for _ in range(60):
+                call = cluster.client.actor(Worker, actor_id).work(300)
+                await asyncio.gather(call, asyncio.sleep(1), return_exceptions=True)  # bursts can overload a host
             pause_s = random.uniform(120, 360)
 
     async with balancing_cpu(3) as cluster:

@@ -118,18 +118,28 @@ async def test_standby_thread_keeps_the_order(own: CertificateReloader, monkeypa
 async def test_close_while_connecting(own: CertificateReloader) -> None:
     errors = list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
-    async with served(ECHO, certificates=own) as server:
+
+    async def keep_sending(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while not (is_closed.is_set() or writer.is_closing()):
+            writer.write(b"late")
+            await asyncio.sleep(0)
+        writer.transport.abort()
+
+    async with await asyncio.start_server(keep_sending, "127.0.0.1", 0, ssl=own.current().requires) as server:
+        port = server.sockets[0].getsockname()[1]
         for steps in range(12):
-            opened = tunnels.Tunnels()
-            address = await opened.open("127.0.0.1", server.port, own.current().client, own.identity())
+            opened, is_closed = tunnels.Tunnels(), asyncio.Event()
+            address = await opened.open("127.0.0.1", port, own.current().client, own.identity())
             with socket.socket(socket.AF_UNIX) as client, suppress(ConnectionResetError):
                 client.connect(unquote(address.removeprefix("unix:")))
                 client.setblocking(False)
                 for _ in range(steps):
                     await asyncio.sleep(0)
                 await opened.close()
+                is_closed.set()
                 while client.recv(4096):  # raises BlockingIOError if the tunnel is still open
                     pass
+            await asyncio.sleep(0)
     assert not errors
 
 

@@ -113,6 +113,9 @@ def _capture_state(cluster: _Cluster) -> object:
         protocol = host.runner.protocol
         if protocol.drained_for and not protocol.health.faults:  # the readmission delay must elapse on the leader
             return None
+    epochs = (each.leader_epoch for each in cluster.replicas.values() if each.leader_epoch is not None)
+    if any(runner.balancer.is_waiting for epoch in epochs for runner in epoch.leader_runners.values()):
+        return None  # that wait must elapse on the leader too
     return processes, list(cluster.hosts.values()), cluster._find_leader(), cluster._get_namespace()
 
 
