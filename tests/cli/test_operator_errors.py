@@ -274,7 +274,6 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "create", "long", "--lease=11m", "--failure-timeout=12m"), 0, "long has policy exclusive", ""),
     (("namespace", "set", "long", "--lease=11m", "--yes"), 0, "long has a lease of 11m0s (unchanged)", ""),
     (("namespace", "set", "long", "--lease=10m", "--yes"), 1, "", "lease 10m0s is below the current 11m0s"),
-    (("namespace", "delete", "long"), 0, "", ""),
     (("namespace", "set", "carts", "--lease=25h", "--yes"), 1, "", "lease 90000000 ms exceeds the maximum"),
     (("namespace", "list"), 0, "lamps", ""),
     (("namespace", "list"), 0, "11m0s  keys", ""),

@@ -24,6 +24,7 @@ from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.core.log_driver import LogDriver
 from tests.server.support import OnlyLifeSettings
+from tests.server.test_new_fences import restore
 
 pytestmark = pytest.mark.virtual_time
 
@@ -108,7 +109,7 @@ async def test_a_late_restore_takes_an_old_store_after_its_leases(year: int) -> 
         old = StoreOwnership("r1/n1/3", 1_800_000_000 << 32, 20_000)  # of a cluster that was restored in 2027
         await cluster.store.set_ownership(NAMESPACE, old, replaces=(await cluster.store.get_ownership(NAMESPACE)).owner)
         set_year(cluster, year)
-        await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
+        await restore(cluster, backup)
         restored_ms = cluster.clock.now_ms()
         await cluster.add_host()
         count, fence = await cluster.client.actor(Counter, "a", timeout_ms=60_000).add()

@@ -19,6 +19,18 @@ SLOT_BITS = 8
 REPLICA = "replica-1"
 
 
+async def restore(cluster: ActorTestCluster, backup: bytes) -> None:
+    """Restore a backup, and restart the router's watch: with one address, it adopts no other cluster."""
+    restorer, watch = cluster.replicas[REPLICA].admin.restorer, cluster._router._watch
+
+    async def restart_watch() -> None:
+        await watch.stop()
+        watch.start()
+
+    await cluster.run(cluster.processes[REPLICA].start(restorer.restore(backup, 0, take_store=True)))
+    await cluster.run(restart_watch())
+
+
 async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     """Restore the cluster, whose numbers are high from then on. Then let hosts come and go, which scatters their
     slots."""
@@ -27,7 +39,7 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     await cluster.stop(first)
     await cluster.until(lambda: not replica.state.host_namespaces[NAMESPACE].members)
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
-    await cluster.run(cluster.processes[REPLICA].start(replica.admin.restorer.restore(backup, 0, take_store=True)))
+    await restore(cluster, backup)
     for name in [await cluster.add_host() for _ in range(9)]:
         await cluster.stop(name)
         await cluster.add_host()
