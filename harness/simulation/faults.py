@@ -510,7 +510,14 @@ class Faults:
         while host is not None and host.incarnation and world.loop.time() < until_s:
             namespace = world.namespace()
             version = 0 if namespace is None else namespace.version.wire
-            victim = Victim(world.plan.namespace, world.plan.policy.value, host.name, host.incarnation, version)
+            victim = Victim(
+                world.plan.namespace,
+                world.plan.policy.value,
+                host.name,
+                host.incarnation,
+                version,
+                world.store.store_id,
+            )
             address = random.choice(world.cluster.split(","))
             channel = world.network.transport("liar").dial(address, message_bytes=1 << 22)
             with suppress(StatusError, TimeoutError):

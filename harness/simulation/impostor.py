@@ -18,13 +18,14 @@ HIGH = 1_000_000
 
 @frozen
 class Victim:
-    """A member's public identity and the newest table version."""
+    """A member's public identity, the newest table version, and the ID of the store, which rejections reveal."""
 
     namespace: str
     policy: str
     name: str
     incarnation: int
     version: int
+    store_id: str
 
 
 async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
@@ -41,7 +42,8 @@ async def impersonate(channel: Channel, victim: Victim, name: str) -> str:
         namespace=victim.namespace,
         policy=victim.policy,
         name=name,
-        host=host_pb2.HostDescription(address="impostor:1", actor_types=["Lie"], weight=100),
+        host=host_pb2.HostDescription(address="impostor:1", actor_types=["Lie"], weight=100, store_id=victim.store_id),
+        store_floor=host_pb2.StoreOwnership(),
         process="a guess",
         incarnation=victim.incarnation,
         connection=HIGH,
