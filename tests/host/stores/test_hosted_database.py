@@ -103,6 +103,28 @@ async def test_error_names_the_grant(dsn: str, caplog: pytest.LogCaptureFixture)
     assert not caplog.text
 
 
+async def test_hidden_store_is_not_created_again(dsn: str) -> None:
+    await run_sql(dsn, "CREATE SCHEMA actors AUTHORIZATION migrator; GRANT CREATE ON SCHEMA public TO app")
+    dsn += "?search_path=actors,public"
+    await write_in_every_way(as_role(dsn, "migrator"))
+    with pytest.raises(StoreUnavailableError, match="GRANT USAGE ON SCHEMA actors TO app"):
+        await write_in_every_way(as_role(dsn, "app"))
+
+
+async def test_planted_function_is_not_run(dsn: str) -> None:
+    await run_sql(dsn, "GRANT CREATE ON SCHEMA public TO anon")
+    await run_sql(as_role(dsn, "anon"), "CREATE FUNCTION callboard_history() RETURNS TEXT RETURN 'start 1'")
+    with pytest.raises(StoreUnavailableError, match="must be owner"):
+        await write_in_every_way(as_role(dsn, "migrator"))
+
+
+async def test_role_installs_no_private_functions(dsn: str) -> None:
+    await write_in_every_way(as_role(dsn, "migrator"))
+    await run_sql(dsn, f"{GRANT} CREATE SCHEMA AUTHORIZATION app; {REVOKE_WAL}")
+    with pytest.raises(StoreUnavailableError, match="this role cannot install"):
+        await write_in_every_way(as_role(dsn, "app"))
+
+
 async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
     owner = as_role(dsn, "migrator")
     await write_in_every_way(owner)

@@ -94,6 +94,8 @@ def test_servers(rest: str, name: str) -> None:
         ("db?target_session_attrs=standby", "target_session_attrs=standby"),
         ("db?sslmode=on", "sslmode=on"),
         ("db?sslrootcert=system", "the path of a readable file"),
+        ("db?sslrootcert=/", "the path of a readable file"),
+        ("db?ssl=true", "use sslmode=verify-full"),
         ("db?connect_timeout=soon", "a whole number of seconds"),
     ],
 )
