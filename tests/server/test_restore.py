@@ -88,6 +88,7 @@ async def test_inspect_reports_how_hosts_are_marked() -> None:
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", marks=marks))
     backup = encode_state(replica.state)
     assert "x (cordoned, weight 200), y (draining)" in CliRunner().invoke(main, ["inspect", "-"], backup).stdout
+    assert "longest lease" in CliRunner().invoke(main, ["inspect", "-"], backup).stdout
     (carts,) = json.loads(CliRunner().invoke(main, ["inspect", "-", "-o", "json"], backup).stdout)["by_namespace"]
     assert carts["marks"][0] == {"name": "x", "cordoned": True, "draining": False, "weight": 200}
 

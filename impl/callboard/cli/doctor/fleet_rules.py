@@ -32,7 +32,7 @@ def check_leases(namespaces: Sequence[admin_pb2.NamespaceStatus]) -> Iterator[Fi
             yield Finding(
                 f"Namespace {each.name} has a lease of {format_duration_ms(each.settings.lease_ms)}, but the cluster "
                 f"has {hosts:,} hosts. After a replica crash, they may not all reconnect in time.",
-                "A longer lease delays the failover of a lost host, and cannot be shortened again. To lengthen it:",
+                "A longer lease delays failovers, needs a durable store, and cannot be shortened. To lengthen it:",
                 f"callboard namespace set {shlex.quote(each.name)} --lease {format_duration_ms(wanted_ms)}",
             )
 
