@@ -13,7 +13,7 @@
 (* longer list must name each replica separately.                            *)
 (*                                                                           *)
 (* In the code: core/hosts/replicas.py, host/service.py.                     *)
-EXTENDS Naturals, FiniteSets
+EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS
   Clusters,     \* numbers from 1; the caller begins in cluster 1
@@ -21,6 +21,13 @@ CONSTANTS
   Configured,   \* replica addresses in the caller's settings
   Redirected,   \* replica addresses that it has learned from a redirect
   Backends      \* the replicas' own addresses; any other address leads to all of them
+
+ASSUME Assert(Configured \cap Redirected = {},
+              "Configured: a configured address does not count as a redirect. Give Redirected another number.")
+ASSUME Assert(Cardinality(Configured) < 3 \/ Configured \subseteq Backends,
+              "Configured: three or more addresses must name each replica separately. Add them to Backends.")
+ASSUME Assert(Configured \cup Redirected \subseteq Backends => Backends = Configured \cup Redirected,
+              "Backends: no address leads to one of them. Add it to Configured or Redirected.")
 
 VARIABLES
   \* @owner: host

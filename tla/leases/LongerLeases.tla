@@ -24,12 +24,17 @@
 (* rolled back since. Otherwise the operator must wait for the lease.        *)
 (*                                                                           *)
 (* In the code: core/state/store_owners.py, host/stores/ownership.py.        *)
-EXTENDS Naturals
+EXTENDS Naturals, FiniteSets, TLC
 
 CONSTANTS
   Hosts, Replicas,
   Served,           \* the hosts that get replies and can be removed; the others only write the record
   MaxLease          \* ticks; the first lease is 1
+
+ASSUME Assert(Served \subseteq Hosts,
+              "Served: add the host to Hosts too.")
+ASSUME Assert(Replicas = 1..Cardinality(Replicas),
+              "Replicas: they lead in order. Number them from 1, without gaps.")
 
 VARIABLES
   \* @owner: replica

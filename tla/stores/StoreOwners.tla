@@ -27,8 +27,8 @@
 (* but a previous owner that is still running keeps renewing them            *)
 (* (NamespaceLives_BadFormerClusterRenews).                                  *)
 (*                                                                           *)
-(* In the code: core/state/store_owners.py, host/stores/ownership.py.              *)
-EXTENDS Naturals
+(* In the code: core/state/store_owners.py, host/stores/ownership.py.        *)
+EXTENDS Naturals, TLC
 
 CONSTANTS
   Clusters,     \* numbers
@@ -37,6 +37,15 @@ CONSTANTS
   HasOperator,  \* whether anyone runs commands
   Failovers,    \* how often the database may fail over
   Takings       \* how often a cluster may take the store
+
+ASSUME Assert(Policies \subseteq {"exclusive", "eventual"},
+              "Policies: only exclusive and eventual namespaces have a store.")
+ASSUME Assert(HasOperator \/ "eventual" \notin Policies,
+              "Policies: only an operator changes the policy. Set HasOperator = TRUE.")
+ASSUME Assert(Failovers < Takings,
+              "Failovers: each needs another claim after the first. Raise Takings.")
+ASSUME Assert(HasOperator \/ Failovers > 0 \/ Takings = 1,
+              "Takings: nothing causes a second claim. Set HasOperator = TRUE, or raise Failovers.")
 
 VARIABLES
   \* @owner: server

@@ -252,6 +252,9 @@ def test_summary_follows_edits_without_python(tmp_path: Path) -> None:
         ("MCEventualDissemination", "Hosts = {1, 2, 3}", "Raise MaxVersion"),
         ("LIVEEventualDissemination", "MaxVersion = 3", "Raise Budget"),
         ("MCReplicaReplacement", "Survivors = {a, b, c, d}", "to Standing"),
+        ("StoreOwners", "Failovers = 2", "Raise Takings"),
+        ("ClusterIdentity", "Backends = {1, 2, 3, 4, 5}", "Add it to Configured"),
+        ("LongerLeases", "Replicas = {1, 2, 4}", "without gaps"),
     ],
 )
 def test_unusable_bound_is_rejected(tmp_path: Path, model: str, constants: str, advice: str) -> None:
