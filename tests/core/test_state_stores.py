@@ -16,15 +16,19 @@ from hypothesis import strategies as st
 
 from callboard.core.hosts.leader_events import CloseStream, LeaderLimits, SendGone, SendWelcome
 from callboard.core.state.commands import (
+    AwaitState,
     CommitHostBatch,
     CreateHostNamespace,
     DeleteNamespace,
+    EndGroup,
     RemoveTombstones,
     StartEpoch,
+    TakeState,
     TakeStore,
 )
 from callboard.core.state.records import ResultCode
 from callboard.core.state.slot_records import EARLIER_HOSTS, LEASE_MS_MAX, HostRecord, OwnedStore, StoreOwnership
+from callboard.core.state.snapshot import encode_state
 from callboard.core.state.store_owners import (
     FAILOVER,
     FENCE_MAX,
@@ -37,7 +41,7 @@ from callboard.core.state.store_owners import (
 )
 from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
 from tests.core.leader_driver import SETTINGS, LeaderDriver, record
-from tests.core.log_driver import LogDriver
+from tests.core.log_driver import Log, LogDriver
 
 NONE = StoreOwnership()
 OTHER = StoreOwnership("other/1", 7 << 32, 20_000)
@@ -336,6 +340,29 @@ def test_old_dumps_and_future_claims_are_rejected() -> None:
         log.batch(host("a", fail_over(ours(log), number), process=f"q{number}"))
     for namespace, found in ((log.namespace, dump), (log.namespace, fail_over(dump, 3)), (deposed, ours(log))):
         assert "may be an old dump" in str(find_store_owner_problem("shop", namespace, host("b", found)))
+
+
+def test_claims_stay_ordered_across_a_resize() -> None:
+    """The new group's log indexes are lower than the old group's."""
+    log = LogDriver()
+    log.state = log.state.advance_to(1000)
+    log.batch(host("a", NONE))
+    dump = ours(log)
+    log.add(EndGroup("next", ("r2:1",)))
+    log.state = Log(AwaitState("next"), TakeState("old", 0, 1, encode_state(log.state)), StartEpoch("r2", "n2")).state
+    for number in (1, 2):
+        assert log.batch(host("a", fail_over(ours(log), number), process=f"q{number}")).succeeded
+        assert find_store_owner_problem("shop", log.namespace, host("b", ours(log))) is None
+        log.state = log.state.advance_to(2000 * number)
+    assert "may be an old dump" in str(find_store_owner_problem("shop", log.namespace, host("b", dump)))
+
+
+def test_claim_without_an_epoch_stays_valid() -> None:
+    """A resize can import such a claim from 1.0.0rc2."""
+    log = LogDriver()
+    claim = StoreOwnership(f"{log.state.cluster_id}/r1/n1/1000")
+    namespace = evolve(log.namespace, stores=(OwnedStore("db", claim),))
+    assert find_store_owner_problem("shop", namespace, host("a", claim)) is None
 
 
 def test_eventual_claim_is_repeated_after_a_failover() -> None:
