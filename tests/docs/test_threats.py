@@ -268,9 +268,9 @@ EVERYBODY = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity, Si
 def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
     found, dial = Impostors(), GrpcChannel._connect
 
-    async def noted(channel: GrpcChannel, certificates: Certificates) -> grpc.aio.Channel:
+    async def noted(channel: GrpcChannel, certificates: Certificates, ended: asyncio.Event) -> grpc.aio.Channel:
         try:
-            return await dial(channel, certificates)
+            return await dial(channel, certificates, ended)
         except StatusError as error:
             if "its certificate" in error.status.text:  # a busy machine may let a connection run out of time
                 found.rejections.append(channel._address)

@@ -12,7 +12,7 @@ import stat
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -36,6 +36,7 @@ from callboard.transport.listener import AddressError
 from callboard.transport.private_files import PrivateDirectory, PrivateSockets
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
+from tests.server.support import until
 from tests.transport.worlds import LIMITS, LONG_TIMEOUT_MS, served
 
 pytestmark = pytest.mark.also_on_uvloop
@@ -220,6 +221,30 @@ async def test_cleanup_job_is_survived(own: CertificateReloader, temporary: Path
                     strangers.add(directory)
             assert server.failure() is None
     assert set(list_files(temporary)) == strangers
+
+
+async def test_ended_tunnel_is_not_redialed(own: CertificateReloader, temporary: Path) -> None:
+    """After a cleanup job, another user can listen at its path."""
+    async with AsyncExitStack() as stack:
+        server = await stack.enter_async_context(served(ECHO, certificates=own))
+        async with dial(server.port, own) as channel:
+            with closing(channel.stream("/S/Echo")) as stream, socket.socket(socket.AF_UNIX) as stranger:
+                await stream.write(b"hello")
+                await stream.read()
+                (path,) = list_files(temporary, "*/[0-9]*")
+                await stack.aclose()
+                with pytest.raises(StatusError):
+                    await stream.read()
+                await until(lambda: not path.exists(), "the tunnel has ended")
+                shutil.rmtree(path.parent)
+                path.parent.mkdir()
+                stranger.bind(str(path))
+                stranger.listen()
+                stranger.setblocking(False)
+                with pytest.raises(StatusError):
+                    await channel.unary("/S/Echo", b"secret", timeout_ms=1000)
+                with pytest.raises(BlockingIOError):
+                    stranger.accept()[0].close()
 
 
 async def test_tunnels_share_one_directory(own: CertificateReloader, temporary: Path) -> None:
