@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 
 class SimulatedHost(Host):
-    """A host that checks admission decisions against `TurnsInsideGrants`, `DrainIsGiven` and `DuplicateWindow`."""
+    """A host that checks its use of grants against `TurnsInsideGrants`, `DrainIsGiven` and `DuplicateWindow`."""
 
     process: HostProcess
 
     def __init__(self, process: HostProcess, **options: Any) -> None:
         super().__init__(**options)
         self.process = process
-        self.runtime.admission._placement = cast("Placement", self)  # noqa: SLF001 - admission uses only `protocol`
+        self.runtime.grants._placement = cast("Placement", self)  # noqa: SLF001 - the checks use only `protocol`
         self._held: dict[tuple[str, int], int] = {}
         """Fencing tokens of the slots that the host may serve, by actor type and slot."""
         self._installed = (0, 0)
@@ -99,7 +99,7 @@ class SimulatedHost(Host):
                 )
             times = protocol.settings
             self._check_lease(protocol, now_ms + times.drain_ms + times.margin_ms, "DrainIsGiven")
-            call_outside(self.process.world.check_admission, self.process, actor_type, slot, actor_id)
+            call_outside(self.process.world.check_not_retained, self.process, actor_type, slot, actor_id)
         return admitted
 
     def passes_lease_check(self, grant: HeldGrant, now_ms: int) -> bool:

@@ -634,7 +634,7 @@ class World:
             text = f"{process.name} has a lease that begins {early_ms:.0f} ms after the last quorum check"
             self.report_violation("GoneImpliesLeaseExpired", text)
 
-    def check_admission(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
+    def check_not_retained(self, process: HostProcess, actor_type: str, slot: int, actor_id: str | None) -> None:
         """Check `SingleActivation`: no previous owner still retains the admitted actor."""
         for other in self.lives:
             if other is not process and other.alive and actor_id in other.retained(actor_type, slot):

@@ -92,7 +92,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
 async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)
-    encode, stop_admitting = convert.encode_host_message, Handoff.stop_admitting
+    encode, begin_drain = convert.encode_host_message, Handoff.begin_drain
 
     def host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
         if isinstance(effect, SendRenewal):
@@ -101,10 +101,10 @@ async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(mon
 
     def take_long(handoff: Handoff, effect: StopAdmitting) -> None:
         compute(100)
-        stop_admitting(handoff, effect)
+        begin_drain(handoff, effect)
 
     monkeypatch.setattr(convert, "encode_host_message", host_message)
-    monkeypatch.setattr(Handoff, "stop_admitting", take_long)
+    monkeypatch.setattr(Handoff, "begin_drain", take_long)
     async with ActorTestCluster([Cart], hosts=4) as cluster:
         for _ in range(12):
             await cluster.add_host()

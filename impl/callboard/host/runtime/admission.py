@@ -32,7 +32,7 @@ class Placement(Protocol):
         """Report an event to the state machine."""
 
 
-class Admission:
+class GrantChecks:
     """Checks grants and the lease, always against the host's current incarnation."""
 
     def __init__(self, placement: Placement, clock: Clock, stats: Stats) -> None:
@@ -40,11 +40,11 @@ class Admission:
         self._clock = clock
         self._stats = stats
 
-    def admit(self, actor_type: str, slot: int, now_ms: int, actor_id: str) -> HeldGrant | NotAdmitted:
+    def find_grant(self, actor_type: str, slot: int, now_ms: int, actor_id: str) -> HeldGrant | NotAdmitted:
         """Return the grant under which the actor may begin a turn, or why it may not."""
         return self._placement.protocol.admit(actor_type, slot, now_ms, actor_id)
 
-    def admits_within(self, activation: Activation, now_ms: int) -> bool:
+    def may_join(self, activation: Activation, now_ms: int) -> bool:
         """Whether a reentrant or interleaving call may join a running turn of an actor that has moved."""
         return self._placement.protocol.admits_within(activation.grant, now_ms)
 
@@ -54,8 +54,8 @@ class Admission:
 
     def may_begin(self, activation: Activation) -> bool:
         """Return whether a turn may start: the activation is not closing, and its grant is still current."""
-        admitted = self._placement.protocol.admit(activation.key.actor_type, activation.slot, self._clock.now_ms())
-        return admitted is activation.grant and activation.closing is None
+        grant = self._placement.protocol.admit(activation.key.actor_type, activation.slot, self._clock.now_ms())
+        return grant is activation.grant and activation.closing is None
 
     def passes_lease_check(self, activation: Activation, now_ms: int) -> bool:
         """Whether the activation's grant and the host's lease are still valid."""

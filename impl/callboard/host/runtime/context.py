@@ -17,7 +17,7 @@ from callboard.host.client.client import Client
 from callboard.host.common.invocation import CallOptions
 from callboard.host.common.logs import TurnWarnings
 from callboard.host.runtime.activation import Activation, Delivery
-from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.admission import GrantChecks
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.reminders.service import Reminders
 from callboard.host.runtime.reminders.times import ReminderTiming
@@ -40,7 +40,7 @@ class ContextServices:
 
     clock: Clock
     client: Client
-    admission: Admission
+    grants: GrantChecks
     executor: TurnExecutor
     warnings: TurnWarnings
     timers: Timers
@@ -132,7 +132,7 @@ class ActivationContext(ActorContext):
 
     @override
     def lease_remaining_ms(self) -> int | None:
-        return self._services.admission.lease_remaining_ms()
+        return self._services.grants.lease_remaining_ms()
 
     @override
     async def load(self) -> bytes | None:

@@ -1,6 +1,6 @@
 """Applies slot ownership changes to activations.
 
-When a slot moves, `stop_admitting` lets running turns finish, and queued calls retry at the new owner. If turns take
+When a slot moves, `begin_drain` lets running turns finish, and queued calls retry at the new owner. If turns take
 too long, either `retain` moves all but the busy actors, or `cancel` cancels the turns. When the lease is about to
 expire, `cancel` comes first. Finally, `drop_slots` aborts any remaining turns once the grant has ended.
 
@@ -89,7 +89,7 @@ class Handoff:
         self._scanner.add_spans(effect.spans)
         self._early.wake()
 
-    def stop_admitting(self, effect: StopAdmitting) -> None:
+    def begin_drain(self, effect: StopAdmitting) -> None:
         """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED

@@ -10,7 +10,7 @@ from callboard.host.actor.owned import OwnedFunction, OwnedKey
 from callboard.host.common.limits import RuntimeLimits
 from callboard.host.common.logs import get_logger
 from callboard.host.runtime.activation import Activation
-from callboard.host.runtime.admission import Admission
+from callboard.host.runtime.admission import GrantChecks
 from callboard.host.runtime.executor import TurnExecutor
 from callboard.host.runtime.owned.crashes import STABLE_MS, CrashBackoff
 from callboard.host.stores.base import ActorKey, StateStore
@@ -35,11 +35,11 @@ class FunctionRunner:
     """
 
     def __init__(
-        self, *, system: System, store: StateStore, limits: RuntimeLimits, admission: Admission, executor: TurnExecutor
+        self, *, system: System, store: StateStore, limits: RuntimeLimits, grants: GrantChecks, executor: TurnExecutor
     ) -> None:
         self._system = system
         self._limits = limits
-        self._admission = admission
+        self._grants = grants
         self._executor = executor
         self._crashes = CrashBackoff(store, system, limits.reminders)
         self._starts = Permits("starts of owned keys", limits.owned_starts_max)
@@ -76,7 +76,7 @@ class FunctionRunner:
 
     async def _call(self, activation: Activation, definition: OwnedFunction) -> BaseException | None:
         def is_held() -> bool:
-            return self._admission.passes_lease_check(activation, self._system.clock.now_ms()) and not ended
+            return self._grants.passes_lease_check(activation, self._system.clock.now_ms()) and not ended
 
         ended = False
         try:
@@ -149,7 +149,7 @@ class FunctionRunner:
         for activation in self.running:
             activation.cancel()
         if self.running:
-            timeout_ms = self._admission.lease_remaining_ms() or self._limits.owned_cancel_ms
+            timeout_ms = self._grants.lease_remaining_ms() or self._limits.owned_cancel_ms
             await asyncio.wait(self.running.values(), timeout=timeout_ms / 1000)
         for activation in self.running:
             self.abort_if_running(activation)
