@@ -26,7 +26,7 @@ from rich.console import Console
 
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from callboard.host.runtime.driver import HostRunner
+from callboard.host.driver import HostRunner
 from callboard.server.hosts import service
 from callboard.server.settings import HostServiceSettings
 from callboard.system import System

@@ -34,7 +34,7 @@ from callboard.host import (
     persistent,
     run,
 )
-from callboard.host.runtime.activation import do_nothing
+from callboard.host.runtime.activations.activation import do_nothing
 from harness.cluster.processes import HOST, Cluster, PortLease, Process, ProcessError, run_benchmark, wait_until
 from harness.tools.documents import make_terminal_table
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from callboard.core.hosts.connection import ConnectionEffect
 from callboard.core.hosts.host_events import Drained, StopAdmitting
-from callboard.host.runtime.driver import HostRunner
+from callboard.host.driver import HostRunner
 
 
 class NoActors:

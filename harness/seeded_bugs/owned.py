@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from callboard.host.actor.owned import OwnedFunction
-from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.owned.runner import FunctionRunner
 from callboard.host.runtime.owned.supervisor import KeySupervisor
 from harness.seeded_bugs.registry import Bug, Registrar, Scope

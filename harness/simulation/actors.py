@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import ClassVar, Self, cast
 
 from callboard.host import Actor, CallError, DeactivationReason, method, persistent
-from callboard.host.runtime.context import ActivationContext
+from callboard.host.runtime.context.context import ActivationContext
 from callboard.testing.virtual_time import current_process
 from harness.simulation.hosts import HostProcess
 

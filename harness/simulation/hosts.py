@@ -13,7 +13,7 @@ from callboard.core.hosts.messages import HeldSpan, SlotRun
 from callboard.core.state.table_view import HostEntry
 from callboard.core.state.versions import Policy
 from callboard.host import Host
-from callboard.host.runtime.admission import Placement
+from callboard.host.runtime.activations.grants import Placement
 from callboard.testing.virtual_time import Process, call_outside
 from harness.checkers.history import Recorder
 from harness.simulation.goals import Goal

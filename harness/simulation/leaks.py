@@ -18,7 +18,7 @@ from callboard.host.actor.turn import Turn
 from callboard.host.client.stream import CallStream, ServerCallStream
 from callboard.host.common.results import Sink
 from callboard.host.common.stats import TypeStats
-from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.activations.activation import Activation
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.server.hosts import relay
 from callboard.server.hosts.service import HostService

@@ -14,7 +14,7 @@ from attrs import evolve, field, frozen
 
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.versions import Policy
-from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
+from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, JUMP_DELAY_MS
 from callboard.testing.shared_log import SharedLog
 from harness.checkers.history import Outcome, Phase
 from harness.checkers.verdict import Verdict

@@ -16,8 +16,8 @@ from callboard.host.common.remote_errors import serialize_exception
 from callboard.host.common.stats import Histogram
 from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_name_problem
 from callboard.host.health import RECENT_MS, SAMPLE_MS
-from callboard.host.runtime.early_calls import EarlyCalls
-from callboard.host.runtime.timers import Timers
+from callboard.host.runtime.calls.early_calls import EarlyCalls
+from callboard.host.runtime.context.timers import Timers
 from callboard.host.serialization import type_checks
 from callboard.host.serialization.round_trip import Codec, describe_encoding_error
 from callboard.host.serialization.unknown_fields import find_unknown_fields

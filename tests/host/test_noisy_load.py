@@ -14,7 +14,7 @@ from callboard.core.hosts.balancer import History, plan_swaps
 from callboard.core.state.commands import ConfigureNamespace
 from callboard.core.state.slot_records import Balance, slot_of
 from callboard.core.state.table_view import build_view
-from callboard.host.runtime.usage import WINDOW_MS, CpuMeter, UsageReporter
+from callboard.host.runtime.load.usage import WINDOW_MS, CpuMeter, UsageReporter
 from callboard.host.stores.base import ActorKey
 from callboard.protos.convert import decode_usage
 from tests.core.test_balancer import Fleet

@@ -67,7 +67,7 @@ Effect(i, s) ==
     /\ UNCHANGED <<vars, turn, stored>>
 
 \* The turn finishes, is cancelled, or fails the lease check and reports an unknown outcome.
-\* @code: impl/callboard/host/runtime/executor.py::TurnExecutor._on_turn_ended
+\* @code: impl/callboard/host/runtime/turns/executor.py::TurnExecutor._on_turn_ended
 \* @check: tla/check MCExclusiveTurns
 \* @actor: host i
 EndTurn(i, s) ==

@@ -15,8 +15,8 @@ from callboard.core.state.tracing import TraceSink
 from callboard.core.state.versions import Policy
 from callboard.host.client.client import NOT_STARTED
 from callboard.host.common.logs import get_logger
+from callboard.host.driver import HostRunner
 from callboard.host.router import WATCH_SILENCE_S, TableWatch
-from callboard.host.runtime.driver import HostRunner
 from callboard.host.stores.base import StateStore
 from callboard.protos.generated import host_pb2
 from callboard.system import System

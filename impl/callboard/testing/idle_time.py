@@ -16,9 +16,9 @@ from attrs import define, evolve
 
 from callboard.core.hosts.connection import Connection, ConnectionEffect, ConnectionEvent
 from callboard.core.hosts.host_events import CancelTurns, HeldGrant
+from callboard.host.driver import HostRunner
 from callboard.host.host import Host
 from callboard.host.router import Router
-from callboard.host.runtime.driver import HostRunner
 from callboard.host.runtime.reminders.queue import ReminderQueue
 from callboard.server.replica import Replica
 from callboard.testing.shared_log import SharedLog

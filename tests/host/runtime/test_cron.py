@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from callboard.host.runtime.cron import compute_next_time_ms
+from callboard.host.runtime.reminders.cron import compute_next_time_ms
 
 
 def ms(text: str) -> int:

@@ -12,7 +12,8 @@ import pytest
 
 from callboard.core.hosts.host_events import Evicted
 from callboard.host import Actor, BusyError, DeactivationReason, RuntimeLimits, method, persistent
-from callboard.host.runtime import executor, sweeper
+from callboard.host.runtime.activations import sweeper
+from callboard.host.runtime.turns import executor
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
 from tests.host.lone_host import SETTINGS, LoneHost

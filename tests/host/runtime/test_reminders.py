@@ -16,7 +16,7 @@ from callboard.core.hosts.messages import HeldSpan
 from callboard.host import Actor, ActorFailedError, ActorKey, Commit, MemoryStore, Reminder, ReminderQuery, method
 from callboard.host.common.errors import StoreUnavailableError
 from callboard.host.common.limits import ReminderSettings, RuntimeLimits
-from callboard.host.runtime.cron import compute_next_time_ms
+from callboard.host.runtime.reminders.cron import compute_next_time_ms
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, get_virtual_loop
 from tests.host.lone_host import NAMESPACE, LoneHost

@@ -232,7 +232,7 @@ async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypa
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
-    monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_ownership", faulty)
+    monkeypatch.setattr("callboard.host.driver.HostRunner._take_ownership", faulty)
     welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):

@@ -16,7 +16,7 @@ from callboard.host import Actor, ActorKey, BusyError, CallError, Commit, Memory
 from callboard.host.client import retries, stream
 from callboard.host.client.stream import MESSAGES_AHEAD
 from callboard.host.common.errors import NotServedError
-from callboard.host.runtime import shedding
+from callboard.host.runtime.load import shedding
 from callboard.host.stores.batching import Batcher
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import Processor, compute

@@ -10,11 +10,11 @@ import pytest
 
 from callboard.host import ActorKey
 from callboard.host.actor.turn import Turn
-from callboard.host.runtime import watchdog
-from callboard.host.runtime.fair_queue import FairQueue
-from callboard.host.runtime.monitor import TurnMonitor
-from callboard.host.runtime.stalls import StallDetector, get_loop_stalls
-from callboard.host.runtime.usage import CpuMeter
+from callboard.host.runtime.load import watchdog
+from callboard.host.runtime.load.fair_queue import FairQueue
+from callboard.host.runtime.load.monitor import TurnMonitor
+from callboard.host.runtime.load.stalls import StallDetector, get_loop_stalls
+from callboard.host.runtime.load.usage import CpuMeter
 from callboard.system import System
 from callboard.util.timer_queue import TimerQueue
 
@@ -35,8 +35,8 @@ async def test_a_stall_is_recorded_once_with_its_cause(
         SlowToFree(is_cyclic=cause == "gc")
         gc.collect(1)
 
-    monkeypatch.setattr("callboard.host.runtime.stalls.BLOCKED_MS", 100)
-    monkeypatch.setattr("callboard.host.runtime.monitor.BLOCKING_MS", 100)
+    monkeypatch.setattr("callboard.host.runtime.load.stalls.BLOCKED_MS", 100)
+    monkeypatch.setattr("callboard.host.runtime.load.monitor.BLOCKING_MS", 100)
     system, turn = System(), Turn(ActorKey("test", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")

@@ -23,8 +23,8 @@ from callboard.host import (
     method,
     persistent,
 )
+from callboard.host.runtime.context.transaction import ActivationTransaction
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
-from callboard.host.runtime.transaction import ActivationTransaction
 from callboard.testing import ActorTestCluster
 
 HOUR_MS = 3_600_000

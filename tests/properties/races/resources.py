@@ -13,8 +13,8 @@ import pytest
 from callboard.consensus.etcd_engine.proposer import EtcdProposer
 from callboard.consensus.pysyncobj_engine.core import Core
 from callboard.host.client.stream import CallStream, ServerCallStream
-from callboard.host.runtime.activation import Activation
-from callboard.host.runtime.early_calls import EarlyCalls
+from callboard.host.runtime.activations.activation import Activation
+from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.server.hosts.relay import Relay
 from callboard.server.hosts.service import HostService

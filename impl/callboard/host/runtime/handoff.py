@@ -32,13 +32,13 @@ from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.owned import KeyActor
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import get_logger
-from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
-from callboard.host.runtime.admission import Placement, iter_slots
-from callboard.host.runtime.early_calls import EarlyCalls
-from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.activations.activation import NAMED_MAX, Activation, describe_turns
+from callboard.host.runtime.activations.grants import Placement, iter_slots
+from callboard.host.runtime.activations.sweeper import Sweeper
+from callboard.host.runtime.activations.table import ActivationTable
+from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.scanner import ReminderScanner
-from callboard.host.runtime.sweeper import Sweeper
-from callboard.host.runtime.table import ActivationTable
+from callboard.host.runtime.turns.executor import TurnExecutor
 from callboard.system import Clock
 
 log = get_logger(__name__)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from attrs import define, field
 
-from callboard.host.runtime.steady_clock import CLOCK_CHECK_MS, SteadyClock
+from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, SteadyClock
 
 Name = tuple[str, str, str]
 """Actor type, actor id, reminder."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from attrs import frozen
 
 from callboard.host.common.validation import find_number_problem
-from callboard.host.runtime.cron import compute_next_time_ms
+from callboard.host.runtime.reminders.cron import compute_next_time_ms
 from callboard.host.stores.base import Reminder
 
 

@@ -14,7 +14,7 @@ from typing import Protocol
 from callboard.core.hosts.balancer import CORE, LISTED_MAX, iter_owned
 from callboard.core.state.slot_records import SlotTable, slot_of
 from callboard.core.state.table_view import TableView
-from callboard.host.runtime.admission import Placement
+from callboard.host.runtime.activations.grants import Placement
 from callboard.host.stores.base import ActorKey
 from callboard.protos.generated import host_pb2
 from callboard.system import Clock

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 
-from callboard.host.runtime.activation import Activation
+from callboard.host.runtime.activations.activation import Activation
 from callboard.system import Clock
 
 SLICE_MS = 10

@@ -1,0 +1,1 @@
+"""The live actors of a host, and the grants under which they run."""

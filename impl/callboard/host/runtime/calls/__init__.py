@@ -1,0 +1,1 @@
+"""Routes each incoming call to its activation, waiting for the slot's grant if necessary."""

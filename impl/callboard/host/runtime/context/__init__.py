@@ -1,0 +1,1 @@
+"""What an actor uses through `self.context`: its transaction, timers and background tasks."""
