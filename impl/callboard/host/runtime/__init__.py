@@ -1,4 +1,5 @@
-"""Runs actors on their owner: admission, activations, turns, handoff, timers and reminders.
+"""Runs actors on their owner.
 
-`runtime.Runtime` assembles these parts. `driver` runs the placement protocol whose decisions they apply.
+`runtime.Runtime` assembles the parts, and passes the placement protocol's decisions to them. Each layer imports only
+later ones: `context` and `handoff`, `reminders` and `owned`, `calls`, `turns`, `load`, `activations`.
 """
