@@ -142,10 +142,9 @@ def share_table_work() -> None:
 
 async def run_fleet(addresses: Sequence[str], part: int, hosts: int, churn: float) -> None:
     """Run `hosts` hosts. After a line arrives on stdin, replace `churn` of them per second."""
-    logging.getLogger("callboard.host.runtime.load.stalls").setLevel(
-        logging.ERROR
-    )  # every host would report the same stall
-    logging.getLogger("callboard.host.driver").setLevel(logging.ERROR)  # or the same crash
+    # Every host would report the same stall or crash.
+    logging.getLogger("callboard.host.runtime.load.stalls").setLevel(logging.ERROR)
+    logging.getLogger("callboard.host.driver").setLevel(logging.ERROR)
     raise_descriptor_limit()
     share_table_work()
     gc.freeze()
