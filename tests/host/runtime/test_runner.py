@@ -92,7 +92,7 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
 async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
     renewals: dict[int, list[int]] = defaultdict(list)
-    encode, stop_admitting = convert.encode_host_message, Handoff.stop_admitting
+    encode, begin_drain = convert.encode_host_message, Handoff.begin_drain
 
     def host_message(effect: MessageToLeader) -> host_pb2.HostMessage:
         if isinstance(effect, SendRenewal):
@@ -101,10 +101,10 @@ async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(mon
 
     def take_long(handoff: Handoff, effect: StopAdmitting) -> None:
         compute(100)
-        stop_admitting(handoff, effect)
+        begin_drain(handoff, effect)
 
     monkeypatch.setattr(convert, "encode_host_message", host_message)
-    monkeypatch.setattr(Handoff, "stop_admitting", take_long)
+    monkeypatch.setattr(Handoff, "begin_drain", take_long)
     async with ActorTestCluster([Cart], hosts=4) as cluster:
         for _ in range(12):
             await cluster.add_host()
@@ -232,7 +232,7 @@ async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypa
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
-    monkeypatch.setattr("callboard.host.runtime.driver.HostRunner._take_ownership", faulty)
+    monkeypatch.setattr("callboard.host.driver.HostRunner._take_ownership", faulty)
     welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
     async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):

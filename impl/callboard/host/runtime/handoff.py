@@ -1,6 +1,6 @@
 """Applies slot ownership changes to activations.
 
-When a slot moves, `stop_admitting` lets running turns finish, and queued calls retry at the new owner. If turns take
+When a slot moves, `begin_drain` lets running turns finish, and queued calls retry at the new owner. If turns take
 too long, either `retain` moves all but the busy actors, or `cancel` cancels the turns. When the lease is about to
 expire, `cancel` comes first. Finally, `drop_slots` aborts any remaining turns once the grant has ended.
 
@@ -32,13 +32,13 @@ from callboard.host.actor.base import DeactivationReason
 from callboard.host.actor.owned import KeyActor
 from callboard.host.common.limits import RuntimeLimits, Stats
 from callboard.host.common.logs import get_logger
-from callboard.host.runtime.activation import NAMED_MAX, Activation, describe_turns
-from callboard.host.runtime.admission import Placement, iter_slots
-from callboard.host.runtime.early_calls import EarlyCalls
-from callboard.host.runtime.executor import TurnExecutor
+from callboard.host.runtime.activations.activation import NAMED_MAX, Activation, describe_turns
+from callboard.host.runtime.activations.grants import Placement, iter_slots
+from callboard.host.runtime.activations.sweeper import Sweeper
+from callboard.host.runtime.activations.table import ActivationTable
+from callboard.host.runtime.calls.early_calls import EarlyCalls
 from callboard.host.runtime.reminders.scanner import ReminderScanner
-from callboard.host.runtime.sweeper import Sweeper
-from callboard.host.runtime.table import ActivationTable
+from callboard.host.runtime.turns.executor import TurnExecutor
 from callboard.system import Clock
 
 log = get_logger(__name__)
@@ -89,7 +89,7 @@ class Handoff:
         self._scanner.add_spans(effect.spans)
         self._early.wake()
 
-    def stop_admitting(self, effect: StopAdmitting) -> None:
+    def begin_drain(self, effect: StopAdmitting) -> None:
         """Let the turns in these slots end, deactivate the actors, and report each slot that is empty."""
         self._scanner.remove_spans(effect.spans)
         reason = DeactivationReason.LEAVING if self._executor.is_leaving else DeactivationReason.MOVED
