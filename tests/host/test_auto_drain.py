@@ -240,7 +240,7 @@ async def test_loop_of_blocking_calls_drains_nobody() -> None:
         async def send_all(self) -> None:
             for _ in range(40):
                 compute(700)
-                await asyncio.sleep(0)
+                await asyncio.sleep(0.01)  # a renewal needs several iterations of the event loop
 
     async with ActorTestCluster([Mailer], hosts=3) as cluster:
         cluster.processes[cluster.owner(Mailer, "a")].processor = Processor(0)
