@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 
 import pytest
+from attrs import evolve
 
 from callboard.testing import ActorTestCluster
 from harness.matrix.workload import MIX, Application, CallerClass, call_mix, find_worst_class, keep_busy
@@ -31,9 +32,14 @@ async def test_no_rejection_below_capacity(hosts: int) -> None:
 
 @pytest.mark.parametrize("flood", FLOODS, ids=lambda flood: flood.name)
 async def test_flood_spares_other_callers(flood: CallerClass) -> None:
+    mix = list(MIX)
+    if flood.name == "fan-out":
+        # Only a flow within its fair share is protected. Remote nested calls form several flows, which leaves less
+        # than "hot" and "blocking" need together, so another timeout gives each its own flow.
+        mix = [evolve(each, timeout_ms=40_000) if each.name == "blocking" else each for each in MIX]
     async with ActorTestCluster([Application], hosts=2) as cluster:
         busy = [keep_busy(cluster.processes[name], Random(name)) for name in cluster.hosts]
-        calls = await call_mix(cluster.client, Random(1), 40, (*MIX, flood))
+        calls = await call_mix(cluster.client, Random(1), 40, (*mix, flood))
         for task in busy:
             task.cancel()
         assert all("lease" not in host.runtime.stats.deactivations for host in cluster.hosts.values())
