@@ -10,7 +10,7 @@ from pathlib import Path
 
 from harness.cluster.processes import REPOSITORY, ProcessError
 
-FIXTURES = "tests/core/feature_levels"
+FIXTURES = "tests/core/state/feature_levels"
 """These files change whenever the replicated log's format does."""
 PROTOCOLS = ("-G^PROTOCOL_VERSION = ", "--", "impl")
 """Git arguments that select changes to a wire protocol's version. Processes reject any other version."""

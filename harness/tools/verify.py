@@ -61,7 +61,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         return f"{command} {options[size]}".strip()
 
     workers = f"-n {jobs} --dist=worksteal"
-    slow = sized("pytest -q -m slow", "tests/simulation/test_campaign.py", workers)
+    slow = sized("pytest -q -m slow", "tests/harness/simulation/test_campaign.py", workers)
     properties = sized("pytest -q -m hypothesis", "tests/properties/reference/test_machines.py -k TestTables", workers)
     cluster = sized(f"tests.properties cluster --jobs {jobs}", "", "--time 5m", "--time 20m")
     simulate = f"harness.simulation --jobs {jobs}"

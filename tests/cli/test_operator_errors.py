@@ -36,9 +36,9 @@ from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.transport import OK, Code, Reason, ServerCall, Service, Status, StatusError
 from harness.cluster.processes import REPOSITORY
-from tests.core.log_driver import two_namespaces
-from tests.server.support import LONG_TIMEOUTS, callboard, join, memory_settings, serving
-from tests.transport.worlds import served
+from tests.support.log_driver import two_namespaces
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, serving
+from tests.support.transports import served
 
 CARTS = "--namespace=carts"
 LONG_TIMEOUT_SETTINGS = evolve(memory_settings(), host_service=HostServiceSettings(handoff=LONG_TIMEOUTS))

@@ -26,7 +26,7 @@ from callboard.server.settings import HostServiceSettings
 from harness.cluster.hosts import RUN, child, demo_host
 from harness.cluster.processes import DEADLINE_S, PortLease
 from harness.demo.host import NAMESPACE, Counter, Echo
-from tests.server.support import LONG_TIMEOUTS, host_of, memory_settings, serving, until
+from tests.support.replicas import LONG_TIMEOUTS, host_of, memory_settings, serving, until
 
 pytestmark = pytest.mark.process
 

@@ -39,8 +39,8 @@ from callboard.consensus.pysyncobj_engine.salvage import salvage
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.transport.listener import AddressError, AddressNotYetError, Listener
 from harness.cluster.processes import wait_until
-from tests.consensus.state_machine import ListMachine
-from tests.consensus.test_snapshots import SNAPSHOT
+from tests.consensus.pysyncobj_engine.test_snapshots import SNAPSHOT
+from tests.support.consensus.state_machine import ListMachine
 
 
 @pytest.mark.parametrize(

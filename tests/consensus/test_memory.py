@@ -9,9 +9,9 @@ import pytest
 
 from callboard.consensus.interface import ApplyResult, Engine, NotApplied, OutcomeUnknown
 from callboard.consensus.memory import MemoryEngine
-from tests.consensus import conformance
-from tests.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance
-from tests.consensus.state_machine import ListMachine
+from tests.support.consensus import conformance
+from tests.support.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance
+from tests.support.consensus.state_machine import ListMachine
 
 pytestmark = pytest.mark.virtual_time
 

@@ -39,8 +39,8 @@ from callboard.core.state.store_owners import FENCE_MAX
 from callboard.core.state.versions import MAX_GENERATION
 from callboard.server.admin.restore import PART_BYTES
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.core.leader_driver import SETTINGS, LeaderDriver, record
-from tests.core.log_driver import python_host, sidecar
+from tests.support.leader_driver import SETTINGS, LeaderDriver, record
+from tests.support.log_driver import python_host, sidecar
 
 ENTRY_BYTES = EngineLimits().command_bytes
 LONGEST = "\U0001f600" * 255

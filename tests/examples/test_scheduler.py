@@ -17,7 +17,7 @@ from callboard.host import ReminderQuery
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import REPOSITORY, PortLease
 from tests.examples.loading import EXAMPLES, example
-from tests.server.support import memory_settings, serving
+from tests.support.replicas import memory_settings, serving
 
 PROGRAM = EXAMPLES / "scheduler" / "jobs.py"
 MINUTE_MS = 60_000

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from callboard.host import Actor, ActorFailedError, Host, OutcomeUnknownError, SqliteStore, SyncRouter
 from callboard.testing import ActorTestCluster
 from tests.examples.loading import example
-from tests.server.support import memory_settings, serving
+from tests.support.replicas import memory_settings, serving
 
 
 @pytest.fixture

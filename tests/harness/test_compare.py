@@ -18,7 +18,7 @@ from harness.compare.results import Result, find_agreement, has_takeover, measur
 from harness.compare.targets import PARTITION, Target, list_targets
 from harness.faults.samples import SAMPLED_IDS
 from harness.modelcheck.explore.tours import TOURS
-from tests.faults.histories import MS, note
+from tests.support.histories import MS, note
 
 ALL = range(len(SAMPLED_IDS))
 FEW, REST = ALL[:5], ALL[5:]

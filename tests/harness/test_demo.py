@@ -1,4 +1,4 @@
-"""Tests the demo's checks with results that must fail. tests/conformance/test_traces.py runs the demo."""
+"""Tests the demo's checks with results that must fail. tests/harness/conformance/test_traces.py runs the demo."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from harness.demo.tour import Call, Event, check_tour, pauses_ms
-from tests.faults import histories
+from tests.support import histories
 
 CALLS = (
     Call("a", "t1", 0, 10),

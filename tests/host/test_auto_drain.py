@@ -27,8 +27,8 @@ from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.matrix.workload import Application, keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.cli.test_alerts import lasting, metrics
-from tests.server.support import group, host_of, until
+from tests.deploy.test_alerts import lasting, metrics
+from tests.support.replicas import group, host_of, until
 
 
 class Worker(Actor):

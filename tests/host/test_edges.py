@@ -23,8 +23,8 @@ from callboard.host.serialization.round_trip import Codec, describe_encoding_err
 from callboard.host.serialization.unknown_fields import find_unknown_fields
 from callboard.host.stores import ownership, postgres
 from callboard.testing.virtual_time import advance, settle
-from tests.host.lone_host import NAMESPACE, LoneHost
 from tests.support.cart import Cart
+from tests.support.single_host import NAMESPACE, LoneHost
 
 pytestmark = pytest.mark.virtual_time
 

@@ -15,8 +15,8 @@ from callboard.system import System
 from callboard.transport.identity import HostIdentity
 from callboard.util.addresses import TLS_VARIABLES
 from harness.cluster.certificates import CertificateAuthority, replica_identity
-from tests.server.support import callboard, memory_settings, serving
 from tests.support.cart import Cart
+from tests.support.replicas import callboard, memory_settings, serving
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
 

@@ -16,7 +16,7 @@ import pytest
 
 from callboard.host import Actor, Host, MemoryStore, Router, SyncRouter, method
 from callboard.util.signals import on_signal
-from tests.server.support import host_of, serving
+from tests.support.replicas import host_of, serving
 
 FORK = multiprocessing.get_context("fork")
 

@@ -18,7 +18,7 @@ from callboard.host import Actor, ActorFailedError, CallError, Host, HostSetting
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.cluster.processes import HOST, PortLease
-from tests.server.support import memory_settings, serving
+from tests.support.replicas import memory_settings, serving
 
 
 class Stock(Actor):

@@ -20,8 +20,8 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.borrowed_loop import virtual_time
 from callboard.util.switch_interval import SWITCH_INTERVAL_S, SwitchInterval
 from harness.cluster.processes import ENVIRONMENT
-from tests.server.support import host_of, serving
 from tests.support.cart import Cart
+from tests.support.replicas import host_of, serving
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.cluster.processes import DEADLINE_S
-from tests.server.support import host_of, serving
+from tests.support.replicas import host_of, serving
 
 BEGINNING = """
 import asyncio, ctypes, os, signal, sys, threading

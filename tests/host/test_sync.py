@@ -21,7 +21,7 @@ from callboard.host import (
     SyncRouter,
     method,
 )
-from tests.server.support import host_of, serving
+from tests.support.replicas import host_of, serving
 
 CALLS = CallSettings(timeout_ms=120_000)
 

@@ -16,8 +16,8 @@ from callboard.host.common.validation import SettingError
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.transport.tls import TlsFileError
 from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
-from tests.server.support import memory_settings, serving
 from tests.support.cart import Cart
+from tests.support.replicas import memory_settings, serving
 
 
 @pytest.fixture(scope="module")

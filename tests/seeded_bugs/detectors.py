@@ -32,12 +32,12 @@ from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
 from harness.simulation.run import run_plan
-from tests.consensus.test_engine_faults import CAUGHT_BY, test_a_scenario_catches_its_bug
+from tests.consensus.pysyncobj_engine.test_faults import CAUGHT_BY, test_a_scenario_catches_its_bug
+from tests.harness.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
 from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
-from tests.properties.reference.support import NotFoundError, search, steps_of
 from tests.properties.search import run_batch
-from tests.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
+from tests.support.models import NotFoundError, search, steps_of
 
 ROOT = Path(__file__).resolve().parents[2]
 TRACED = {
@@ -59,9 +59,9 @@ OWN_TESTS = {
     "save_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
     "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
     "tokenless_writes_always_pass": "tests/host/stores/test_policy_changes.py",
-    "step_downs_do_not_back_off": "tests/server/test_step_down.py",
-    "leader_that_cannot_write_stays": "tests/server/test_step_down.py",
-    "leader_with_expired_certificate_stays": "tests/server/test_step_down.py",
+    "step_downs_do_not_back_off": "tests/server/leader/test_step_down.py",
+    "leader_that_cannot_write_stays": "tests/server/leader/test_step_down.py",
+    "leader_with_expired_certificate_stays": "tests/server/leader/test_step_down.py",
     "one_witness_drains_a_host": "tests/host/test_auto_drain.py",
     "readmissions_do_not_back_off": "tests/host/test_auto_drain.py",
     "unresponsive_hosts_keep_their_lease": "tests/host/test_auto_drain.py",
@@ -82,15 +82,15 @@ OWN_TESTS = {
     "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",
     "only_the_certificate_is_watched": "tests/properties/reference/test_tls_files.py",
     "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
-    "monitor_suspends_turns": "tests/host/runtime/test_anyio_suite.py",
-    "turns_queue_in_the_store": "tests/host/runtime/test_shedding.py",
-    "overload_counts_as_a_burst": "tests/host/runtime/test_shedding.py",
+    "monitor_suspends_turns": "tests/host/runtime/turns/test_anyio_suite.py",
+    "turns_queue_in_the_store": "tests/host/runtime/load/test_shedding.py",
+    "overload_counts_as_a_burst": "tests/host/runtime/load/test_shedding.py",
     "pauses_do_not_grow": "tests/simulation/test_simulator.py",
     "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
     "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
     "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
     "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
-    "any_swap_is_accepted": "tests/core/test_balancer.py",
+    "any_swap_is_accepted": "tests/core/hosts/test_balancer.py",
     "swaps_skip_the_handoff": "tests/properties/cluster/test_cluster.py",
     "swaps_give_nothing_back": "tests/properties/cluster/test_cluster.py",
     "sizes_are_estimated": "tests/core/test_entry_sizes.py",

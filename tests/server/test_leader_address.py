@@ -19,8 +19,8 @@ from callboard.transport.identity import HostIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import open_channel
-from tests.server.support import ending, group, host_of
 from tests.support.cart import Cart
+from tests.support.replicas import ending, group, host_of
 
 PEERS = (Peer("r1", "10.0.0.1", 8201), Peer("r2", "10.0.0.2", 8201))
 OURS = ServerSettings(replica_id="r2", advertise_host="10.0.0.2", engine=PysyncobjSettings(peers=PEERS))

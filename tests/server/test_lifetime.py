@@ -22,9 +22,9 @@ from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.core.log_driver import LogDriver
-from tests.server.support import OnlyLifeSettings
-from tests.server.test_new_fences import restore
+from tests.server.hosts.test_new_fences import restore
+from tests.support.log_driver import LogDriver
+from tests.support.replicas import OnlyLifeSettings
 
 pytestmark = pytest.mark.virtual_time
 

@@ -17,8 +17,8 @@ from callboard.host import HostSettings, MemoryStore, Policy
 from callboard.protos.generated import admin_pb2
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
-from tests.server.support import callboard, host_of, memory_settings, serving, until
 from tests.support.cart import Cart
+from tests.support.replicas import callboard, host_of, memory_settings, serving, until
 
 
 def sockets_in(directory: str) -> list[Path]:

@@ -18,8 +18,8 @@ from callboard.server.settings import HostServiceSettings
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from callboard.util.log_throttle import REJECTIONS_KEPT
 from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
-from tests.server.support import LONG_TIMEOUTS, callboard, host_of, on_disk, serving, until
 from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, on_disk, serving, until
 
 H1 = HostIdentity("default", "h1")
 

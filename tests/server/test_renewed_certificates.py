@@ -18,8 +18,8 @@ from callboard.transport.identity import HostIdentity, Identity, OperatorIdentit
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.processes import open_channel
-from tests.server.support import host_of, memory_settings, report_of, serving, sidecar, until
 from tests.support.cart import Cart
+from tests.support.replicas import host_of, memory_settings, report_of, serving, sidecar, until
 
 SHOP = SidecarIdentity("cluster.local", "default", "shop")
 REPLICA = replica_identity("r1"), "localhost", "127.0.0.1"

@@ -15,7 +15,7 @@ from callboard.server.admin import service
 from callboard.testing import ActorTestCluster
 from callboard.transport import FIRST_MESSAGE_MS, Code, Service, StatusError, StreamMethod
 from harness.cluster.processes import open_channel
-from tests.server.support import serving
+from tests.support.replicas import serving
 
 ADMIN = "/callboard.admin.v1.Admin/"
 LONG = "x" * 1_000_000

@@ -26,7 +26,7 @@ from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import DEADLINE_S, Cluster
 from harness.faults import witness
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.server.support import group, on_disk, serving, until
+from tests.support.replicas import group, on_disk, serving, until
 
 
 class FaultyDisk:

@@ -24,7 +24,7 @@ from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import HOST, PortLease
 from tests.server.dapr.test_sentry import Sentry, serving
-from tests.server.support import memory_settings, until
+from tests.support.replicas import memory_settings, until
 
 
 @pytest.fixture(autouse=True)

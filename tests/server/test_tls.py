@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from callboard.server.settings import ServerSettings
 from callboard.transport.tls import CertificateReloader, TlsFileError, check_own_certificate
 from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, Name, replica_identity
-from tests.server.support import memory_settings, report_of, serving, sidecar
+from tests.support.replicas import memory_settings, report_of, serving, sidecar
 
 Certified = Callable[[Name], CertificateReloader]
 REPORT = report_of("10.0.0.1:50002", "Cart")

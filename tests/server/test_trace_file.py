@@ -11,7 +11,7 @@ from callboard.core.state.commands import Command, CreateNamespace, Request, Sta
 from callboard.server.replica import Replica, StartError
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.trace_file import VARIABLE, TraceFile
-from tests.server.support import memory_settings
+from tests.support.replicas import memory_settings
 
 
 def test_a_full_disk_ends_the_trace_and_nothing_else(caplog: pytest.LogCaptureFixture) -> None:

@@ -17,8 +17,8 @@ from callboard.server.admin.service import SERVICE
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.cluster import CLIENT, NAMESPACE, OPERATOR
 from callboard.transport import Code, Reason, Status, StatusError
-from tests.server.support import LONG_TIMEOUTS
 from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS
 
 HANDOFF = HandoffSettings()
 

@@ -26,9 +26,9 @@ from callboard.transport import grpc_transport, http, tls_terminator
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.util.log_throttle import RejectionThrottle
 from harness.cluster.certificates import CertificateAuthority, replica_identity
-from tests.consensus.test_links import Group
-from tests.server.support import LONG_TIMEOUTS, host_of, memory_settings, serving
+from tests.consensus.pysyncobj_engine.test_transport import Group
 from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS, host_of, memory_settings, serving
 
 FILES = 300
 """How many files the process may open."""

@@ -34,7 +34,7 @@ from callboard.transport.listener import AddressError
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.transport.worlds import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, answered, served
+from tests.support.transports import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, answered, served
 
 MESSAGE_BYTES = 1_000_000
 LIMITS = ServerLimits(message_bytes=MESSAGE_BYTES)

@@ -16,7 +16,7 @@ from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
 from harness.cluster.processes import wait_until
-from tests.transport.worlds import Relay, answered, served
+from tests.support.transports import Relay, answered, served
 
 
 async def echo(message: bytes, _call: ServerCall) -> bytes:

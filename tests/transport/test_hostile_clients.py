@@ -35,8 +35,8 @@ from callboard.transport.identity import ANY_REPLICA, HostIdentity
 from callboard.transport.listener import raise_descriptor_limit
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
-from tests.consensus.test_links import framed
-from tests.server.support import METHOD, ending, report_of, streamed
+from tests.consensus.pysyncobj_engine.test_transport import framed
+from tests.support.replicas import METHOD, ending, report_of, streamed
 from tests.transport.attack_target import FILES, Port
 
 pytestmark = pytest.mark.process

@@ -16,7 +16,7 @@ from attrs import evolve
 from callboard.server.startup import start_when_possible
 from callboard.transport.listener import AddressError, AddressNotYetError, Listener, bind
 from harness.cluster.processes import DEADLINE_S
-from tests.server.support import memory_settings, until
+from tests.support.replicas import memory_settings, until
 
 
 class Echo(asyncio.Protocol):

@@ -25,8 +25,8 @@ from callboard.transport.identity import OperatorIdentity, SidecarIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tls_terminator import TlsTerminator
 from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, replica_identity
-from tests.server.deaf_client import LARGE_WINDOW, connect_and_fall_silent
-from tests.transport.worlds import LIMITS, LONG_TIMEOUT_MS, Relay, answered, served
+from tests.support.stalled_client import LARGE_WINDOW, connect_and_fall_silent
+from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, Relay, answered, served
 
 BLOCK = bytes(1_000_000)
 

@@ -36,8 +36,8 @@ from callboard.transport.listener import AddressError
 from callboard.transport.private_files import PrivateDirectory, PrivateSockets
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
-from tests.server.support import until
-from tests.transport.worlds import LIMITS, LONG_TIMEOUT_MS, served
+from tests.support.replicas import until
+from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, served
 
 pytestmark = pytest.mark.also_on_uvloop
 

@@ -2,7 +2,7 @@
 
 An engine replicates an ordered log of opaque commands across a fixed set of replicas, and feeds committed commands to a
 state machine. callboard depends only on this interface, and every engine passes the same conformance suite
-(tests/consensus/conformance.py).
+(tests/support/consensus/conformance.py).
 
 An engine guarantees:
 

@@ -46,7 +46,7 @@ from callboard.core.dapr.events import (
 )
 from callboard.core.state.commands import Removal
 from callboard.core.state.sidecar_records import SidecarRecord
-from tests.support.barrier_log import BarrierLog
+from tests.support.barrier.log import BarrierLog
 
 
 def types_of(text: str) -> tuple[str, ...]:

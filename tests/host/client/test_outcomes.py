@@ -30,7 +30,7 @@ from callboard.host import (
     method,
 )
 from callboard.testing import ActorTestCluster
-from tests.server.support import host_of, memory_settings, serving, until
+from tests.support.replicas import host_of, memory_settings, serving, until
 
 SHORT_MS = 500
 

@@ -26,7 +26,7 @@ from callboard.host import (
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
-from tests.core.test_state_stores import fail_over
+from tests.core.state.test_store_owners import fail_over
 from tests.support.cart import Cart
 
 DAY_MS = 86_400_000

@@ -25,7 +25,7 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
 from spec.model import stores as model
-from tests.core.log_driver import LogDriver, python_host
+from tests.support.log_driver import LogDriver, python_host
 
 KEY = ActorKey(NAMESPACE, "Counter", "a")
 

@@ -22,9 +22,9 @@ from functools import partial
 from itertools import count
 from typing import Any, ClassVar
 
-from tests.properties.races.resources import track_resources
 from tests.support.leaks import wait_until_released
-from tests.transport.worlds import Relay
+from tests.support.races.resources import track_resources
+from tests.support.transports import Relay
 
 SHORT_MS = 50
 LONG_MS = 30_000

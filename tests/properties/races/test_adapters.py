@@ -20,11 +20,11 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.consensus.conformance import Cluster, settled
-from tests.consensus.engine_cluster import EngineCluster
-from tests.consensus.etcd.support import EtcdReplicas
 from tests.properties.races.sweep import LONG_MS, Adapter, Disruption, TcpAdapter, sweep
-from tests.transport.worlds import served
+from tests.support.consensus.conformance import Cluster, settled
+from tests.support.consensus.engine_cluster import EngineCluster
+from tests.support.consensus.etcd_replicas import EtcdReplicas
+from tests.support.transports import served
 
 each_disruption = pytest.mark.parametrize("disruption", Disruption)
 

@@ -20,9 +20,9 @@ from callboard.protos.generated.actors_pb2 import InvokeRequest
 from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
 from callboard.util.changes import ChangeNotifier
-from tests.properties.races.held import Event, nothing
-from tests.properties.races.machine import Machine, guarantees_hold
 from tests.support.call_handlers import TaskHandler
+from tests.support.races.held import Event, nothing
+from tests.support.races.machine import Machine, guarantees_hold
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
 BYTES_MAX = 1 << 20

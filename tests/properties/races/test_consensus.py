@@ -20,8 +20,8 @@ from callboard.consensus.pysyncobj_engine.reads import LinearizableReads, ReadTi
 from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
-from tests.properties.races.held import Event
-from tests.properties.races.machine import Machine, guarantees_hold
+from tests.support.races.held import Event
+from tests.support.races.machine import Machine, guarantees_hold
 
 
 class Reads(Machine):

@@ -26,10 +26,10 @@ from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.consensus.etcd.test_proposer import KEYS, Store
-from tests.consensus.state_machine import ListMachine
-from tests.properties.races.held import Event, Gate, nothing
-from tests.properties.races.machine import Machine, fixed_scripts, guarantees_hold, play
+from tests.consensus.etcd_engine.test_proposer import KEYS, Store
+from tests.support.consensus.state_machine import ListMachine
+from tests.support.races.held import Event, Gate, nothing
+from tests.support.races.machine import Machine, fixed_scripts, guarantees_hold, play
 
 pytestmark = pytest.mark.slow
 

@@ -10,10 +10,10 @@ import pytest
 
 from callboard.host import Host, HostSettings, MemoryStore
 from callboard.testing.virtual_time import advance
-from tests.properties.races.group import Group
-from tests.properties.races.held import Event, Gate, nothing
-from tests.properties.races.machine import guarantees_hold
 from tests.support.cart import Cart
+from tests.support.races.group import Group
+from tests.support.races.held import Event, Gate, nothing
+from tests.support.races.machine import guarantees_hold
 
 
 class SharedStore(MemoryStore):

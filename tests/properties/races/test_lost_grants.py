@@ -14,10 +14,10 @@ import pytest
 from callboard.host import Actor, CallError, StoreError, method, persistent
 from callboard.testing.virtual_time import advance, settle
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.host.lone_host import SETTINGS
-from tests.properties.races.held import Event
-from tests.properties.races.machine import guarantees_hold, play
 from tests.properties.races.test_runtime import OneHost
+from tests.support.races.held import Event
+from tests.support.races.machine import guarantees_hold, play
+from tests.support.single_host import SETTINGS
 
 OPERATIONS: dict[str, Callable[[Ledger], Awaitable[object]]] = {
     "save": lambda actor: actor.save(),

@@ -37,9 +37,9 @@ from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.cluster import ADMIN
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, StatusError, StreamCall
-from tests.properties.races.group import NAMESPACES, TICK_MS, Group
-from tests.properties.races.held import Event, HeldEngine
-from tests.properties.races.machine import Machine, guarantees_hold
+from tests.support.races.group import NAMESPACES, TICK_MS, Group
+from tests.support.races.held import Event, HeldEngine
+from tests.support.races.machine import Machine, guarantees_hold
 
 # -- proposals ------------------------------------------------------------------------------------------------------
 

@@ -11,10 +11,10 @@ from callboard.server.dapr.generated import placement_pb2
 from callboard.server.dapr.service import SERVICE
 from callboard.testing.virtual_time import advance, settle
 from callboard.transport import StatusError
-from tests.properties.races.group import Group
-from tests.properties.races.held import Event
-from tests.properties.races.machine import guarantees_hold
-from tests.server.support import HandSidecar, report_of
+from tests.support.races.group import Group
+from tests.support.races.held import Event
+from tests.support.races.machine import guarantees_hold
+from tests.support.replicas import HandSidecar, report_of
 
 
 class Sidecars(Group):

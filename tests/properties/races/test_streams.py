@@ -18,10 +18,10 @@ from callboard.protos.generated import host_pb2, relays_pb2
 from callboard.testing.virtual_time import advance
 from callboard.transport import StatusError
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.properties.races.group import Group
-from tests.properties.races.held import Event
-from tests.properties.races.machine import fixed_scripts, guarantees_hold, play
-from tests.server.support import report_of
+from tests.support.races.group import Group
+from tests.support.races.held import Event
+from tests.support.races.machine import fixed_scripts, guarantees_hold, play
+from tests.support.replicas import report_of
 
 
 def build_requests(namespace: str, version: int = convert.PROTOCOL_VERSION) -> dict[str, bytes]:

@@ -1,6 +1,7 @@
 """Compares the actor runtime and host protocol with `spec.model.actors`, on virtual time.
 
-The test acts as the leader (`tests.host.lone_host`) and the callers. After every step, call outcomes and running calls
+The test acts as the leader (`tests.support.single_host`) and the callers. After every step, call outcomes and
+running calls
 must match the model.
 """
 
@@ -24,8 +25,8 @@ from spec.model import leases
 from spec.model.actors import DONE, NOT_RUN, UNKNOWN, Call, DefiniteOrUnknown, Host, TurnBased
 from spec.model.exclusive import RETAIN_AFTER_MS
 from spec.model.leases import Times
-from tests.host.lone_host import SETTINGS, LoneHost
-from tests.properties.reference.support import SideBySide, agree, require
+from tests.support.models import SideBySide, agree, require
+from tests.support.single_host import SETTINGS, LoneHost
 
 MAILBOX, EARLY, EARLY_WAIT_MS = 2, 3, 400
 RETAIN_MS = 400

@@ -33,9 +33,9 @@ from callboard.core.dapr.events import (
 from callboard.core.state.sidecar_records import SidecarMember, SidecarRecord
 from harness.checkers.violation import PropertyViolation
 from spec.model.barrier import BarrierOrder, Host, Leader, Output
-from tests.core.dapr.barrier_network import BarrierNetwork
-from tests.core.dapr.barrier_walk import walk
-from tests.properties.reference.support import require
+from tests.support.barrier.network import BarrierNetwork
+from tests.support.barrier.walk import walk
+from tests.support.models import require
 
 WALK_STEPS = 400
 

@@ -42,7 +42,7 @@ from callboard.core.hosts.messages import NO_INCARNATION, Gone, RenewalReply, Ti
 from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
-from tests.properties.reference.support import SideBySide, agree, require
+from tests.support.models import SideBySide, agree, require
 
 REPLICAS = ("r1:1", "r2:1", "r3:1")
 TIMES = HandoffSettings()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from spec.model.exclusive import EventuallyServed
-from tests.core.protocol_checks import check_healed
-from tests.core.protocol_walk import lose_renewals, walk
 from tests.properties.reference.exclusive_network import ShadowedNetwork
-from tests.properties.reference.support import agree
+from tests.support.models import agree
+from tests.support.protocol.checks import check_healed
+from tests.support.protocol.walk import lose_renewals, walk
 
 WALK_STEPS = 120
 

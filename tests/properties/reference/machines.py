@@ -12,8 +12,8 @@ from tests.properties.reference.connection_machine import ConnectionMachine
 from tests.properties.reference.exclusive_walk import walk_exclusive
 from tests.properties.reference.membership_machine import MembershipMachine
 from tests.properties.reference.store_machine import StoreMachine
-from tests.properties.reference.support import SideBySide, name_of
 from tests.properties.reference.table_machine import TableMachine
+from tests.support.models import SideBySide, name_of
 
 MACHINES: dict[str, type[SideBySide]] = {
     "membership": MembershipMachine,

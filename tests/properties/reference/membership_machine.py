@@ -42,7 +42,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
 from spec.model.membership import GenerationExact, Host, IncarnationsUnique, Log, Version, wire
 from spec.model.membership import Namespace as ModelNamespace
-from tests.properties.reference.support import SideBySide, agree, require
+from tests.support.models import SideBySide, agree, require
 
 NAMES = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
 NAMESPACES = ("default", "other")

@@ -18,8 +18,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from harness.seeded_bugs import BUGS, Bug, inject_bug
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
-from tests.properties.reference.support import bounded, name_of, search, steps_of
 from tests.seeded_bugs.detectors import Limits
+from tests.support.models import bounded, name_of, search, steps_of
 
 FILE = Path(__file__).with_name("recorded_examples.json")
 LONG_S = 0.5

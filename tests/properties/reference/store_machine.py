@@ -34,7 +34,7 @@ from callboard.host import Commit
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
 from callboard.host.stores.base import ActorKey, MemoryStore
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
-from tests.properties.reference.support import SideBySide, agree, require
+from tests.support.models import SideBySide, agree, require
 
 Result = TypeVar("Result")
 CLUSTERS_MAX = 3

@@ -18,7 +18,7 @@ from callboard.core.state.versions import Policy
 from tests.support.machines import assert_finds
 
 WITNESSES, SUSPECTS = "abcd", "xy"
-"""Six hosts, so the limits allow both suspects to be drained. tests/core/test_auto_drain.py covers the limits."""
+"""Six hosts, so the limits allow both suspects to be drained. tests/core/state/test_drains.py covers the limits."""
 FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE])
 
 

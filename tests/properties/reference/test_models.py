@@ -14,7 +14,7 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from spec.model import leases, ring
 from spec.model.leases import Clock, Times, gone_implies_lease_expired
-from tests.properties.reference.support import times_of
+from tests.support.models import times_of
 
 HOSTS = st.lists(st.from_regex(r"10\.0\.0\.[1-9]:5000[0-9]{0,2}", fullmatch=True), min_size=1, max_size=4, unique=True)
 ACTORS = [f"actor-{number}" for number in range(8)]

@@ -26,10 +26,10 @@ from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tunnels import Tunnels
 from harness.cluster.certificates import DAY, CertificateAuthority
-from tests.cli.test_doctor import says
-from tests.server import support
-from tests.server.support import memory_settings, until
-from tests.transport.worlds import Relay, served
+from tests.cli.doctor.test_command import says
+from tests.support import replicas
+from tests.support.replicas import memory_settings, until
+from tests.support.transports import Relay, served
 
 SENTRY = "spiffe://cluster.local/ns/dapr-system/dapr-sentry"
 TOKEN = "only this pod has it"  # noqa: S105
@@ -255,10 +255,10 @@ async def test_a_sentry_certificate_is_valid_but_grants_no_operator_access(tmp_p
     """Also with an engine that has no links between replicas."""
     files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
-    async with support.serving(settings.with_certificates(files)) as replica:
+    async with replicas.serving(settings.with_certificates(files)) as replica:
         assert [list(each.problems) for each in inspect_certificates(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
-    async with support.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
+    async with replicas.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
         await replica.wait_for_leader_epoch()
         own = CertificateReloader(files)
         channel = GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)

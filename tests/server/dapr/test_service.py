@@ -21,8 +21,8 @@ from callboard.server.replica import Replica
 from callboard.transport import StatusError
 from callboard.util.permits import Permits
 from harness.cluster.processes import DEADLINE_S
-from tests.server.deaf_client import connect_and_fall_silent
-from tests.server.support import memory_settings, report_of, serving, sidecar, until
+from tests.support.replicas import memory_settings, report_of, serving, sidecar, until
+from tests.support.stalled_client import connect_and_fall_silent
 
 
 def members(replica: Replica, namespace: str = "default") -> list[str]:

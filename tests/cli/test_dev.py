@@ -1,0 +1,302 @@
+"""Tests `callboard dev` and `callboard new` with real processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import aiohttp
+import pytest
+from attrs import evolve
+from click.testing import CliRunner
+
+from callboard import __version__
+from callboard.cli.dependent import wrap_command
+from callboard.cli.dev_server import deregister_all, is_listening
+from callboard.cli.main import main
+from callboard.core.state.records import ReplicatedState
+from callboard.host import Host, MemoryStore, Router, SqliteStore
+from callboard.server.settings import HostServiceSettings
+from callboard.server.startup import start_when_possible
+from callboard.transport.listener import AddressError
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
+from harness.demo.host import Echo
+from harness.tools.docs import extract_blocks
+from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
+from tests.support.transports import Relay
+
+pytestmark = pytest.mark.process
+
+
+@contextmanager
+def running(directory: Path, *command: str, address: str = "", complains: str = "") -> Iterator[subprocess.Popen[str]]:
+    """A Python program in `directory` that is ended by Ctrl-C, and whose standard error then matches `complains`."""
+    environment = _environment(directory) | {"CALLBOARD_ADDRESS": address}
+    process = subprocess.Popen(
+        wrap_command(sys.executable, *command),
+        cwd=directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        yield process
+        process.send_signal(signal.SIGINT)
+        assert re.fullmatch(complains, process.communicate(timeout=DEADLINE_S)[1])
+        assert process.returncode == 0
+    finally:
+        process.kill()
+
+
+def _environment(home: Path) -> dict[str, str]:
+    return os.environ | {"PYTHONPATH": str(REPOSITORY / "impl"), "XDG_STATE_HOME": str(home)}
+
+
+def finished(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in an application's folder."""
+    environment = _environment(directory.parent)
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+
+
+def new_application(directory: Path) -> Path:
+    assert CliRunner().invoke(main, ["new", str(directory)]).exit_code == 0
+    return directory
+
+
+def said(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
+    """The first line of its output that matches."""
+    assert process.stdout is not None
+    for line in process.stdout:
+        found = re.search(pattern, line)
+        if found is not None:
+            return found
+    raise AssertionError(f"ended without {pattern}: {process.communicate()[1]}")
+
+
+@pytest.mark.slow
+async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) -> None:
+    callboard = ("-m", "callboard.cli.main")
+    with running(tmp_path, *callboard, "dev", "--port=0", "--console-port=0") as server:
+        address = said(server, r"hosts and routers +(\S+)")[1]
+        console = said(server, r"console +(\S+)")[1]
+        async with aiohttp.ClientSession() as browser, browser.get(f"{console}readyz") as reply:
+            assert reply.status == 200
+
+        with running(tmp_path, *callboard, "new", "shop") as writer:
+            assert said(writer, r"cd (\S+)")[1] == "shop"
+            writer.wait(DEADLINE_S)
+        shop = tmp_path / "shop"
+        with running(shop, "app.py", address=address) as first, running(shop, "app.py", address=address) as second:
+            names = {said(host, r"(\S+) serves counters")[1] for host in (first, second)}
+            assert len(names) == 2
+            with running(shop, "call.py", address=address) as caller:
+                assert said(caller, r"alice has 2, served by (\S+)")[1] in names
+
+
+@pytest.mark.slow
+async def test_router_outlives_a_restart_of_dev(tmp_path: Path) -> None:
+    lease = PortLease(1)
+    address = f"127.0.0.1:{lease.ports[0]}"
+    async with Router(cluster=address) as router:
+        for count in (1, 2):
+            with running(tmp_path, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--console-port=0"):
+                async with Host(actors=[Cart], cluster=address, store=SqliteStore(tmp_path / "state.db")):
+                    assert await router.client.actor(Cart, "a", timeout_ms=60_000).add() == count
+    lease.release()
+
+
+@pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")
+def test_the_version_of_a_checkout_has_its_commit() -> None:
+    reply = CliRunner().invoke(main, ["--version"]).output
+    assert re.fullmatch(rf"callboard {re.escape(__version__)}\+[0-9a-f]{{8,}}\n", reply)
+
+
+COUNTS = """
+import asyncio, os, signal
+from app import Counter, Host, run
+
+async def main():
+    async with Host(listen="127.0.0.1:0", actors=[Counter]) as host:
+        count = await host.client.actor(Counter, "alice").add()
+        if count == 1:
+            os.kill(os.getppid(), signal.SIGKILL)
+        if count <= 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+        asyncio.get_running_loop().call_soon(print, f"alice has {count}")  # once Ctrl-C has its handler
+        await host.serve_until_signal()
+
+run(main())
+"""
+IN_A_TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
+
+
+@pytest.mark.slow
+def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
+    (directory := tmp_path / "cart").mkdir()
+    (directory / "cart.py").write_text(extract_blocks(REPOSITORY / "README.md")[0])
+    command = (
+        sys.executable,
+        "-m",
+        "callboard",
+        "dev",
+        "--port=0",
+        "--console-port=0",
+        "--",
+        sys.executable,
+        "cart.py",
+    )
+    assert [finished(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
+
+
+@pytest.mark.slow
+def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With only its TLS files hidden, a host would listen on the network in plaintext."""
+    monkeypatch.setenv("CALLBOARD_TLS_KEY_FILE", "production.key")
+    monkeypatch.setenv("CALLBOARD_LISTEN", "0.0.0.0:7301")
+    (directory := tmp_path / "shop").mkdir()
+    dev = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0", "--")
+    assert finished(directory, *dev, "sh", "-c", 'echo "[$CALLBOARD_TLS_KEY_FILE$CALLBOARD_LISTEN]"').stdout == "[]\n"
+
+
+@pytest.mark.slow
+def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
+    """The program finds its actors again after it was killed, by itself or together with the server."""
+    callboard, shop = (sys.executable, "-m", "callboard.cli.main"), new_application(tmp_path / "shop")
+    (shop / "counts.py").write_text(COUNTS)
+    command = (*callboard, "dev", "--port=0", "--console-port=0", "--", sys.executable, "-u", "counts.py")
+    assert finished(shop, *command).returncode == -signal.SIGKILL
+    killed = finished(shop, *command)
+    assert killed.returncode == 128 + signal.SIGKILL
+    assert killed.stdout == ""
+    assert "is dead; deregistered" in killed.stderr
+
+    terminal = subprocess.Popen(
+        wrap_command(sys.executable, "-c", IN_A_TERMINAL, *command),
+        cwd=shop,
+        env=_environment(tmp_path),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        assert said(terminal, "alice has (.)")[1] == "3"
+        output, _ = terminal.communicate("\x03", timeout=DEADLINE_S)
+        assert output.strip() in {"", "^C"}
+        assert terminal.returncode == 0
+    finally:
+        terminal.kill()
+
+
+ADDS = """
+import os, signal, sys
+from app import Counter, Host, run
+
+async def main():
+    async with Host(listen=sys.argv[1], cluster=sys.argv[2], actors=[Counter]) as host:
+        count = await host.client.actor(Counter, "alice", timeout_ms=60_000).add()
+        print("alice has", count, flush=True)
+        if count in {3, 4}:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+run(main())
+"""
+
+
+@pytest.mark.slow
+def test_no_host_waits_for_the_lease_of_another(tmp_path: Path) -> None:
+    """Leases are two minutes, and calls time out before that. A host is the next one after that of another application
+    with another store, and after one that was killed and had its address."""
+    one, two = new_application(tmp_path / "one"), new_application(tmp_path / "two")
+    for shop in (one, two):
+        (shop / "adds.py").write_text(ADDS)
+    lease, killed = PortLease(1), r"(.* a host is no longer a member .*\n){2}"
+    with running(
+        tmp_path, "-m", "callboard.cli.main", "dev", "--port=0", "--console-port=0", complains=killed
+    ) as server:
+        address = said(server, r"hosts and routers +(\S+)")[1]
+        adds = [sys.executable, "adds.py", f"127.0.0.1:{lease.ports[0]}", address]
+        for shop, count in ((one, 1), (two, 1), (one, 2), (one, 3), (one, 4), (one, 5)):
+            host = finished(shop, *adds)
+            assert host.stdout == f"alice has {count}\n", host.stderr
+        second = finished(one, sys.executable, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--", "true")
+        assert second.returncode == 1, "another port must not make another cluster, which would take the stores"
+        assert "needs its own --data-dir" in second.stderr
+    lease.release()
+
+
+def has_ended(host: Host, streams: int) -> bool:
+    return host.runner.connection.streams_ended == streams
+
+
+async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
+    """A leader rejects a deregistration on a connection that is older than the host's last one."""
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    async with serving(settings) as replica:
+        leader = await replica.wait_for_leader_epoch()
+        relay = Relay(replica.grpc_port)
+        cluster = f"127.0.0.1:{await relay.start()}"
+        async with host_of(replica, "h", Echo, cluster=cluster, store=MemoryStore()) as host:
+            for ended in range(1, 4):
+                relay.reset()
+                await until(partial(has_ended, host, ended), "the stream has ended")
+                await until(lambda: leader.leader_runners["default"].leases()[0].connected, "the host is back")
+            await host.kill()
+            await until(lambda: not leader.leader_runners["default"].leases()[0].connected, "its stream has ended")
+        await deregister_all(replica, f"127.0.0.1:{replica.grpc_port}", {})
+        assert not replica.state.host_namespaces["default"].members
+        await relay.close()
+
+
+async def test_the_dead_host_check_may_run_before_the_leader_catches_up() -> None:
+    """A namespace is new, or its only host was removed."""
+    looks = list[str]()
+
+    def look(before: ReplicatedState, after: ReplicatedState) -> None:
+        if after.host_namespaces and not any(each.members for each in after.host_namespaces.values()):
+            looks.append("removed" if before.host_namespaces else "new")
+            with pytest.raises(StopIteration):  # it ends, and waits for nothing
+                deregister_all(replica, "127.0.0.1:1", {}).send(None)
+            looks.append("fine")
+
+    async with serving() as replica:
+        replica.state_machine._observers.insert(0, look)
+        async with host_of(replica, "h", Echo, store=MemoryStore()):
+            await callboard(replica, "remove", "h")
+    assert looks[:4] == ["new", "fine", "removed", "fine"]
+
+
+async def test_a_paused_host_is_not_considered_dead() -> None:
+    """`callboard dev` deregisters hosts whose addresses refuse connections."""
+    with socket.create_server(("127.0.0.1", 0)) as frozen:  # accepts nothing
+        address = f"127.0.0.1:{frozen.getsockname()[1]}"
+        assert await is_listening(address)
+    assert not await is_listening(address)
+
+
+async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another process may take a port after `callboard dev` has found it free."""
+    monkeypatch.setattr("callboard.server.startup.RETRY_S", 0)
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(for_development=True))
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        taken = other.getsockname()[1]
+        replica = await start_when_possible(evolve(settings, healthz_port=taken), None)
+        await replica.stop()
+        assert replica.healthz_port not in (0, taken)
+        with pytest.raises(AddressError, match="--port: cannot listen"):
+            await start_when_possible(evolve(settings, port=taken), None)
+
+
+@pytest.mark.slow
+def test_the_test_of_a_new_application_passes(tmp_path: Path) -> None:
+    shop = new_application(tmp_path / "shop")
+    assert "1 passed" in finished(shop, sys.executable, "-m", "pytest", "-q", "--rootdir=.").stdout

@@ -1,0 +1,24 @@
+"""Runs the engine conformance suite against a three-member etcd cluster."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.etcd import EtcdCluster
+from tests.support.consensus.conformance import Cluster, EngineConformance
+from tests.support.consensus.etcd_replicas import EtcdReplicas
+
+pytestmark = [pytest.mark.slow, pytest.mark.process]
+
+
+class TestThreeMembers(EngineConformance):
+    """The suite with three replicas on three etcd members."""
+
+    @pytest.fixture
+    async def cluster(self, etcd3: EtcdCluster, tmp_path: Path) -> AsyncIterator[Cluster]:
+        """A started cluster."""
+        async with EtcdReplicas(["a", "b", "c"], etcd3, tmp_path) as cluster:
+            yield cluster

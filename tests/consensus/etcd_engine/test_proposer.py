@@ -1,0 +1,320 @@
+"""Tests proposal outcomes with two leaders and a store that drops and delays requests and responses.
+
+The store is a small model of etcd transactions. The mutant tests show that the check catches a broken proposer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import pytest
+from attrs import define, field
+
+from callboard.consensus.etcd_engine import proposer as proposer_module
+from callboard.consensus.etcd_engine.errors import EtcdRejected, EtcdUnreachable
+from callboard.consensus.etcd_engine.layout import Head, Keys, LogEntry, decode, encode, end_of
+from callboard.consensus.etcd_engine.proposer import EtcdProposer, LeaderTerm
+from callboard.consensus.etcd_engine.snapshots import Fence
+from callboard.consensus.interface import ApplyResult, EngineLimits, NotApplied, OutcomeUnknown
+from callboard.protos.generated import etcd_kv_pb2 as kv_messages
+from callboard.protos.generated import etcd_rpc_pb2 as rpc
+from harness.cluster.processes import DEADLINE_S
+from tests.support.consensus.conformance import assert_outcomes, outcome
+
+KEYS = Keys("/model")
+SCHEDULES = 150
+Outcomes = dict[bytes, ApplyResult | NotApplied | OutcomeUnknown]
+
+
+@define
+class Store:
+    """Keys with their revisions, and transactions over them."""
+
+    revision: int = 1
+    keys: dict[bytes, kv_messages.KeyValue] = field(factory=dict)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Write a key in a revision of its own."""
+        self.txn(rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))]))
+
+    def delete(self, key: bytes) -> None:
+        """Delete a key in a revision of its own."""
+        self.revision += 1
+        self.keys.pop(key, None)
+
+    def range(self, key: bytes, range_end: bytes = b"") -> list[kv_messages.KeyValue]:
+        """Read a key, or a range in key order."""
+        return [kv for name, kv in sorted(self.keys.items()) if name == key or key < name < range_end]
+
+    def holds(self, compare: rpc.Compare) -> bool:
+        """Return whether a comparison (for equality of a revision) is true."""
+        found = self.keys.get(compare.key, kv_messages.KeyValue())
+        if compare.target == rpc.Compare.CREATE:
+            return found.create_revision == compare.create_revision
+        return found.mod_revision == compare.mod_revision
+
+    def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
+        """Run a transaction."""
+        succeeded = all(self.holds(compare) for compare in request.compare)
+        steps = request.success if succeeded else request.failure
+        if any(step.WhichOneof("request") != "request_range" for step in steps):
+            self.revision += 1
+        response = rpc.TxnResponse(succeeded=succeeded, header=rpc.ResponseHeader(revision=self.revision))
+        for step in steps:
+            reply = response.responses.add()
+            if step.WhichOneof("request") == "request_range":
+                found = self.keys.get(step.request_range.key)
+                reply.response_range.CopyFrom(rpc.RangeResponse(kvs=[found] if found else []))
+                continue
+            if step.WhichOneof("request") == "request_delete_range":
+                for kv in self.range(step.request_delete_range.key, step.request_delete_range.range_end):
+                    del self.keys[kv.key]
+                continue
+            put = step.request_put
+            old = self.keys.get(put.key)
+            self.keys[put.key] = kv_messages.KeyValue(
+                key=put.key,
+                value=put.value,
+                create_revision=old.create_revision if old else self.revision,
+                mod_revision=self.revision,
+            )
+        return response
+
+    def log(self) -> list[bytes]:
+        """All committed commands in order."""
+        start, end = KEYS.log, end_of(KEYS.log)
+        entries = [decode(LogEntry, key, kv.value) for key, kv in sorted(self.keys.items()) if start <= key < end]
+        return [command for entry in entries for command in entry.commands]
+
+
+class UnreliableClient:
+    """Has the part of `EtcdClient` that the proposer uses, over a store and a network that misbehave at random."""
+
+    def __init__(self, store: Store, chance: random.Random, alter: Callable[[rpc.TxnRequest], None]) -> None:
+        self._store = store
+        self._chance = chance
+        self._alter = alter
+        self.delayed: list[rpc.TxnRequest] = []
+        self.calm = False
+
+    async def txn(
+        self,
+        compare: Iterable[rpc.Compare],
+        success: Iterable[rpc.RequestOp],
+        failure: Iterable[rpc.RequestOp] = (),
+        *,
+        timeout_ms: int,
+    ) -> rpc.TxnResponse:
+        """Run it, or lose it, or lose the answer, or run it later."""
+        request = rpc.TxnRequest(compare=compare, success=success, failure=failure)
+        self._alter(request)
+        await asyncio.sleep(0)
+        fate = "answer" if self.calm else self._chance.choice(["answer", "answer", "lose", "mute", "delay", "refuse"])
+        if fate == "refuse":
+            raise EtcdRejected("not now")
+        if fate == "lose":
+            raise EtcdUnreachable("lost", may_have_run=True)
+        if fate == "delay":
+            self.delayed.append(request)
+            raise EtcdUnreachable("late", may_have_run=True)
+        reply = self._store.txn(request)
+        await asyncio.sleep(0)
+        if fate == "mute":
+            raise EtcdUnreachable("answer lost", may_have_run=True)
+        return reply
+
+    def run_a_delayed_one(self) -> None:
+        """An old request arrives at last."""
+        if self.delayed:
+            self._store.txn(self.delayed.pop(self._chance.randrange(len(self.delayed))))
+
+
+class Leader:
+    """A proposer with just enough around it: its entries are applied when it learns that they are committed."""
+
+    def __init__(self, name: str, store: Store, chance: random.Random, alter: Callable[[rpc.TxnRequest], None]) -> None:
+        self.key = KEYS.candidate(name)
+        self.store = store
+        self.client = UnreliableClient(store, chance, alter)
+        client: Any = self.client
+        self.proposer = EtcdProposer(
+            client, KEYS, EngineLimits(), batch_bytes=1000, deliver=self._deliver, leader=lambda: None
+        )
+
+    async def _deliver(self, entry: LogEntry) -> None:
+        positions = range(entry.first_index, entry.first_index + len(entry.commands))
+        self.proposer.on_entry(entry, list(positions))
+
+    async def start_term(self) -> None:
+        """As the engine does: when nothing is in doubt, and the head was read under the fence."""
+        self.store.put(self.key, b"")
+        await self.proposer.settled.wait()
+        found = self.store.keys.get(self.key)
+        if found is not None:
+            head = self.store.keys[KEYS.head]
+            fence = Fence(self.key, found.create_revision)
+            self.proposer.open(LeaderTerm(fence, decode(Head, KEYS.head, head.value), head.mod_revision))
+
+    def depose(self) -> None:
+        """Its candidacy is gone; it need not notice."""
+        self.store.delete(self.key)
+
+
+def unaltered(request: rpc.TxnRequest) -> None:
+    """No mutant: leave the transaction as it is."""
+
+
+async def calm_down(leaders: Sequence[Leader], chance: random.Random) -> None:
+    """Stop one or the other, let the network work, wait until nothing is in doubt, deliver what is delayed."""
+    for leader in leaders:
+        if chance.random() < 0.3:
+            leader.proposer.abandon("the engine stopped")
+        leader.client.calm = True
+    await asyncio.wait_for(asyncio.gather(*(leader.proposer.settled.wait() for leader in leaders)), DEADLINE_S)
+    for leader in leaders:
+        leader.proposer.close()
+        while leader.client.delayed:
+            leader.client.run_a_delayed_one()
+
+
+async def run_schedule(seed: int, alter: Callable[[rpc.TxnRequest], None] = unaltered) -> tuple[list[bytes], Outcomes]:
+    """Two leaders take turns while clients propose. Returns the log and what the clients were told."""
+    chance = random.Random(seed)
+    store = Store()
+    store.put(KEYS.head, encode(Head(index=0, token=b"")))
+    leaders = [Leader(name, store, chance, alter) for name in ("a", "b")]
+    runs = [asyncio.ensure_future(leader.proposer.run()) for leader in leaders]
+    outcomes: Outcomes = {}
+
+    async def propose(leader: Leader, command: bytes) -> None:
+        outcomes[command] = await outcome(leader.proposer.propose(command, timeout_ms=chance.choice([5, 5000])))
+
+    proposals = []
+    current: Leader | None = None
+    for step in range(25):
+        if current is None or chance.random() < 0.25:
+            if current is not None:
+                current.depose()
+                if chance.random() < 0.5:
+                    current.proposer.close()
+            current = chance.choice(leaders)
+            starts = [asyncio.ensure_future(current.start_term())]
+            await asyncio.wait(starts, timeout=0.005)
+            for leader_term in starts:
+                leader_term.cancel()
+        for number in range(chance.randrange(3)):
+            leader = chance.choice(leaders)
+            proposals.append(asyncio.ensure_future(propose(leader, b"%d.%d" % (step, number))))
+        for _ in range(chance.randrange(4)):
+            await asyncio.sleep(0)
+        chance.choice(leaders).client.run_a_delayed_one()
+    await calm_down(leaders, chance)
+    await asyncio.gather(*proposals)
+    for run in runs:
+        run.cancel()
+    await asyncio.gather(*runs, return_exceptions=True)
+    return store.log(), outcomes
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proposer_module, "SEND_PAUSE_S", 0)
+
+
+@pytest.mark.slow
+async def test_outcomes_are_correct_in_random_schedules() -> None:
+    kinds: set[type] = set()
+    for seed in range(SCHEDULES):
+        log, outcomes = await run_schedule(seed)
+        assert_outcomes(log, list(outcomes), list(outcomes.values()))
+        kinds |= {type(end) for end in outcomes.values()}
+    assert ApplyResult in kinds
+    assert OutcomeUnknown in kinds
+    assert any(issubclass(kind, NotApplied) for kind in kinds)
+
+
+def forget_the_head(request: rpc.TxnRequest) -> None:
+    """Mutant: the transaction does not compare the head."""
+    kept = [compare for compare in request.compare if compare.key != KEYS.head]
+    del request.compare[:]
+    request.compare.extend(kept)
+
+
+def forget_the_fence(request: rpc.TxnRequest) -> None:
+    """Mutant: the transaction does not compare the candidacy."""
+    kept = [compare for compare in request.compare if compare.key == KEYS.head]
+    del request.compare[:]
+    request.compare.extend(kept)
+
+
+async def fails_within_schedules(alter: Callable[[rpc.TxnRequest], None]) -> bool:
+    """Return whether some schedule shows a wrong outcome."""
+    for seed in range(SCHEDULES):
+        log, outcomes = await run_schedule(seed, alter)
+        try:
+            assert_outcomes(log, list(outcomes), list(outcomes.values()))
+        except AssertionError:
+            return True
+    return False
+
+
+async def test_a_mutant_without_the_head_is_caught() -> None:
+    assert await fails_within_schedules(forget_the_head)
+
+
+async def test_a_mutant_that_reports_unknown_outcomes_as_rejected_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hasty(self: EtcdProposer, batch: Any) -> None:
+        try:
+            verdict = self._determine_outcome(batch, await self._send(batch))
+        except (EtcdRejected, EtcdUnreachable) as error:
+            batch.reject(NotApplied(str(error)))
+            return
+        if verdict.committed:
+            await self._deliver(batch.entry)
+        else:
+            batch.reject(NotApplied("no"))
+        self.close()
+
+    monkeypatch.setattr(EtcdProposer, "_settle", hasty)
+    assert await fails_within_schedules(unaltered)
+
+
+@pytest.mark.parametrize("alter", [unaltered, forget_the_fence])
+async def test_a_transaction_of_a_deposed_leader_changes_nothing_unless_it_forgets_the_fence(
+    alter: Callable[[rpc.TxnRequest], None],
+) -> None:
+    store = Store()
+    store.put(KEYS.head, encode(Head(index=0, token=b"")))
+    leader = Leader("a", store, random.Random(0), alter)
+    leader.client.calm = True
+    await leader.start_term()
+    leader.depose()
+    run = asyncio.ensure_future(leader.proposer.run())
+    rejected = isinstance(await outcome(leader.proposer.propose(b"late", timeout_ms=5000)), NotApplied)
+    assert rejected is (alter is unaltered)
+    assert leader.proposer.is_open is not rejected
+    assert store.log() == ([] if rejected else [b"late"])
+    run.cancel()
+
+
+async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> None:
+    store = Store()
+    store.put(KEYS.head, encode(Head(index=0, token=b"")))
+
+    def without_space(request: rpc.TxnRequest) -> None:
+        if any(step.HasField("request_put") for step in request.success):
+            if not store.log():
+                store.txn(request)
+            raise EtcdRejected("etcdserver: mvcc: database space exceeded")
+
+    leader = Leader("a", store, random.Random(0), without_space)
+    leader.client.calm = True
+    await leader.start_term()
+    running = asyncio.ensure_future(leader.proposer.run())
+    ends = [await outcome(leader.proposer.propose(each, timeout_ms=5000)) for each in (b"written", b"refused")]
+    running.cancel()
+    assert store.log() == [b"written"]
+    assert [type(each) for each in ends] == [ApplyResult, NotApplied]

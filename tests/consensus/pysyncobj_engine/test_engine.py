@@ -1,0 +1,102 @@
+"""Tests the embedded engine on real sockets and disks, including TLS and startup validation."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from pysyncobj import journal as library_journal
+from pysyncobj import syncobj
+
+from callboard.consensus.interface import EngineStartError, NotApplied, Peer
+from callboard.consensus.pysyncobj_engine import raft_library
+from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
+from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
+from callboard.consensus.pysyncobj_engine.options import CoreSettings, PysyncobjOptions
+from tests.support.consensus.conformance import TIMEOUT_MS
+from tests.support.consensus.state_machine import ListMachine
+
+
+def options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
+    return PysyncobjOptions(
+        data_dir=tmp_path / "r1", replica_id="r1", peers=tuple(Peer(peer_id, "127.0.0.1", 1) for peer_id in peer_ids)
+    )
+
+
+@pytest.mark.parametrize(
+    ("peer_ids", "reason"),
+    [
+        (("r2",), "a group must have 1, 3 or 5 replicas, not 2"),
+        (("r2", "r3", "r4"), "not 4"),
+        (("r2", "r1"), "occurs twice"),
+        (("r2", "r 3"), "'r 3' must be"),
+        (("r2", ""), "'' must be"),
+        (("r2", "r\n3"), "must be"),
+    ],
+)
+async def test_impossible_groups_are_rejected(tmp_path: Path, peer_ids: tuple[str, ...], reason: str) -> None:
+    with pytest.raises(EngineStartError, match=reason):
+        await PysyncobjEngine(options(tmp_path, *peer_ids), ListMachine()).start()
+    assert not (tmp_path / "r1").exists()
+
+
+async def test_a_wrong_library_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(raft_library, "VERSION", "0.4.0")
+    with pytest.raises(EngineStartError, match=r"0\.4\.0 is installed"):
+        await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+
+
+async def test_other_users_of_the_library_in_the_process_do_not_get_our_journal(tmp_path: Path) -> None:
+    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    await engine.start()
+    await engine.stop()
+    assert syncobj.createJournal is library_journal.createJournal
+
+
+async def test_damage_is_reported_with_its_directory_and_frees_the_lock(tmp_path: Path) -> None:
+    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    await engine.start()
+    await engine.stop()
+    journal = tmp_path / "r1" / JOURNAL_FILE
+    good = journal.read_bytes()
+    journal.write_bytes(good[:30] + b"!" + good[31:])
+    for _ in range(2):
+        with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .* to recover, see .*/r1\]$"):
+            await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+    journal.unlink()
+    with pytest.raises(EngineStartError, match="the journal is missing"):
+        await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+    journal.write_bytes(good)
+    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    await engine.start()
+    await engine.stop()
+
+
+async def test_an_engine_whose_task_dies_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    await engine.start()
+    failed = asyncio.ensure_future(engine.wait_failed())
+
+    def broken() -> None:
+        raise RuntimeError("on purpose")
+
+    monkeypatch.setattr(engine, "_form_group", broken)
+    assert "on purpose" in str(await failed)
+    with pytest.raises(NotApplied):
+        await engine.propose(b"x", timeout_ms=TIMEOUT_MS)
+    await engine.stop()
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"election_min_ms": 300, "heartbeat_ms": 100}, "election_min_ms=300 must exceed 3 x heartbeat_ms=100"),
+        ({"election_min_ms": 3000, "election_max_ms": 3000}, "election_max_ms=3000"),
+        ({"fallback_ms": 150}, "fallback_ms=150"),
+        ({"keep_entries": 50, "snapshot_entries": 50}, "keep_entries=50"),
+    ],
+)
+def test_settings_that_cannot_work_are_rejected(change: dict[str, int], reason: str) -> None:
+    with pytest.raises(EngineStartError, match=reason):
+        CoreSettings(**change)

@@ -1,0 +1,340 @@
+"""Runs the balancer against the replicated state, with exact reports of a given load."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from attrs import evolve
+from hypothesis import given
+from hypothesis import strategies as st
+
+from callboard.core.hosts import balancer
+from callboard.core.hosts.balancer import CORE, LASTING_MS, History, Report, SlotLoads, plan_swaps
+from callboard.core.state.commands import (
+    CommitHostBatch,
+    ConfirmClear,
+    CreateHostNamespace,
+    Removal,
+    SlotSpan,
+    SwapSlots,
+)
+from callboard.core.state.records import ResultCode
+from callboard.core.state.slot_membership import SWAPS_MAX
+from callboard.core.state.slot_records import Balance, HostMark, HostNamespace, HostRecord, MoveCause, SlotSwap
+from callboard.core.state.snapshot import decode_state, encode_state
+from callboard.core.state.versions import Policy
+from callboard.protos.convert import decode_usage
+from callboard.protos.generated import host_pb2
+from harness.seeded_bugs import BUGS, inject_bug
+from spec.model.balancing import BalancingEnds, SwapsKeepShares, list_overloaded
+from tests.support.log_driver import Log
+
+Loads = Mapping[str, Mapping[int, int]]
+"""The load in each slot, by actor type. Types that begin with K or S have keys, and the others CPU time."""
+KINDS = ("A", "B", "K", "K2", "S1", "S2", "S3", "S4")
+
+
+class Fleet(Log):
+    """Hosts h1, h2 and so on, with incarnations 1, 2 and so on. Equal hosts get slots 0, 1, 2 and so on in turn."""
+
+    def __init__(
+        self,
+        *weights: int,
+        slot_bits: int = 5,
+        kinds: Mapping[int, tuple[str, ...]] | None = None,
+        policy: Policy = Policy.EXCLUSIVE,
+    ) -> None:
+        hosts = tuple(
+            HostRecord(f"h{number}", "a:1", (kinds or {}).get(number, KINDS), "p", weight=weight)
+            for number, weight in enumerate(weights, 1)
+        )
+        super().__init__(CreateHostNamespace("n", policy, slot_bits), CommitHostBatch(1, "n", hosts))
+
+    @property
+    def namespace(self) -> HostNamespace:
+        return self.state.host_namespaces["n"]
+
+    def report(self, loads: Loads) -> dict[int, Report]:
+        reports = {}
+        for host in (member.incarnation for member in self.namespace.members.values()):
+            keys, cpu = dict[str, SlotLoads](), dict[str, SlotLoads]()
+            for kind, by_slot in loads.items():
+                owners = self.namespace.tables[kind].owners
+                own = {slot: by_slot.get(slot, 0) for slot, owner in enumerate(owners) if owner == host}
+                if total := sum(own.values()):
+                    (keys if kind[0] in "KS" else cpu)[kind] = SlotLoads(total, own, sum(by_slot.values()))
+            reports[host] = Report(self.namespace.version.wire, keys, cpu, sum(each.total for each in cpu.values()))
+        return reports
+
+    def plan(self, loads: Loads, balance: Balance = Balance.CPU) -> list[SlotSwap]:
+        return plan_swaps(evolve(self.namespace, balance=balance), self.report(loads))
+
+    def swap(self, *swaps: SlotSwap) -> SwapSlots:
+        return SwapSlots("n", self.namespace.version.wire, swaps)
+
+    def finish_handoffs(self) -> None:
+        for kind, grants in self.namespace.grants.items():
+            since = self.namespace.tables[kind].since
+            self.add(ConfirmClear("n", tuple(SlotSpan(kind, slot, 1, since[slot]) for slot in grants.pending)))
+
+    def balance(self, loads: Loads) -> None:
+        """Make swaps until there are no more, and check each round."""
+        namespace = self.namespace
+        receivers = [each.incarnation for each in namespace.members.values() if each.name not in namespace.marks]
+        tables = [{kind: table.owners for kind, table in namespace.tables.items()}]
+        while swaps := self.plan(loads):
+            assert self.add(self.swap(*swaps)).code is ResultCode.OK
+            self.finish_handoffs()
+            tables.append({kind: table.owners for kind, table in self.namespace.tables.items()})
+            assert all(SwapsKeepShares(tables[-2][kind], tables[-1][kind], receivers) for kind in tables[0])
+            assert BalancingEnds(tables), "BalancingEnds"
+
+    def sum(self, loads: Loads) -> Counter[int]:
+        totals = Counter[int]()
+        for kind, by_slot in loads.items():
+            for slot, load in by_slot.items():
+                totals[self.namespace.tables[kind].owners[slot]] += load
+        return totals
+
+
+def cores(*loads: float, step: int = 1) -> dict[int, int]:
+    return {step * number: round(CORE * load) for number, load in enumerate(loads)}
+
+
+WEIGHTS = st.lists(st.sampled_from([100, 100, 30, 250]), min_size=2, max_size=6)
+SLOTS = st.integers(0, 31)
+CROWDED = {"K": {0: 1, 2: 1, 4: 1, 6: 1}}
+"""Four keys on the first of two hosts."""
+
+
+@pytest.mark.slow
+@given(
+    weights=WEIGHTS,
+    kinds=st.dictionaries(st.integers(3, 6), st.sets(st.sampled_from(KINDS), min_size=1).map(sorted).map(tuple)),
+    marks=st.lists(st.sampled_from([HostMark("h1", cordoned=True), HostMark("h3", draining=True)]), max_size=2),
+    loads=st.fixed_dictionaries(
+        dict.fromkeys("AB", st.dictionaries(SLOTS, st.integers(0, CORE // 2)))
+        | dict.fromkeys(("K", "K2"), st.dictionaries(SLOTS, st.integers(1, 4)))
+        | dict.fromkeys(KINDS[4:], SLOTS.map(lambda slot: {slot: 1}))
+    ),
+)
+def test_balancing_ends(
+    weights: list[int], kinds: dict[int, tuple[str, ...]], marks: list[HostMark], loads: Loads
+) -> None:
+    fleet = Fleet(*weights, kinds=kinds)
+    fleet.add(CommitHostBatch(1, "n", marks=tuple(marks)))
+    fleet.finish_handoffs()
+    fleet.balance(loads)
+
+
+def test_finds_any_swap_is_accepted() -> None:
+    with inject_bug(BUGS["any_swap_is_accepted"]), pytest.raises(AssertionError, match="BalancingEnds"):
+        Fleet(100, 100).balance({"K": {0: 3}})
+
+
+@pytest.mark.slow
+@given(weights=WEIGHTS, slots=st.sets(st.integers(0, 127), min_size=2, max_size=60))
+def test_keys_reach_their_shares(weights: list[int], slots: set[int]) -> None:
+    fleet, loads = Fleet(*weights, slot_bits=7), {"K": dict.fromkeys(slots, 1)}
+    fleet.balance(loads)
+    assert not list_overloaded(fleet.sum(loads), dict(enumerate(weights, 1)))
+
+
+def test_types_are_balanced_separately() -> None:
+    fleet, loads = Fleet(100, 100), {"K": {0: 1, 2: 1}, "K2": {1: 1, 3: 1}}
+    fleet.balance(loads)
+    assert fleet.sum({"K": loads["K"]}) == fleet.sum({"K2": loads["K2"]}) == {1: 1, 2: 1}
+
+
+def test_singletons_are_balanced_together() -> None:
+    fleet, loads = Fleet(100, 100, 100, 100), {kind: {0: 1} for kind in KINDS[4:]}
+    fleet.balance(loads)
+    assert fleet.sum(loads) == dict.fromkeys((1, 2, 3, 4), 1)
+
+
+def test_modes() -> None:
+    loads = CROWDED | {"A": cores(0.4, 0.4, step=2)}
+    causes = [{each.cause for each in Fleet(100, 100).plan(loads, mode)} for mode in Balance]
+    assert causes == [set(), {MoveCause.KEYS}, {MoveCause.KEYS, MoveCause.CPU}]
+
+
+@pytest.mark.parametrize(
+    "loads",
+    [
+        pytest.param({"K": {0: 5}}, id="keys in one slot"),
+        pytest.param({"A": cores(0.2, 0.2, step=2)}, id="not busy"),
+        pytest.param({"A": cores(0.4, 0.3, 0.4, 0.3)}, id="near the mean"),
+        pytest.param({"A": cores(0.3, 0.29, 0.3)}, id="would only reverse"),
+        pytest.param({"A": cores(0.8, 0.1, step=2)}, id="one hot actor"),
+    ],
+)
+def test_nothing_moves(loads: Loads) -> None:
+    assert not Fleet(100, 100).plan(loads)
+
+
+def test_too_hot_actor_stays() -> None:
+    assert {each.slot for each in Fleet(*[100] * 4).plan({"A": cores(0.6, 0.15, 0.15, step=4)})} == {4, 8}
+
+
+def test_two_hot_actors_are_parted() -> None:
+    assert len(Fleet(*[100] * 8).plan({"A": cores(0.46, 0.44, step=8)})) == 1
+
+
+def test_idle_hosts_of_other_types_do_not_count() -> None:
+    fleet = Fleet(*[100] * 6, kinds=dict.fromkeys(range(3, 7), ("B",)))
+    assert not fleet.plan({"A": cores(*[0.05, 0.04] * 16), "B": {0: 1}})
+
+
+def test_waits_for_handoffs_and_leases() -> None:
+    fleet = Fleet(100, 100, 100)
+    fleet.add(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "")))
+    loads = {"K": {0: 1, 3: 1, 6: 1}}
+    assert not fleet.plan(loads)
+    fleet.finish_handoffs()
+    assert fleet.plan(loads)
+    fleet.add(CommitHostBatch(1, "n", removals=(Removal("h3", 3),)))
+    fleet.finish_handoffs()
+    assert not fleet.plan(loads)
+
+
+def test_waits_for_current_reports() -> None:
+    fleet = Fleet(100, 100)
+    reports = fleet.report(CROWDED)
+    assert plan_swaps(fleet.namespace, reports)
+    assert not plan_swaps(fleet.namespace, {1: reports[1]})
+    assert not plan_swaps(fleet.namespace, reports | {2: evolve(reports[2], version=0)})
+
+
+@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+def test_silent_host_blocks_only_its_types(loads: Loads) -> None:
+    fleet = Fleet(100, 100, 100, kinds={3: ("B", "K2")})
+    reports = fleet.report({**loads, "K2": {0: 1, 3: 1, 6: 1}})
+    del reports[3]
+    assert {each.actor_type for each in plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)} == {*loads}
+
+
+def test_load_of_blocked_types_counts() -> None:
+    fleet = Fleet(100, 100, 100, kinds={3: ("B",)})
+    reports = fleet.report({"A": cores(0.4, 0.4, step=2), "B": {1: 8 * CORE // 10}})
+    del reports[3]
+    assert not plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)
+
+
+@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+@pytest.mark.parametrize(
+    ("rounds", "swaps"),
+    [("111", True), ("11", False), ("11-11", False), ("11211", False), ("1???1", False), ("1?1?1", True)],
+)
+def test_imbalance_must_last(loads: Loads, rounds: str, swaps: bool) -> None:
+    """In each round, the first or the second host has all load, there is none, or the reports are missing."""
+    fleet, history = Fleet(100, 100), History()
+    reversed_loads = {kind: {slot + 1: load for slot, load in each.items()} for kind, each in loads.items()}
+    reports = {"1": fleet.report(loads), "2": fleet.report(reversed_loads), "-": fleet.report({}), "?": {}}
+    namespace = evolve(fleet.namespace, balance=Balance.CPU)
+    *earlier, last = (plan_swaps(namespace, reports[each], history, LASTING_MS // 2) for each in rounds)
+    assert (any(earlier), bool(last)) == (False, swaps)
+
+
+def test_reassigned_keys_are_balanced_once() -> None:
+    fleet, history = Fleet(100, 100), History(reassigned={"A", "K"})
+    namespace = evolve(fleet.namespace, balance=Balance.CPU)
+    reports = fleet.report(CROWDED | {"K2": CROWDED["K"], "A": cores(0.4, 0.4, step=2)})
+    assert {each.actor_type for each in plan_swaps(namespace, reports, history)} == {"K"}
+    assert not plan_swaps(namespace, fleet.report({}), history)
+    assert not plan_swaps(namespace, reports, history)
+
+
+def test_tables_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet = Fleet(100, 100)
+    monkeypatch.setattr(balancer, "TABLE_SLOTS_MAX", 3 * fleet.namespace.slots)
+    fleet.balance(dict.fromkeys(KINDS[2:], CROWDED["K"]))
+    assert len({id(each) for each in fleet.namespace.tables.values()}) == 3
+    history = History(reassigned={*KINDS})
+    reports = fleet.report({kind: {20: 1, 22: 1} for kind in ("K", "S4")})
+    assert {each.actor_type for each in plan_swaps(fleet.namespace, reports, history)} == {"K"}, "it has its own table"
+    assert history.unsplit == {"S4"}
+
+
+def test_waits_until_key_lists_agree() -> None:
+    fleet = Fleet(100, 100)
+    newer, older = fleet.report({"K": dict.fromkeys(range(32), 1)}), fleet.report({"K": {0: 1, 1: 1}})
+    assert not plan_swaps(fleet.namespace, {1: newer[1], 2: older[2]})
+
+
+def test_other_hosts_slots_are_ignored() -> None:
+    fleet = Fleet(100, 100)
+    lie = Report(fleet.namespace.version.wire, {"K": SlotLoads(4, {1: 2, 3: 2}), "unknown": SlotLoads(9, {0: 9})})
+    assert not plan_swaps(fleet.namespace, fleet.report({}) | {1: lie})
+
+
+def test_round_is_bounded() -> None:
+    fleet = Fleet(100, 100, slot_bits=10)
+    crowded = dict.fromkeys(range(0, 1024, 2), 1) | {1: 1}
+    assert len(fleet.plan({"K": crowded})) == SWAPS_MAX
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"slots": [1], "loads": []}, "1 slots and 0 loads"),
+        ({"slots": [1] * 33, "loads": [0] * 33}, "the limit is 32"),
+        ({"slots": [16], "loads": [0]}, "names slot 16"),
+        ({"slots": [1], "loads": [5]}, "has total 0"),
+    ],
+)
+def test_invalid_report_is_rejected(fields: dict[str, Any], error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        decode_usage(host_pb2.Usage(cpu=[host_pb2.SlotLoads(actor_type="A", **fields)]), 16)
+
+
+def test_long_report_is_rejected() -> None:
+    with pytest.raises(ValueError, match="1001 actor types; the limit is 1000"):
+        decode_usage(host_pb2.Usage(keys=[host_pb2.SlotLoads()], cpu=[host_pb2.SlotLoads()] * 1000), 16)
+
+
+def test_swap_starts_a_handoff() -> None:
+    fleet = Fleet(100, 100)
+    before = fleet.namespace
+    fleet.add(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "why")))
+    after = fleet.namespace
+    assert (after.version, after.tables["A"].owners[:3]) == (before.version.next(), (2, 1, 1))
+    assert after.grants["A"].pending == {0: (1,), 1: (2,)}
+    assert after.grants["A"].fences[:3] == (before.fence + 1, before.fence + 1, before.fence)
+    assert after.tables["B"] is before.tables["B"]
+    assert [(each.giver, each.taker, each.swap.reason) for each in after.moves] == [("h1", "h2", "why")]
+    assert decode_state(encode_state(fleet.state)) == fleet.state
+
+
+@pytest.mark.parametrize(
+    ("swaps", "error"),
+    [
+        ([], "0 swaps"),
+        ([("A", 0, 1)] * (SWAPS_MAX + 1), f"1 to {SWAPS_MAX}"),
+        ([("unknown", 0, 1)], "no member hosts"),
+        ([("A", 0, 32)], "not within 0 to 31"),
+        ([("A", -1, 0)], "not within 0 to 31"),
+        ([("A", 0, 1), ("A", 3, 1)], "repeated"),
+        ([("A", 0, 3)], "same owner"),
+        ([("A", 0, 2)], "no owner that may receive"),
+    ],
+)
+def test_invalid_swaps_are_rejected(swaps: list[tuple[str, int, int]], error: str) -> None:
+    fleet = Fleet(100, 100, 100)
+    fleet.add(CommitHostBatch(1, "n", marks=(HostMark("h3", cordoned=True),)))
+    fleet.rejected(fleet.swap(*(SlotSwap(*each, MoveCause.KEYS, "") for each in swaps)), ResultCode.INVALID, error)
+
+
+def test_outdated_swap_is_rejected() -> None:
+    fleet = Fleet(100, 100)
+    command = fleet.swap(*fleet.plan(CROWDED))
+    fleet.add(command)
+    fleet.rejected(command, ResultCode.CONFLICT, "the table changed")
+
+
+def test_eventual_policy_has_no_swaps() -> None:
+    fleet = Fleet(100, 100, policy=Policy.EVENTUAL)
+    assert fleet.namespace.balance is Balance.OFF
+    fleet.rejected(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "")), ResultCode.INVALID, "two hosts")

@@ -1,0 +1,267 @@
+"""Tests how a leader batches host changes, retries rejected batches and limits command size."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+from attrs import evolve
+
+from callboard.core.hosts import leader
+from callboard.core.hosts.known_hosts import BLACKOUT_TIMEOUTS
+from callboard.core.hosts.leader import INSTALL_TICKS, Joins
+from callboard.core.hosts.leader_events import LeaderLimits, ProposalDone
+from callboard.core.hosts.messages import SlotRun
+from callboard.core.state.commands import (
+    LATEST_S,
+    CommitHostBatch,
+    ConfirmClear,
+    EntryBudget,
+    RemoveTombstones,
+    SlotSpan,
+    encoded_bytes,
+)
+from callboard.core.state.records import NAME_LENGTH_MAX, CommandResult, ResultCode
+from callboard.core.state.slot_membership import REASON_LENGTH_MAX
+from callboard.core.state.slot_records import HostMember, HostRecord
+from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, moved, record, two_hosts
+
+TICK_MS = SETTINGS.tick_ms
+HOST = HostRecord("h", "h:1", ("T",), "p")
+
+
+def host(name: str) -> HostRecord:
+    return evolve(HOST, name=name)
+
+
+def joins(*names: str, items: int = 100) -> Joins:
+    made = Joins(items)
+    for stream_id, name in enumerate(names, start=1):
+        assert made.add(host(name), stream_id) is None
+    return made
+
+
+def next_batch(made: Joins, bytes_max: int = 1 << 20) -> tuple[HostRecord, ...]:
+    """Return the hosts of the next batch, whose command has room for `bytes_max` bytes."""
+    return made.next_batch(EntryBudget(bytes_max), removed=())
+
+
+def names(batch: tuple[HostRecord, ...]) -> str:
+    return "".join(each.name for each in batch)
+
+
+def test_a_rejected_batch_is_retried_per_host_and_then_batching_resumes() -> None:
+    made = joins("a", "b", "c")
+    assert names(next_batch(made)) == "abc"
+    assert made.on_rejected() is None
+    assert names(next_batch(made)) == "a"
+    made.settle({"a": HostMember(host("a"), 1)})
+    made.on_committed()
+    assert names(next_batch(made)) == "b"
+    assert made.on_rejected() == 2
+    made.forget_stream(2)
+    assert names(next_batch(made)) == "c"
+    made.settle({"c": HostMember(host("c"), 3)})
+    made.on_committed()
+    for stream_id, name in enumerate("xyz", start=10):
+        made.add(host(name), stream_id)
+    assert names(next_batch(made)) == "xyz"
+    assert made.on_rejected() is None
+    assert names(next_batch(made)) == "x"
+
+
+def test_batching_resumes_after_every_host_was_rejected_individually() -> None:
+    made, tried = joins("a", "b", "c"), []
+    next_batch(made)
+    made.on_rejected()
+    for waiting in ("de", "f", "gh"):
+        for name in waiting:
+            made.add(host(name), ord(name))
+        while len(made):
+            tried.append(names(next_batch(made)))
+            made.forget_stream(made.on_rejected() or 0)
+    assert tried == ["a", "b", "c", "de", "d", "e", "f", "gh", "g", "h"]
+
+
+def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader, "FORMER_PROCESSES_MAX", 2)
+    made, process = Joins(9), [evolve(HOST, process=f"p{number}") for number in range(5)]
+    lives = [{}, *({"h": HostMember(each, number)} for number, each in enumerate(process[:4], start=1)), {}]
+    former = []
+    for before, after in pairwise(lives):
+        made.follow(before, after)
+        made.follow(after, after)
+        former.append([number for number, each in enumerate(process) if made.was_member(each)])
+    assert former == [[], [0], [0, 1], [1, 2], [2, 3]]
+    made.follow({"h": HostMember(process[4], 5)}, {"h": HostMember(evolve(process[4], weight=7), 5)})
+    assert not made.was_member(process[4]), "the same process says something else of itself"
+    made.follow(lives[3], {})
+    made.follow(lives[2], {})
+    assert made.was_member(process[2]), "remembered again, it is among the newest"
+
+
+# ---- batches of a leader
+
+
+@pytest.mark.parametrize("they_install", [True, False])
+def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
+    they_install: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Hosts of a large cluster would otherwise get tables faster than they can install them."""
+    monkeypatch.setattr("callboard.core.hosts.known_hosts.LAGGING_IGNORED", 2)
+    driver, hosts = LeaderDriver(), range(1, 7)
+    for number in hosts:
+        driver.hello(number, record(f"host-{number}"))
+    driver.at(driver.now_ms + TICK_MS)
+    batch_ms = driver.now_ms
+    driver.commit_all()
+    assert len(driver.namespace.members) == len(hosts)
+    driver.hello(99, record("late"))
+    driver.at(driver.now_ms + TICK_MS)
+    assert not driver.proposed(CommitHostBatch)
+    if they_install:
+        for member in list(driver.namespace.members.values())[: len(hosts) // 2]:
+            driver.renew(int(member.name[5:]), member.incarnation, 1)
+    else:
+        while not driver.proposed(CommitHostBatch):
+            due_ms = driver.protocol.next_deadline_ms()
+            assert due_ms is not None
+            driver.at(due_ms)
+        assert driver.now_ms == batch_ms + INSTALL_TICKS * TICK_MS
+    assert driver.proposed(CommitHostBatch)
+
+
+def test_hosts_of_a_rejected_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 2)
+    driver = LeaderDriver()
+    leaving = [(stream_id, driver.join(stream_id, record(name))) for stream_id, name in enumerate("wxyz", start=1)]
+    driver.hello(9, record("b"))
+    for stream_id, name in enumerate("cdef", start=11):
+        driver.hello(stream_id, record(name))
+    driver.hello(20, record("g", "cart", "x", "y"))
+    driver.commit()
+    sizes, removed_tombstones = [], 0
+    for _ in range(12):
+        driver.at(driver.now_ms + TICK_MS)
+        while driver.proposals:
+            command = next(iter(driver.proposals.values()))
+            if isinstance(command, CommitHostBatch) and command.upserts:
+                sizes.append(len(command.upserts))
+            removed_tombstones += isinstance(command, RemoveTombstones)
+            driver.commit()
+        if leaving and sizes:
+            driver.deregistration(*leaving.pop())
+    assert removed_tombstones == 4
+    assert sizes == [5, 1, 1, 1, 1, 1]
+    for stream_id, name in enumerate("hij", start=31):
+        driver.hello(stream_id, record(name))
+    driver.commit()
+    driver.at(driver.now_ms + TICK_MS)
+    assert len(driver.proposed(CommitHostBatch)[0].upserts) == 2, "batches are whole again"
+
+
+def test_repeatedly_rejected_hosts_do_not_block_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 1)
+    driver = LeaderDriver()
+    driver.join(1, record("a"))
+    driver.now_ms += SETTINGS.failure_timeout_ms
+    driver.hello(2, record("b", "order"))
+    assert driver.commit().code is ResultCode.LIMIT
+    assert driver.closed() == [(2, "RESOURCE_EXHAUSTED")]
+    driver.hello(3, record("b", "order"), connection=2)
+    driver.at(driver.now_ms + TICK_MS)
+    assert driver.commit().succeeded
+    assert not driver.namespace.members
+
+
+def test_removals_are_proposed_separately_once_after_a_rejected_batch() -> None:
+    made, removed = joins("a"), {("z", "p")}
+    assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
+    for end in (made.on_committed, made.on_rejected):
+        assert made.on_rejected() == 1
+        assert names(made.next_batch(EntryBudget(1 << 20), removed)) == ""
+        end()
+        assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
+
+
+def test_the_rejection_of_a_host_that_has_gone_closes_no_stream() -> None:
+    driver = LeaderDriver()
+    driver.hello(1, record("a"))
+    driver.end(1)
+    assert driver.event(ProposalDone(1, CommandResult(ResultCode.LIMIT))) == []
+
+
+def test_batch_removals_and_reasons_are_bounded() -> None:
+    driver = LeaderDriver(limits=LeaderLimits(batch_items_max=3))
+    names = [letter * 100 for letter in "abcd"]
+    joined = [driver.join(stream_id, record(name)) for stream_id, name in enumerate(names, start=1)]
+    driver.at(driver.now_ms + BLACKOUT_TIMEOUTS * SETTINGS.failure_timeout_ms)
+    (batch,) = driver.proposed(CommitHostBatch)
+    assert [each.incarnation for each in batch.removals] == joined[:3]
+    assert len(batch.reason) == REASON_LENGTH_MAX
+    assert driver.commit().succeeded
+
+
+# ---- commands fit one log entry
+
+
+def confirmed(driver: LeaderDriver, first: int) -> list[int]:
+    """Let the host release every other slot that it lost. Returns how many slots each confirmation names."""
+    released = tuple(SlotRun("cart", slot, 1) for slot in moved(driver)[::2])
+    driver.renew(1, first, 2, base=1, dropped=released)
+    found = []
+    while driver.proposed(ConfirmClear):
+        (command,) = driver.proposed(ConfirmClear)
+        assert all(span.count == 1 for span in command.spans)
+        found.append(len(command.spans))
+        driver.commit()
+    return found
+
+
+@pytest.mark.parametrize(("spans", "named"), [(0.5, [1] * 4), (1.9, [1] * 4), (2, [2, 2]), (3, [3, 1]), (9, [4])])
+def test_a_confirmation_names_as_many_slots_as_fit_one_log_entry(spans: float, named: list[int]) -> None:
+    driver, first, _ = two_hosts()
+    without = -EntryBudget.for_command(ConfirmClear(NAME, ()), 0).bytes_max
+    span_bytes = encoded_bytes(SlotSpan("cart", 1, 1, driver.namespace.version.wire))
+    driver.protocol.limits = LeaderLimits(command_bytes_max=without + int(spans * span_bytes))
+    assert confirmed(driver, first) == named
+
+
+def test_a_batch_leaves_room_for_the_time_that_the_server_adds() -> None:
+    without = -EntryBudget.for_command(CommitHostBatch(1, NAME, at_s=LATEST_S), 0).bytes_max
+    driver = LeaderDriver(limits=LeaderLimits(command_bytes_max=without + 2 * encoded_bytes(record("a")) - 1))
+    for stream_id, name in enumerate("abc", start=1):
+        driver.hello(stream_id, record(name))
+    driver.commit()
+    driver.at(driver.now_ms + TICK_MS)
+    assert driver.proposed(CommitHostBatch)[0].upserts == (record("b"),)
+
+
+def test_scattered_slots_that_are_clear_take_one_span() -> None:
+    driver, first, _ = two_hosts()
+    for number, rest in ((2, 0), (3, 1)):
+        released = [slot for slot in moved(driver) if rest or slot % 2]
+        driver.renew(1, first, number, base=number - 1, dropped=tuple(SlotRun("cart", slot, 1) for slot in released))
+        (command,) = driver.proposed(ConfirmClear)
+        assert len(command.spans) == (1 if rest else len(released)), "no span reaches over a slot that still waits"
+        driver.commit()
+    assert not moved(driver)
+
+
+def test_mass_slot_releases_are_split_to_fit_log_entries() -> None:
+    """`LeaderDriver` compares the size of each command with the engine's limit."""
+    driver, first, _ = two_hosts(slot_bits=13)
+    assert sum(confirmed(driver, first)) == 2048
+
+
+def test_mass_host_failures_are_split_to_fit_log_entries() -> None:
+    driver, names = LeaderDriver(), [f"{number:03}".ljust(NAME_LENGTH_MAX, "é") for number in range(300)]
+    for stream_id, name in enumerate(names, start=1):
+        driver.hello(stream_id, evolve(record(name), address="a:80"))
+    while len(driver.namespace.members) < len(names):
+        driver.at(driver.now_ms + SETTINGS.tick_ms)
+        driver.commit_all()
+    driver.at(driver.now_ms + SETTINGS.failure_timeout_ms)
+    while driver.namespace.members:
+        driver.commit_all()
+        driver.at(driver.now_ms + SETTINGS.tick_ms)

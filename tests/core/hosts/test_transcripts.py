@@ -1,0 +1,15 @@
+"""Replays host and leader transcripts, one scenario per file. They are the shortest introduction to the protocol."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.protocol.player import ProtocolPlayer
+from tests.support.transcripts import check, transcripts
+
+
+@pytest.mark.parametrize("path", transcripts(Path(__file__).parent / "transcripts"), ids=lambda path: path.stem)
+def test_transcript(path: Path) -> None:
+    check(path, ProtocolPlayer())

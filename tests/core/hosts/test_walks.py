@@ -1,0 +1,69 @@
+"""Tests the coverage of random protocol walks, and behavior that has no reference model.
+
+Walks for policy `exclusive` are in tests/properties/reference/exclusive_walk.py.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from attrs import evolve
+
+from callboard.core.hosts.messages import NO_INCARNATION, Gone
+from callboard.core.state.versions import Policy
+from harness.checkers.violation import PropertyViolation
+from harness.seeded_bugs.handoff import BUGS
+from tests.support.protocol.checks import check_healed
+from tests.support.protocol.network import ProtocolNetwork
+from tests.support.protocol.parts import SETTINGS
+from tests.support.protocol.walk import walk
+
+WALK_STEPS = 120
+
+
+@pytest.mark.slow
+def test_walks_serve_slots_and_lose_them() -> None:
+    """Walks in which nothing happens prove nothing."""
+    networks = [ProtocolNetwork(Random(seed)) for seed in range(20)]
+    for seed, network in enumerate(networks):
+        walk(network, seed, WALK_STEPS)
+        check_healed(network)
+    assert sum(network.grants_seen for network in networks) > 200
+    assert sum(network.rejoins for network in networks) > 0
+    assert sum(network.retentions for network in networks) > 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_isolation_ms", [0, 2000])
+def test_walks_of_policy_eventual(max_isolation_ms: int) -> None:
+    times = evolve(SETTINGS, max_isolation_ms=max_isolation_ms)
+    for seed in range(40):
+        network = ProtocolNetwork(Random(seed), Policy.EVENTUAL, times)
+        walk(network, seed, WALK_STEPS)
+        check_healed(network)
+
+
+def test_a_member_is_never_told_that_its_process_was_removed() -> None:
+    network = ProtocolNetwork(Random(1))
+    network.start("a", ("cart",))
+    (process,) = network.processes
+    gone, host = Gone(NO_INCARNATION, "it was removed"), process.protocol.record
+    network.is_true(gone, host)
+    network.advance(500, settle=True)
+    network.is_true(gone, evolve(host, process="another"))
+    with pytest.raises(PropertyViolation, match="Convergence: the leader sends a member GONE: it was removed"):
+        network.is_true(gone, host)
+
+
+def test_seeded_bug_two_hosts_serve_a_slot_after_the_heal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody calls meanwhile: only the end shows it."""
+    bug = next(bug for bug in BUGS if bug.name == "lost_slots_are_kept")
+    bug.prepare(monkeypatch)
+    network = ProtocolNetwork(Random(1), bug.policy)
+    network.start("a", ("cart",))
+    network.advance(500, settle=True)
+    network.start("b", ("cart",))
+    with pytest.raises(PropertyViolation, match="is served by a and b") as caught:
+        check_healed(network)
+    assert caught.value.name == "ExactlyOneAfterHeal"

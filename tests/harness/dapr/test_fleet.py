@@ -1,0 +1,34 @@
+"""Tests that benchmark sidecars use the real protocol and converge only on complete tables."""
+
+from __future__ import annotations
+
+import pytest
+
+from harness.cluster.processes import DEADLINE_S
+from harness.dapr.fleet import Fleet, split_table
+from tests.support.replicas import serving
+
+
+async def test_sidecars_start_go_and_agree_on_complete_tables() -> None:
+    async with serving() as replica:
+        fleet = Fleet([f"127.0.0.1:{replica.grpc_port}"], lambda _number: ("Cart", "Lamp"))
+        try:
+            fleet.join(range(20))
+            assert await fleet.wait_for_agreement(DEADLINE_S) > 0
+            members = replica.state.namespaces["default"].members
+            assert len(members) == 20
+            fleet.leave(19)
+            await fleet.wait_for_agreement(DEADLINE_S)
+            assert set(members) - set(replica.state.namespaces["default"].members) == {"10.0.0.19:50002"}
+            fleet.types_of = lambda _number: ("Cart", "Lamp", "Desk")
+            fleet.join([20])
+            with pytest.raises(TimeoutError, match="of 20 sidecars hold the same table"):
+                await fleet.wait_for_agreement(0.5)
+        finally:
+            fleet.close()
+
+
+def test_tables_are_split_off_whatever_their_size() -> None:
+    for size, length in ((0, b"\x00"), (127, b"\x7f"), (128, b"\x80\x01"), (70_000, b"\xf0\xa2\x04")):
+        assert split_table(b"\x0a" + length + b"t" * size + b"\x12\x04lock") == (b"t" * size, b"\x12\x04lock")
+    assert split_table(b"\x12\x04lock") == (b"", b"\x12\x04lock")

@@ -1,0 +1,186 @@
+"""Deactivation in slices, eviction at the activation limit, and the size of an idle actor."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import tracemalloc
+import weakref
+from typing import ClassVar
+
+import pytest
+
+from callboard.core.hosts.host_events import Evicted
+from callboard.host import Actor, BusyError, DeactivationReason, RuntimeLimits, method, persistent
+from callboard.host.runtime.activations import sweeper
+from callboard.host.runtime.turns import executor
+from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import advance, settle
+from tests.support.single_host import SETTINGS, LoneHost
+
+pytestmark = pytest.mark.virtual_time
+
+ACTORS, SLICE = 120, 4
+
+
+class Counter(Actor):
+    idle_timeout_ms = 5000
+    count = persistent(int)
+
+    @method
+    async def add(self, hold_ms: int = 0) -> int:
+        await asyncio.sleep(hold_ms / 1000)
+        self.count += 1
+        return self.count
+
+    @method
+    async def add_in_background(self, delay_ms: int) -> None:
+        self.context.start_task(self.add(delay_ms))
+
+
+class Hooked(Counter):
+    hook_ms: ClassVar[int] = 0
+    ended: ClassVar[list[str]] = []
+
+    async def on_deactivate(self, reason: DeactivationReason) -> None:
+        await asyncio.sleep(self.hook_ms / 1000)
+        self.ended.append(self.context.actor_id)
+
+
+@pytest.fixture(autouse=True)
+def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    Hooked.ended.clear()
+    monkeypatch.setattr(executor, "SLICE_STEPS", SLICE)
+    for name in ("SLICE_STEPS", "SLICE_TURNS", "TURNS_MAX"):
+        monkeypatch.setattr(sweeper, name, SLICE)
+
+
+async def fill(kind: type[Counter], actors: int = ACTORS) -> LoneHost:
+    host = LoneHost(kind, limits=RuntimeLimits(activations_max=actors))
+    host.give()
+    for number in range(actors):
+        await host.actor(kind, str(number)).add()
+    return host
+
+
+def list_active(host: LoneHost) -> list[str]:
+    return sorted(each.key.actor_id for each in host.runtime.table)
+
+
+@pytest.mark.parametrize("kind", [Counter, Hooked])
+@pytest.mark.parametrize("cause", ["moved", "lease", "idle", "leaving"])
+async def test_other_work_runs_between_slices(kind: type[Counter], cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    host = await fill(kind)
+    remove, bursts = host.runtime.table.remove, [0]
+
+    def count_removal(activation: object) -> None:
+        if not bursts[-1]:
+            asyncio.get_running_loop().call_soon(bursts.append, 0)
+        bursts[-1] += 1
+        remove(activation)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(host.runtime.table, "remove", count_removal)
+    host.replies = cause != "lease"
+    if cause == "moved":
+        host.take_away()
+    elif cause == "leaving":
+        await host.kill()
+    await advance(7000)
+    assert host.runtime.stats.deactivations == {cause: ACTORS}
+    assert max(bursts) <= SLICE
+    assert len(Hooked.ended) == (ACTORS if kind is Hooked and cause in {"moved", "idle"} else 0)
+
+
+async def test_no_hook_is_skipped_when_slices_outlast_the_drain_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeper, "PAUSE_MS", SETTINGS.leave_ms)
+    monkeypatch.setattr(Hooked, "hook_ms", 100)
+    host = await fill(Hooked)
+    host.take_away()
+    await advance(ACTORS // SLICE * SETTINGS.leave_ms + 500)
+    assert len(Hooked.ended) == ACTORS, host.runtime.stats.deactivations
+    assert not host.holds()
+
+
+async def test_a_host_that_keeps_releasing_slots_is_not_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeper, "PAUSE_MS", 2000)
+    monkeypatch.setattr(Hooked, "idle_timeout_ms", 600_000)
+    async with ActorTestCluster([Hooked]) as cluster:
+        for number in range(ACTORS):
+            await cluster.client.actor(Hooked, str(number)).add()
+        await cluster.add_host()
+        moved = [str(each) for each in range(ACTORS) if cluster.owner(Hooked, str(each)) != "host-1"]
+        assert sorted(Hooked.ended, key=int) == moved
+        assert cluster.activations()["host-1"] == ACTORS - len(moved)
+        monkeypatch.setattr(sweeper, "PAUSE_MS", 0)
+
+
+async def test_lease_loss_takes_effect_before_the_slices() -> None:
+    host = await fill(Counter)
+    last = list(host.runtime.table)[-1]
+    await host.actor(Counter, last.key.actor_id).add_in_background(10_000)
+    (task,) = last.tasks
+    host.tell(Evicted("test"))
+    assert task.cancelling()
+    assert list_active(host)
+    assert not any(host.runtime.table.get("Counter", name) for name in list_active(host))
+
+
+@pytest.mark.parametrize("kind", [Counter, Hooked])
+async def test_a_full_host_evicts_the_least_recently_used_actor(kind: type[Counter]) -> None:
+    host = await fill(kind, 3)
+    for name in "03":
+        await host.actor(kind, name).add()
+    await settle()
+    assert list_active(host) == ["0", "2", "3"]
+    assert Hooked.ended == (["1"] if kind is Hooked else [])
+    assert await host.actor(kind, "1").add() == 2
+
+
+async def test_eviction_spares_turns_and_tasks_and_commits_what_a_task_changed() -> None:
+    host = await fill(Counter, 2)
+    turn = await host.begin(host.actor(Counter, "0").add(3000))
+    await host.actor(Counter, "1").add_in_background(1000)
+    with pytest.raises(BusyError, match="2 activations, the most allowed"):
+        await host.actor(Counter, "2", timeout_ms=500).add()
+    await advance(1500)
+    await host.actor(Counter, "2").add(1)
+    assert list_active(host) == ["0", "2"]
+    assert [await host.actor(Counter, "1").add(), await turn] == [3, 2]
+
+
+async def test_slow_hooks_cannot_grow_a_full_host_without_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Hooked, "hook_ms", 60_000)
+    host = await fill(Hooked, 1)
+    await host.actor(Hooked, "1").add()
+    with pytest.raises(BusyError):
+        await host.actor(Hooked, "2").add()
+
+
+@pytest.mark.parametrize("kind", [Counter, Hooked])
+async def test_deactivated_actors_are_freed_without_the_garbage_collector(kind: type[Counter]) -> None:
+    gc.disable()
+    try:
+        host = await fill(kind, 10)
+        activations = weakref.WeakSet(host.runtime.table)
+        host.take_away()
+        await advance(1000)
+        assert not activations
+    finally:
+        gc.enable()
+
+
+@pytest.mark.slow
+async def test_an_idle_actor_takes_at_most_3_kb() -> None:
+    host = LoneHost(Counter)
+    host.give()
+    await host.actor(Counter).add()
+    tracemalloc.start()
+    try:
+        for number in range(300):
+            await host.actor(Counter, str(number), timeout_ms=100).add()
+        await advance(200)  # cancelled timers refer to their turns
+        gc.collect()
+        used = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(False, "*/stores/*")])
+    finally:
+        tracemalloc.stop()
+    assert sum(each.size for each in used.traces) / 300 <= 3000, used.statistics("lineno")[:10]

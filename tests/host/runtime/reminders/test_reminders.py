@@ -1,0 +1,849 @@
+"""Tests that reminders are delivered at least once, never early, and only by the actor's current owner."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from functools import partial
+from random import Random
+from typing import Any, ClassVar
+
+import pytest
+from attrs import evolve
+
+from callboard.core.hosts.messages import HeldSpan
+from callboard.host import Actor, ActorFailedError, ActorKey, Commit, MemoryStore, Reminder, ReminderQuery, method
+from callboard.host.common.errors import StoreUnavailableError
+from callboard.host.common.limits import ReminderSettings, RuntimeLimits
+from callboard.host.runtime.reminders.cron import compute_next_time_ms
+from callboard.testing import ActorTestCluster, settle
+from callboard.testing.virtual_time import advance, get_virtual_loop
+from tests.support.single_host import NAMESPACE, LoneHost
+
+pytestmark = pytest.mark.virtual_time
+
+MINUTE_MS = 60_000
+YEAR_MS = 365 * 24 * 60 * MINUTE_MS
+
+
+class Sleeper(Actor):
+    """Notes when it is woken."""
+
+    idle_timeout_ms = MINUTE_MS
+
+    woken: ClassVar[list[tuple[str, str, bytes]]] = []
+    attempts: ClassVar[list[tuple[int, int]]] = []
+    """Time in milliseconds, and number, of each attempt."""
+    failures: ClassVar[int] = 0
+
+    @method
+    async def remind(self, name: str, due_ms: int, period_ms: int | None = None, payload: bytes = b"") -> None:
+        await self.context.remind(name, due_ms=due_ms, period_ms=period_ms, payload=payload)
+
+    @method(interleave=True)
+    async def remind_interleaved(self, name: str, payload: bytes) -> None:
+        await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
+
+    @method
+    async def remind_later(self, name: str, payload: bytes) -> None:
+        async def later() -> None:
+            await asyncio.sleep(1.5)
+            await self.context.remind(name, due_ms=MINUTE_MS, payload=payload)
+
+        self.task = self.context.start_task(later())
+
+    @method
+    async def plan(self, name: str, schedule: str) -> None:
+        await self.context.remind(name, schedule=schedule)
+
+    @method
+    async def planned(self) -> list[str]:
+        return [reminder.name for reminder in await self.context.reminders()]
+
+    @method
+    async def work(self, duration_ms: int) -> None:
+        await asyncio.sleep(duration_ms / 1000)
+
+    @method
+    async def cancel(self, name: str) -> bool:
+        return await self.context.cancel_reminder(name)
+
+    @method(interleave=True)
+    async def cancel_interleaved(self, name: str) -> None:
+        await self.context.cancel_reminder(name)
+
+    @method
+    async def touch(self) -> None:
+        await self.context.load()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        if name == "locks":
+            self.context._begin_finish()
+        if name == "last":
+            self.context.deactivate()
+        if name == "again" and not payload:
+            await self.context.remind(name, due_ms=10 * MINUTE_MS, payload=b"next")
+            await asyncio.sleep(1)
+        Sleeper.attempts.append((round(self.context.due.timestamp() * 1000), self.context.attempt))
+        if Sleeper.failures > 0:
+            Sleeper.failures -= 1
+            raise RuntimeError("not now")
+        Sleeper.woken.append((self.context.actor_id, name, payload))
+
+
+class Stuck(Actor):
+    """Its reminders wait for what never comes."""
+
+    waits_for: ClassVar[str]
+    ended: ClassVar[asyncio.Event]
+
+    async def on_activate(self) -> None:
+        if self.waits_for == "its activation":
+            await Stuck.ended.wait()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await Stuck.ended.wait()
+
+
+class Deaf(Actor):
+    """Has no on_reminder."""
+
+    @method
+    async def remind(self) -> None:
+        await self.context.remind("r", due_ms=1)
+
+
+class Hosts:
+    """Hosts on one store."""
+
+    def __init__(self, store: MemoryStore) -> None:
+        self.store = store
+        self.hosts: list[LoneHost] = []
+        Sleeper.woken, Sleeper.attempts, Sleeper.failures = [], [], 0
+
+    def add(self, **reminders: int) -> LoneHost:
+        """One more, with a fence above the others'. It gets its slots immediately."""
+        limits = RuntimeLimits(reminders=ReminderSettings(**reminders))
+        fence = max((host.fence for host in self.hosts), default=0)
+        host = LoneHost(Sleeper, Stuck, Deaf, store=self.store, limits=limits, fence=fence)
+        host.give()
+        self.hosts.append(host)
+        return host
+
+    async def kept(self) -> list[str]:
+        """Names of what the store holds."""
+        everything = ReminderQuery(NAMESPACE, "Sleeper", 0, 1 << 16, 1 << 60)
+        return [reminder.name for reminder in await self.store.list_reminders(everything)]
+
+
+def now_ms() -> int:
+    return get_virtual_loop("a reminder").wall_ms()
+
+
+@pytest.fixture
+async def hosts(store: MemoryStore) -> AsyncIterator[Hosts]:
+    hosts = Hosts(store)
+    await store.open()
+    yield hosts
+    for host in hosts.hosts:
+        await host.runtime.close()
+    await store.close()
+
+
+@pytest.fixture
+def store() -> MemoryStore:
+    return MemoryStore()
+
+
+async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Hosts) -> None:
+    Stuck.waits_for, Stuck.ended = "a web hook", asyncio.Event()
+    for number in range(20):
+        key = ActorKey(NAMESPACE, "Stuck", str(number))
+        await hosts.store.save_reminder(Reminder(key, "wait", now_ms() + 1000, None, b"", "t"), fence=0)
+    reminders = hosts.add(page=1, loaded_max=6, deliveries_max=1, waiting_max=2).runtime.reminders
+    await advance(2 * MINUTE_MS)
+    assert sum(reminders.delivery.count_running()) == 3
+    assert len(reminders._queue.entries) <= 6
+    Stuck.ended.set()
+    await advance(2 * MINUTE_MS)
+    assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck", 0, 1 << 16, 1 << 60)) == ()
+
+
+async def test_a_rejected_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> None:
+    host = hosts.add()
+    with pytest.raises(ActorFailedError, match="StoreError"):
+        await host.actor(Sleeper).remind("x" * 10_000, 1000)
+    assert not host.runtime.reminders._queue.entries
+
+
+async def test_missed_runs_are_delivered_once(hosts: Hosts) -> None:
+    first = hosts.add()
+    await first.actor(Sleeper).remind("tick", 1000, 1000)
+    first.take_away()
+    await advance(10_500)
+    assert Sleeper.woken == []
+    hosts.add()
+    await advance(499)
+    assert len(Sleeper.woken) == 1
+    await advance(1)
+    assert len(Sleeper.woken) == 2, "and then in its old rhythm"
+
+
+async def test_failures_are_retried(hosts: Hosts) -> None:
+    host = hosts.add(retry_ms=1000, retry_max_ms=4000)
+    Sleeper.failures = 4
+    await host.actor(Sleeper).remind("wake", 1000)
+    await advance(1000 + 1000 + 2000 + 4000)
+    assert Sleeper.failures == 0
+    assert Sleeper.woken == []
+    assert await hosts.kept() == ["wake"]
+    await advance(4000)
+    assert len(Sleeper.woken) == 1
+    assert await hosts.kept() == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
+async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
+    waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Whatever is killed may be the cause, or not: so the pause grows, and operators hear of it after three times."""
+    Stuck.waits_for, Stuck.ended = waits_for, asyncio.Event()
+    key = ActorKey(NAMESPACE, "Stuck", "a")
+    await hosts.store.save_reminder(Reminder(key, "wake", now_ms(), None, b"", "t"), fence=0)
+    host = hosts.add()
+    await advance(1)
+    for pause_ms in (1000, 16_000, 256_000):
+        assert host.runtime.reminders.delivery.count_running() == (1, 0)
+        caplog.clear()
+        await host.runtime.close()  # while the handler runs
+        host = hosts.add()
+        await advance(pause_ms - 1)
+        assert host.runtime.reminders.delivery.count_running() == (0, 0)
+        named = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+        assert len(named) == len(host.runtime.describe_problems()) == (pause_ms > 16_000)
+        assert all("default/Stuck/a" in text and "reminder='wake'" in text for text in named)
+        await advance(1)
+    assert "next_ms=256000" in named[0]
+    Stuck.ended.set()
+    await settle()
+    assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck")) == ()
+    assert host.runtime.describe_problems() == []
+
+
+async def test_the_seeded_bug_of_uncounted_lost_attempts_is_detected(
+    hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The seeded bug: the store does not learn that an attempt has begun."""
+    save = hosts.store.save_reminder
+    monkeypatch.setattr(hosts.store, "save_reminder", lambda each, **how: save(evolve(each, unfinished=0), **how))
+    with pytest.raises(AssertionError, match=r"\(1, 0\) == \(0, 0\)"):
+        await test_a_reminder_that_always_crashes_its_host_is_backed_off("a web hook", hosts, caplog)
+
+
+async def test_delivery_attempts_are_counted_across_hosts(hosts: Hosts) -> None:
+    host, due_ms = hosts.add(), now_ms() + 1000
+    Sleeper.failures = 4
+    await host.actor(Sleeper).remind("wake", 1000, MINUTE_MS)
+    await advance(5000)
+    (kept,) = await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Sleeper"))
+    assert (kept.attempts, kept.unfinished) == (3, 0), "a handler that raises has not ended its host"
+    host.take_away()
+    hosts.add()
+    await advance(MINUTE_MS)
+    assert Sleeper.attempts == [*((due_ms, number) for number in range(1, 6)), (due_ms + MINUTE_MS, 1)]
+
+
+class Slow(MemoryStore):
+    """Takes a second for each access to a reminder, fails to load some once, and to delete each at first."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.waiting = self.waiting_max = 0
+        self.failed: set[ActorKey] = set()
+        self.loads = Counter[ActorKey]()
+
+    async def _wait(self) -> None:
+        self.waiting += 1
+        self.waiting_max = max(self.waiting, self.waiting_max)
+        await asyncio.sleep(1)
+        self.waiting -= 1
+
+    async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
+        await self._wait()
+        self.loads[key] += 1
+        if self.loads[key] == 2 and key.actor_id < "2":  # in the actor's turn
+            raise StoreUnavailableError("no answer")
+        return await super().load_reminder(key, name, fence=fence)
+
+    async def commit(self, commit: Commit) -> int:
+        await self._wait()
+        if commit.key not in self.failed:
+            self.failed.add(commit.key)
+            raise StoreUnavailableError("no answer")
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize("store", [Slow()])
+async def test_a_slow_store_sets_the_pace_and_causes_no_repeats(
+    hosts: Hosts, store: Slow, caplog: pytest.LogCaptureFixture
+) -> None:
+    for number in range(60):
+        key, name = ActorKey(NAMESPACE, "Sleeper", str(number)), "last" if number % 2 else "r"
+        await store.save_reminder(Reminder(key, name, 0, None, b"", "t"), fence=0)
+    hosts.add(accesses_max=5)
+    await advance(2 * MINUTE_MS)
+    assert (len(Sleeper.woken), await hosts.kept()) == (60, [])
+    assert store.waiting_max <= 10, "deliveries that activate their actors go on at the store afterwards"
+    assert 1 <= len(caplog.records) <= 2, "a line a minute"
+    assert all("reminders are late" in each.getMessage() for each in caplog.records)
+
+
+async def remind_in_each_way(sleeper: Sleeper, when: str) -> None:
+    await sleeper.remind(f"period {when}", MINUTE_MS, MINUTE_MS)
+    await sleeper.plan(f"schedule {when}", "* * * * * UTC")
+    await sleeper.remind(f"soon {when}", 10 * MINUTE_MS)
+    await sleeper.remind(f"tomorrow {when}", 24 * 60 * MINUTE_MS, MINUTE_MS)
+
+
+def set_clock(monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
+    monkeypatch.undo()
+    clock = type(get_virtual_loop("a reminder"))
+    grant = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) + ahead_ms)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ahead_ms", [0, 3 * MINUTE_MS, -3 * MINUTE_MS, YEAR_MS, -YEAR_MS])
+async def test_a_clock_that_is_wrong_for_a_minute_changes_nothing(
+    hosts: Hosts, ahead_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sleeper = hosts.add().actor(Sleeper)
+    await remind_in_each_way(sleeper, "before")
+    await advance(2 * MINUTE_MS)
+    set_clock(monkeypatch, ahead_ms)
+    await remind_in_each_way(sleeper, "meanwhile")
+    await advance(MINUTE_MS)
+    set_clock(monkeypatch, 0)
+    assert not [name for _, name, _ in Sleeper.woken if "soon" in name]
+    await advance(9 * MINUTE_MS)
+    counts = {"period before": 12, "schedule before": 12, "period meanwhile": 10, "schedule meanwhile": 10}
+    assert Counter(name for _, name, _ in Sleeper.woken) == {**counts, "soon before": 1, "soon meanwhile": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("then", ["is set right", "leaves"])
+async def test_due_times_from_a_wrong_clock_are_recomputed(
+    hosts: Hosts, then: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    set_clock(monkeypatch, YEAR_MS)
+    host = hosts.add()
+    await remind_in_each_way(host.actor(Sleeper), "then")
+    await advance(MINUTE_MS)
+    set_clock(monkeypatch, 0)
+    if then == "leaves":
+        host.take_away()
+        hosts.add()
+    await advance(2 * MINUTE_MS)
+    Sleeper.woken, Sleeper.attempts = [], []
+    await advance(10 * MINUTE_MS)
+    assert Counter(name for _, name, _ in Sleeper.woken) == {"period then": 10, "schedule then": 10, "soon then": 1}
+    assert all(due_ms <= now_ms() for due_ms, _ in Sleeper.attempts)
+    assert "set by a clock that was ahead" in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_host_that_starts_with_its_clock_behind_spoils_no_reminder(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = hosts.add()
+    await first.actor(Sleeper).remind("wake", 10 * MINUTE_MS, 10 * MINUTE_MS)
+    first.take_away()
+    set_clock(monkeypatch, -YEAR_MS)
+    hosts.add()
+    await advance(MINUTE_MS)
+    set_clock(monkeypatch, 0)
+    await advance(9 * MINUTE_MS - 1)
+    assert Sleeper.woken == []
+    await advance(1)
+    assert len(Sleeper.woken) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
+async def test_handlers_that_hang_stop_no_others(
+    waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
+) -> None:
+    host = hosts.add(deliveries_max=10)
+    Stuck.waits_for, Stuck.ended = waits_for, asyncio.Event()
+    for number in range(30):
+        key = ActorKey(NAMESPACE, "Stuck", str(number))
+        await hosts.store.save_reminder(Reminder(key, "wait", now_ms() + 1000, None, b"", "t"), fence=0)
+    last = Reminder(ActorKey(NAMESPACE, "Sleeper", "z"), "end", now_ms() + 2000, None, b"", "t")
+    await hosts.store.save_reminder(last, fence=0)
+    host.give()
+    await advance(60_000)
+    assert [actor_id for actor_id, *_ in Sleeper.woken] == ["z"]
+    assert host.runtime.reminders.delivery.count_running() == (0, 30)
+    named = [record.getMessage() for record in caplog.records]
+    assert len(named) == 3
+    assert all("Stuck/" in text and "slow reminder handlers" in text for text in named)
+    await advance(10 * MINUTE_MS)
+    assert host.runtime.reminders.delivery.count_running() == (0, 30), "none is delivered again while its handler runs"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
+async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts, mishap: str) -> None:
+    await hosts.store.save_reminder(Reminder(ActorKey(NAMESPACE, "Sleeper", "a"), "again", 0, None, b"", "t"), fence=0)
+    first, Sleeper.failures = hosts.add(), int(mishap == "it raises")
+    await advance(500)
+    if mishap == "its host dies":
+        await first.runtime.close()
+        hosts.add()
+    if mishap == "another `remind` fails":
+        with pytest.raises(ActorFailedError, match="payload has"):
+            await first.actor(Sleeper).remind_interleaved("again", bytes(100_000))
+    await advance(MINUTE_MS)
+    assert Sleeper.woken == [("a", "again", b"")]
+    await advance(10 * MINUTE_MS)
+    assert (Sleeper.woken[1:], await hosts.kept()) == ([("a", "again", b"next")], [])
+
+
+@pytest.mark.slow
+async def test_a_failing_handler_does_not_undo_the_reminder_that_a_background_task_has_set(hosts: Hosts) -> None:
+    sleeper, Sleeper.failures = hosts.add().actor(Sleeper), 1
+    await sleeper.remind("again", 1000)
+    await sleeper.remind_later("again", b"of the task")
+    await advance(20 * MINUTE_MS)
+    assert (Sleeper.failures, Sleeper.woken) == (0, [("a", "again", b"of the task")])
+
+
+class Locked(MemoryStore):
+    """Transactions of the application, which stay open, lock the rows of the actors that were woken by "locks"."""
+
+    async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
+        if (key.actor_id, "locks", b"") in Sleeper.woken:
+            await asyncio.sleep(4.5)
+            raise StoreUnavailableError("lock timeout")
+        return await super().load_reminder(key, name, fence=fence)
+
+    async def commit(self, commit: Commit) -> int:
+        await self.load_reminder(commit.key, "locks", fence=commit.fence)
+        return await super().commit(commit)
+
+
+@pytest.mark.parametrize("store", [Locked()])
+async def test_transactions_that_stay_open_stop_no_other_reminders(hosts: Hosts) -> None:
+    for number, name in enumerate([*["locks"] * 10, "other"]):
+        key, due_ms = ActorKey(NAMESPACE, "Sleeper", str(number)), now_ms() + 1000 * number
+        await hosts.store.save_reminder(Reminder(key, name, due_ms, None, b"", "t"), fence=0)
+    hosts.add()
+    await advance(MINUTE_MS)
+    assert [name for _, name, _ in Sleeper.woken] == [*["locks"] * 10, "other"]
+
+
+async def test_old_owners_deliver_nothing(hosts: Hosts) -> None:
+    """An owner that still believes in its right is stopped by its fence before it wakes the actor."""
+    old = hosts.add()
+    await old.actor(Sleeper).remind("wake", 5000)
+    new = hosts.add()
+    await new.actor(Sleeper).touch()
+    new.take_away()
+    await advance(6000)
+    assert Sleeper.woken == []
+    assert old.runtime.stats.stale_rejected > 0
+    assert await hosts.kept() == ["wake"]
+    await old.runtime.close()
+
+
+class LosesReplies(MemoryStore):
+    """The connection ends when a reminder has been written, or before a reminder is deleted."""
+
+    loses = True
+
+    async def commit(self, commit: Commit) -> int:
+        if not self.loses or not commit.reminders:
+            return await super().commit(commit)
+        if commit.reminders[0].reminder is not None:
+            await super().commit(commit)
+        raise StoreUnavailableError("no answer")
+
+
+@pytest.mark.parametrize("store", [LosesReplies()])
+async def test_a_reminder_is_on_time_after_a_write_with_unknown_outcome(hosts: Hosts, store: LosesReplies) -> None:
+    host = hosts.add()
+    for call in (host.actor(Sleeper).remind("wake", 500), host.actor(Sleeper).cancel("wake")):
+        with pytest.raises(ActorFailedError, match="no answer"):
+            await call
+    store.loses = False
+    await advance(500)
+    assert [name for _, name, _ in Sleeper.woken] == ["wake"]
+
+
+async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_it_waits(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
+    work = await host.begin(host.actor(Sleeper).work(2000))
+    await advance(1500)
+    assert host.runtime.reminders.delivery.count_running() == (0, 1)
+    await work
+    await advance(500)
+    assert host.runtime.reminders.delivery.count_running() == (1, 0)
+
+
+async def test_a_busy_actor_is_not_a_failure_and_delays_no_other(hosts: Hosts) -> None:
+    host = hosts.add(deliveries_max=2)
+    minutes = 3  # longer than an idle activation lives
+    works = [
+        await host.begin(host.actor(Sleeper, f"busy-{number}", timeout_ms=60 * MINUTE_MS).work(minutes * MINUTE_MS))
+        for number in range(5)
+    ]
+    calls = [await host.begin(host.actor(Sleeper, "busy-0", timeout_ms=60 * MINUTE_MS).touch()) for _ in range(1000)]
+    for actor_id in ("busy-0", "busy-1", "busy-2", "busy-3", "busy-4", "idle"):
+        key = ActorKey(NAMESPACE, "Sleeper", actor_id)
+        await hosts.store.save_reminder(Reminder(key, "wake", now_ms() + 1000, None, b"", "t"), fence=0)
+    await advance(1 * MINUTE_MS)
+    assert [actor_id for actor_id, *_ in Sleeper.woken] == ["idle"]
+    await advance((minutes - 1) * MINUTE_MS)
+    assert all(call.done() for call in (*works, *calls))
+    assert sorted(actor_id for actor_id, *_ in Sleeper.woken) == [*(f"busy-{number}" for number in range(5)), "idle"]
+
+
+async def test_schedules_recur(hosts: Hosts) -> None:
+    host, schedule = hosts.add(), "*/2 * * * * Asia/Kolkata"
+    await host.actor(Sleeper).plan("report", schedule)
+    for count in (1, 2, 3):
+        await advance(compute_next_time_ms(schedule, now_ms()) - now_ms() - 1)
+        assert len(Sleeper.woken) == count - 1
+        await advance(1)
+        assert len(Sleeper.woken) == count
+
+
+async def test_reminders_are_listed_and_cancelled_from_outside(hosts: Hosts) -> None:
+    host = hosts.add()
+    for actor_id in ("a", "b"):
+        for name in ("one", "two"):
+            await host.actor(Sleeper, actor_id).remind(name, 5000, 1000)
+    assert await host.actor(Sleeper, "a").planned() == ["one", "two"]
+    for reminder in await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Sleeper")):
+        if reminder.name == "one":
+            assert await hosts.store.delete_reminder(reminder.key, reminder.name, fence=0)
+    assert await host.actor(Sleeper, "a").planned() == ["two"]
+    await advance(5500)
+    assert sorted((actor_id, name) for actor_id, name, _ in Sleeper.woken) == [("a", "two"), ("b", "two")]
+
+
+async def test_a_store_that_does_not_answer_delays_reminders_and_is_logged_once(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = hosts.add()
+    await first.actor(Sleeper).remind("r", 5000)
+    first.take_away()
+
+    async def fail(_query: ReminderQuery) -> None:
+        raise OSError("no database")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(hosts.store, "list_reminders", fail)
+        hosts.add()
+        await advance(30_000)
+        assert Sleeper.woken == []
+    await advance(1000)
+    assert Sleeper.woken == [("a", "r", b"")]
+    assert [record.getMessage() for record in caplog.records] == [
+        "cannot scan the store for reminders; retrying: error=\"OSError('no database')\"",
+        "reminder scans have recovered",
+    ]
+
+
+async def test_invalid_reminders_are_reported(hosts: Hosts) -> None:
+    host = hosts.add()
+    with pytest.raises(ActorFailedError, match="TypeError: actor type Deaf has no on_reminder"):
+        await host.actor(Deaf).remind()
+    with pytest.raises(
+        ActorFailedError, match="ValueError: reminder 'r' of default/Sleeper/a: due_ms: -1 is not a whole"
+    ):
+        await host.actor(Sleeper).remind("r", -1)
+    with pytest.raises(ActorFailedError, match=r"StoreError: .*period_ms 0 is not a whole number between 1 and"):
+        await host.actor(Sleeper).remind("r", 1, 0)
+    with pytest.raises(ActorFailedError, match=r"StoreError: reminder 'r\\x00'"):
+        await host.actor(Sleeper).cancel("r\0")
+    for schedule, text in (
+        ("0 25 * * * UTC", "schedule '0 25 .* UTC': Bad hour"),
+        ("0 9 * * * Mars/Olympus", "'Mars/Olympus' is not a time zone"),
+        ("0 9 * * *", "schedule '0 9 .*"),
+    ):
+        with pytest.raises(ActorFailedError, match=f"ValueError: reminder 'r' of default/Sleeper/a: .*{text}"):
+            await host.actor(Sleeper).plan("r", schedule)
+
+
+async def test_repeatedly_granted_slots_do_not_delay_scanning_others(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
+    for _ in range(11):
+        await advance(MINUTE_MS / 2)
+        host.runtime.reminders.scanner.add_spans([HeldSpan("Stuck", 0, 1, host.version, host.fence)])
+    assert Sleeper.woken == [("a", "far", b"")]
+
+
+async def test_a_queued_reminder_survives_a_small_backward_clock_step(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = hosts.add(deliveries_max=1)
+    await host.actor(Sleeper, "a").remind("again", 1000)  # its handler takes a second
+    await host.actor(Sleeper, "b").remind("waits", 1500)
+    await advance(1600)
+    clock = type(host.clock)
+    grant = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) - 1000)
+    await advance(2000)
+    assert ("b", "waits", b"") in Sleeper.woken
+
+
+async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
+    host = hosts.add()
+    await host.actor(Sleeper).remind("first", 1000)
+    for number in range(50):
+        await host.actor(Sleeper).remind("put off", 2000 + number)
+    assert len(host.runtime.reminders._queue._heap) <= 4
+    await advance(2049)
+    assert [name for _, name, _ in Sleeper.woken] == ["first", "put off"]
+
+
+@pytest.mark.parametrize(
+    ("times", "runs"),
+    [
+        ({"due_ms": 60 * MINUTE_MS, "period_ms": 60 * MINUTE_MS}, 5),
+        ({"schedule": "0 * * * * UTC"}, 5),
+        ({"due_ms": 60 * MINUTE_MS}, 1),
+    ],
+)
+async def test_reminders_that_on_activate_sets_are_delivered(times: dict[str, Any], runs: int) -> None:
+    woken = Counter[str]()
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            await self.context.remind("first", **times)
+            await self.context.remind("second", **times)
+
+        @method
+        async def start(self) -> None: ...
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken[name] += 1
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.client.actor(Feed, "a").start()
+        await cluster.advance(5 * 60 * MINUTE_MS + 1000)
+    assert (woken["first"], woken["second"]) == (runs, runs)
+
+
+async def test_on_activate_can_change_a_reminder_without_losing_the_due_run() -> None:
+    payloads, woken = iter([b"old", b"new"]), []
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            await self.context.remind("poll", due_ms=MINUTE_MS, period_ms=MINUTE_MS, payload=next(payloads))
+
+        @method
+        async def start(self) -> None:
+            self.context.deactivate()
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken.append(payload)
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.client.actor(Feed, "a").start()
+        await cluster.advance(2 * MINUTE_MS + 1000)
+    assert woken == [b"new", b"new"]
+
+
+async def test_setting_the_same_schedule_again_keeps_an_overdue_run() -> None:
+    woken = []
+
+    class Report(Actor):
+        @method
+        async def plan(self, after_s: int) -> None:
+            await asyncio.sleep(after_s)
+            await self.context.remind("write", schedule="* * * * * UTC")
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            woken.append(name)
+
+    async with ActorTestCluster(actors=[Report]) as cluster:
+        report = cluster.client.actor(Report, "a", timeout_ms=2 * MINUTE_MS)
+        await report.plan(0)
+        await report.plan(61)
+        await cluster.advance(100)
+    assert woken == ["write"]
+
+
+async def test_consecutive_runs_have_different_due_times() -> None:
+    dues: list[object] = []
+
+    class Batch(Actor):
+        @method
+        async def start(self) -> None:
+            await self.context.remind("page", due_ms=0)
+
+        async def on_reminder(self, name: str, payload: bytes) -> None:
+            dues.append(self.context.due)
+            if len(dues) < 3:
+                await self.start()
+
+    async with ActorTestCluster(actors=[Batch]) as cluster:
+        await cluster.client.actor(Batch, "a").start()
+        await cluster.advance(1000)
+    assert len(set(dues)) == 3
+
+
+async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
+    activations: list[object] = []
+
+    class Feed(Actor):
+        async def on_activate(self) -> None:
+            activations.append(self)
+            await self.context.remind("poll", due_ms=MINUTE_MS, period_ms=MINUTE_MS)
+
+        @method
+        async def remove(self) -> None:
+            await self.context.delete()
+
+        async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.advance(60 * MINUTE_MS)
+        await cluster.client.actor(Feed, "a").remove()
+        await cluster.advance(60 * MINUTE_MS)
+    assert len(activations) == 1
+
+
+class RepliesLate(MemoryStore):
+    """Takes 20 ms to answer the accesses by which a host prepares a delivery."""
+
+    async def load_reminder(self, *arguments: Any, **named: Any) -> Reminder | None:
+        return await asyncio.sleep(0.02, await super().load_reminder(*arguments, **named))
+
+    async def save_reminder(self, *arguments: Any, **named: Any) -> bool:
+        written = await super().save_reminder(*arguments, **named)
+        return await asyncio.sleep(0.02 if named.get("replaces") else 0, written)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["r", "another"])
+@pytest.mark.parametrize("replaces", [False, True])
+@pytest.mark.parametrize("is_active", [False, True])
+async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_reminder(
+    hosts: Hosts, name: str, replaces: bool, is_active: bool
+) -> None:
+    hosts.store = RepliesLate()
+    await hosts.store.open()
+    host, due_ms = hosts.add(), 1000 if is_active else 2 * MINUTE_MS
+    for late_ms in range(-5, 70, 10):
+        Sleeper.woken = []
+        sleeper, old = host.actor(Sleeper, str(late_ms)), (str(late_ms), "r", b"old")
+        await sleeper.remind("r", due_ms, payload=b"old")
+        await advance(due_ms + late_ms)
+        await (sleeper.remind_interleaved(name, b"new") if replaces else sleeper.cancel_interleaved(name))
+        before = Sleeper.woken.count(old)
+        await advance(MINUTE_MS + 1000)
+        assert Sleeper.woken.count(old) == (before if name == "r" else 1), late_ms
+        assert Sleeper.woken.count((str(late_ms), name, b"new")) == replaces, late_ms
+    assert {attempt for _, attempt in Sleeper.attempts} == {1}
+
+
+class AcknowledgesLate(MemoryStore):
+    """Takes 20 ms to acknowledge that an actor has set a reminder with the payload "slow"."""
+
+    async def save_reminder(self, reminder: Reminder, **named: Any) -> bool:
+        return await asyncio.sleep(0.008, await super().save_reminder(reminder, **named))
+
+    async def commit(self, commit: Commit) -> int:
+        is_slow = any(each.reminder and each.reminder.payload == b"slow" for each in commit.reminders)
+        return await asyncio.sleep(0.02 if is_slow else 0.008 * len(commit.reminders), await super().commit(commit))
+
+
+class Replanned(Actor):
+    """Sets its reminder beside the handler, which takes a second."""
+
+    async def on_activate(self) -> None:
+        self.came: list[tuple[bytes, int]] = []
+
+    @method(interleave=True)
+    async def plan(self, due_ms: int, period_ms: int | None = None, payload: bytes = b"") -> None:
+        await self.context.remind("r", due_ms=due_ms, period_ms=period_ms, payload=payload)
+
+    @method(interleave=True)
+    async def cancel(self) -> None:
+        await self.context.cancel_reminder("r")
+
+    @method(interleave=True)
+    async def delete(self) -> None:
+        await self.context.delete()
+
+    @method
+    async def report(self) -> list[tuple[bytes, int]]:
+        return self.came
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        self.came.append((payload, self.context.attempt))
+        await asyncio.sleep(1)
+
+
+@pytest.fixture
+async def replanned() -> Replanned:
+    store = AcknowledgesLate()
+    await store.open()
+    host = LoneHost(Replanned, store=store)
+    host.give()
+    return host.actor(Replanned)
+
+
+@pytest.mark.parametrize("at_ms", [975, 985, 995, 1005, 1500, 2010, 2500])
+async def test_a_reminder_keeps_its_times_whenever_it_replaces_another(replanned: Replanned, at_ms: int) -> None:
+    await asyncio.gather(replanned.plan(1000, 30_000), asyncio.sleep(at_ms / 1000))
+    await replanned.plan(0, 5000, b"slow")
+    await advance(12_000)
+    assert [attempt for payload, attempt in await replanned.report() if payload] == [1, 1, 1]
+
+
+async def test_the_stored_one_of_two_concurrently_set_reminders_is_on_time(replanned: Replanned) -> None:
+    await replanned.report()
+    await asyncio.gather(replanned.plan(30_000, None, b"slow"), replanned.plan(1000, None, b"last"))
+    await advance(2000)
+    assert await replanned.report() == [(b"last", 1)]
+
+
+async def test_a_deletion_just_before_a_delivery_is_not_a_failure(
+    replanned: Replanned, caplog: pytest.LogCaptureFixture
+) -> None:
+    await asyncio.gather(replanned.plan(1000), asyncio.sleep(1.004))
+    await replanned.delete()
+    await advance(2000)
+    assert not caplog.messages
+
+
+@pytest.mark.slow
+async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+    random, store = Random(1), MemoryStore()
+
+    async def delayed(access: Any, *arguments: Any, **named: Any) -> Any:
+        await asyncio.sleep(random.choice([0, 0.01, 0.3]))
+        return await asyncio.sleep(random.choice([0, 0.01, 0.3]), await access(*arguments, **named))
+
+    async def change(actor: Replanned) -> None:
+        await asyncio.sleep(random.random() * random.choice([0.3, 2]))
+        times = random.choice([0, 300, 3000, 30_000]), random.choice([None, 5000, 30_000])
+        await (actor.cancel() if random.random() < 0.2 else actor.plan(*times))
+
+    for name in ("save_reminder", "load_reminder", "commit"):
+        monkeypatch.setattr(store, name, partial(delayed, getattr(store, name)))
+    await store.open()
+    limits = RuntimeLimits(reminders=ReminderSettings(accesses_max=1000, deliveries_max=1000))
+    host = LoneHost(Replanned, store=store, limits=limits)
+    host.give()
+    await asyncio.gather(*(change(host.actor(Replanned, str(number // 4))) for number in range(1200)))
+    await advance(16_000)
+    assert not await store.list_reminders(ReminderQuery(NAMESPACE, "Replanned", 0, 1 << 16, now_ms() - 5000))

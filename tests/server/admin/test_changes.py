@@ -1,0 +1,189 @@
+"""Tests operator changes to a real replica through the CLI and the admin service."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from attrs import evolve
+from structlog.testing import capture_logs
+
+from callboard.consensus.interface import ApplyResult, NotApplied, OutcomeUnknown, ProposalError
+from callboard.core.state.slot_records import HandoffSettings, HostMark
+from callboard.protos.generated import admin_pb2
+from callboard.server.admin.changes import run_logged
+from callboard.server.replica import Replica
+from callboard.server.settings import HostServiceSettings
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import NAMESPACE
+from callboard.testing.shared_log import LogTimes
+from callboard.transport import Code, Reason, Status, StatusError
+from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, report_of, serving, sidecar, until
+
+
+async def done(replica: Replica, *arguments: str) -> str:
+    """As `callboard`, for commands that must succeed; returns what they print."""
+    result = await callboard(replica, *arguments)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.fixture
+async def replica() -> AsyncIterator[Replica]:
+    """Members that no host stands for stay: it takes long until they are removed for their silence."""
+    silent = HandoffSettings(lease_ms=LONG_TIMEOUTS.lease_ms, failure_timeout_ms=LONG_TIMEOUTS.failure_timeout_ms)
+    with capture_logs():  # the runner of commands takes the standard output of this whole process
+        async with serving(evolve(memory_settings(), host_service=HostServiceSettings(handoff=silent))) as replica:
+            yield replica
+
+
+async def test_marks_move_slots_and_are_seen(replica: Replica) -> None:
+    await done(replica, "namespace", "create", "carts")
+    await join(replica, "h1", "h2")
+    await done(replica, "cordon", "h2", "--namespace=carts")
+    await join(replica, "h3")
+    await done(replica, "weight", "h3", "50", "--namespace=carts")
+    members = {item["name"]: item for item in json.loads(await done(replica, "members", "-o", "json"))["members"]}
+    assert members["h2"]["cordoned"]
+    assert members["h3"]["weight"] == 50
+    assert (await done(replica, "members")).count("weight") == 1, "the table names a weight that an operator has set"
+    assert {item["state"] for item in members.values()} == {"silent"}, "no host has a session"
+    assert members["h3"]["removed_in_ms"] > 0
+    assert {name: item["slots"] > 0 for name, item in members.items()} == {"h1": True, "h2": True, "h3": True}
+    await done(replica, "drain", "h2", "--namespace=carts")
+    await done(replica, "drain", "h2", "--namespace=carts")
+    members = {item["name"]: item for item in json.loads(await done(replica, "members", "-o", "json"))["members"]}
+    assert members["h2"]["draining"]
+    assert members["h2"]["slots"] == 0
+    assert members["h2"]["awaited_slots"] > 0, "others wait for what it has not let go"
+    waited = await callboard(replica, "drain", "h2", "--namespace=carts", "--wait", "--wait-timeout=1ms")
+    assert waited.exit_code == 1
+    assert "h2 still owns 0 slots and has not released" in waited.output
+    await done(replica, "uncordon", "h2", "--namespace=carts")
+    assert "h2" not in replica.state.host_namespaces["carts"].marks
+    assert "h2 has its configured weight" in await done(replica, "weight", "h2", "0", "--namespace=carts")
+
+
+async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
+    wanted: list[dict[str, Any]] = [{"cordoned": True}, {"weight": 7}, {"draining": True}]
+    requests = [admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="h1", **each) for each in wanted]
+    async with ActorTestCluster([Cart], log_times=LogTimes()) as cluster:
+        await asyncio.gather(*(cluster.operate("MarkHost", request) for request in requests))
+        marks = cluster.replicas["replica-1"].state.host_namespaces[NAMESPACE].marks
+        assert marks["h1"] == HostMark("h1", cordoned=True, draining=True, weight=7)
+
+
+@pytest.mark.parametrize("error", [NotApplied("full"), OutcomeUnknown("no answer")])
+async def test_nothing_changed_is_reported_only_when_certain(
+    replica: Replica, error: ProposalError, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def propose(_: bytes, *, timeout_ms: int) -> ApplyResult:
+        raise error
+
+    await done(replica, "namespace", "create", "carts")
+    with monkeypatch.context() as failing:
+        failing.setattr(replica.engine, "propose", propose)
+        rejected = await callboard(replica, "cordon", "h1", "--before-start", "--namespace=carts")
+    assert rejected.exit_code != 0
+    assert ("nothing was changed" in rejected.output) == isinstance(error, NotApplied), rejected.output
+
+
+async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
+    """One after the other would move what the first gives up to the second, and then once more."""
+    await done(replica, "namespace", "create", "carts")
+    await join(replica, "h1", "h2", zone="a")
+    await join(replica, "h3", "h4", zone="b")
+    before = replica.state.host_namespaces["carts"]
+    shown = await done(replica, "drain", "--label=zone=a", "--label=disk=ssd", "--namespace=carts")
+    assert "every member with zone=a, disk=ssd is draining" in shown
+    after = replica.state.host_namespaces["carts"]
+    assert after.version == before.version.next()
+    owned_before, owned_after = (each.tables["Cart"].owners for each in (before, after))
+    gone = {before.members[name].incarnation for name in ("h1", "h2")}
+    moved = [slot for slot, owner in enumerate(owned_after) if owner != owned_before[slot]]
+    assert moved == [slot for slot, owner in enumerate(owned_before) if owner in gone]
+    assert not gone & set(owned_after)
+    nobody = await callboard(replica, "drain", "--label=zone=c", "--namespace=carts")
+    assert nobody.exit_code == 1
+    assert "no host with zone=c is a member of namespace carts: its members are h1, h2, h3, h4" in nobody.output
+    await done(replica, "cordon", "h5", "--before-start", "--namespace=carts")
+    freed = await callboard(replica, "uncordon", "--label=zone=a", "--namespace=carts")
+    assert (freed.exit_code, freed.stderr.split()[-1]) == (0, "h5")
+    assert list(replica.state.host_namespaces["carts"].marks) == ["h5"]
+
+
+async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
+    await done(replica, "namespace", "create", "carts", "--slot-bits=4")
+    await join(replica, "h1")
+    await join(replica, "h2")
+    assert "h1/" in await done(replica, "handoff")
+    told = json.loads(await done(replica, "handoff", "-o", "json"))["waiting"]
+    assert {giver["cause"] for item in told for giver in item["givers"]} == {"not heard"}
+    assert all(item["waited_ms"] >= 0 and giver["remaining_ms"] for item in told for giver in item["givers"])
+    shown = replica.metrics.exposition().decode()
+    assert 'callboard_namespace_members{namespace="carts"} 2.0' in shown
+    assert 'callboard_namespace_waiting_slots{giver="h1",namespace="carts"} 16.0' in shown
+    assert 'callboard_namespace_oldest_wait_seconds{namespace="carts"}' in shown
+    assert 'callboard_namespace_next_removal_seconds{namespace="carts"}' in shown
+    await done(replica, "remove", "h1", "--namespace=carts")
+    again = await callboard(replica, "remove", "h1", "--namespace=carts")
+    assert (again.exit_code, again.stderr) == (1, "Error: nothing was removed: host h1 is not a member\n")
+    waiting = json.loads(await done(replica, "handoff", "-o", "json"))["waiting"]
+    assert {item["owner"] for item in waiting} == {"h2"}
+    assert {giver["cause"] for item in waiting for giver in item["givers"]} == {"removed"}
+    found = json.loads(await done(replica, "lookup", "Cart", "alice", "--namespace=carts", "-o", "json"))
+    assert found["host"] == "h2"
+    assert not found["granted"] or found["slot"] not in range(waiting[0]["first"], waiting[-1]["first"] + 1)
+
+
+async def test_a_request_id_gets_the_first_answer_at_the_next_leader_too(replica: Replica) -> None:
+    await done(replica, "namespace", "create", "carts")
+    await join(replica, "h1")
+    removal = ("remove", "h1", "--namespace=carts", "--request-id=one", "-o", "json")
+    first = await done(replica, *removal)
+    await join(replica, "h1")
+    leader_epoch = replica.leader_epoch
+    replica.epochs._on_deposed("an election")
+    await until(lambda: replica.leader_epoch not in {None, leader_epoch}, "another epoch")
+    assert await done(replica, *removal) == first
+    assert "h1" in replica.state.host_namespaces["carts"].members, "it was removed once more"
+    reused = await callboard(replica, "remove", "h2", "--namespace=carts", "--request-id=one")
+    assert "request_id one was used for another request" in reused.output
+
+
+async def test_a_namespace_of_sidecars_is_not_one_of_python_hosts(replica: Replica) -> None:
+    report = report_of("10.0.0.1:50002", "Cart")
+    async with sidecar(replica.grpc_port, report) as hand:
+        await hand.complete_round(report)
+        rejected = await callboard(replica, "namespace", "create", "default")
+        assert "namespace default exists with policy barrier" in rejected.output
+        assert "namespace default is for sidecars" in (await callboard(replica, "cordon", "h1")).output
+        assert "Dapr sidecars have no slots" in (await callboard(replica, "handoff")).output
+
+
+async def test_a_replica_that_does_not_lead_names_the_leader(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica.epochs, "current", None)
+    rejected = await callboard(replica, "namespace", "create", "n")
+    assert "only the leader can change this; the leader is r1" in rejected.output
+
+
+@pytest.mark.parametrize(
+    ("error", "is_logged"),
+    [
+        (asyncio.CancelledError(), True),
+        (StatusError(Code.UNAVAILABLE, "the outcome is unknown"), True),
+        (Status(Code.UNAVAILABLE, "any wording", Reason.NOT_APPLIED).error(), False),
+        (StatusError(Code.NOT_FOUND, "no namespace shop"), False),
+    ],
+)
+async def test_the_leader_logs_each_change_that_may_have_happened(error: BaseException, is_logged: bool) -> None:
+    async def change(_: object) -> admin_pb2.ChangeReply:
+        raise error
+
+    with capture_logs() as lines, pytest.raises(type(error)):
+        await run_logged("ada", change, admin_pb2.DeleteNamespaceRequest(name="shop"))
+    assert [each["operator"] for each in lines] == ["ada"] * is_logged

@@ -1,0 +1,145 @@
+"""Tests relaying of host streams to the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+from attrs import evolve
+
+from callboard.core.hosts.messages import Hello, Renewal
+from callboard.core.state.slot_records import HostRecord
+from callboard.core.state.versions import Policy
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2, relays_pb2
+from callboard.server.hosts.driver import LeaderRunner
+from callboard.server.hosts.relay import RELAY, Relay
+from callboard.server.hosts.stream import HostSender, RelayedRoute
+from callboard.server.settings import HostServiceSettings
+from callboard.testing import ActorTestCluster
+from callboard.transport import Code, Status, StreamCall
+from callboard.transport.grpc_transport import STREAMS_PER_CONNECTION_MAX, GrpcTransport
+from harness.cluster.processes import open_channel
+from tests.support.cart import Cart
+from tests.support.replicas import LONG_TIMEOUTS, memory_settings, serving, streamed, until
+
+RECORD = HostRecord("h1", "h1:7301", ("Cart",), process="token")
+
+
+class Heard:
+    """What a leader sends to a host. A `Link`."""
+
+    def __init__(self) -> None:
+        self.ended: Status | None = None
+
+    def send(self, payload: bytes) -> None: ...
+
+    def repeat_reply(self, number: int) -> None: ...
+
+    def confirm_flush(self) -> None: ...
+
+    def end(self, status: Status) -> None:
+        self.ended = status
+
+
+def hello(name: str = "h1") -> relays_pb2.RelayedMessage:
+    said = Hello("carts", Policy.EXCLUSIVE, evolve(RECORD, name=name))
+    return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(said)))
+
+
+async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # streams, without members and their tables
+    count = STREAMS_PER_CONNECTION_MAX + 100
+    async with serving() as replica:
+
+        def streams() -> int:
+            runner = replica.epochs.leader_runners().get("carts")
+            return 0 if runner is None else runner.stream_count()
+
+        relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
+        used: set[int] = set()
+        for _ in range(2):  # the second time in a new call
+            links = [Heard() for _ in range(count)]
+            numbers = [relay.open(link) for link in links]
+            assert used.isdisjoint(numbers), "a late part of the first call would reach a stream of the second"
+            used.update(numbers)
+            for number, link in zip(numbers, links, strict=True):
+                relay.send(number, link, hello())
+            await until(lambda: streams() == count, "the leader has every host stream")
+            relay.end(numbers[0], links[0])
+            await until(lambda: streams() == count - 1, "one stream ends alone")
+            for number, link in zip(numbers, links, strict=True):
+                relay.end(number, link)
+            await until(lambda: streams() == 0, "all streams are closed")
+        number = relay.open(first := Heard())
+        relay.send(number, first, relays_pb2.RelayedMessage())
+        await until(lambda: first.ended is not None, "a stream without a hello is refused")
+        assert first.ended == Status(Code.INVALID_ARGUMENT, "the first relayed message is not a hello")
+        await relay.close()
+
+
+async def test_repeated_messages_are_sent_as_a_number() -> None:
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
+    async with serving(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+        stream = await streamed(channel, RELAY)
+
+        async def say(**part: Any) -> None:
+            parts = [relays_pb2.Part(stream=1, **part)]
+            await stream.write(relays_pb2.Parts(parts=parts).SerializeToString())
+
+        async def renew(renewal: Renewal) -> None:
+            message = host_pb2.HostMessage(renewal=convert.encode_renewal(renewal))
+            await say(message=relays_pb2.RelayedMessage(message=message).SerializeToString())
+
+        await say(message=hello().SerializeToString())
+        welcome = (await replies(stream, "welcome")).welcome
+        first = Renewal(number=1, incarnation=welcome.incarnation, connection=1, epoch=welcome.epoch, version=0)
+        await renew(first)
+        await replies(stream, "reply")
+        for number in (2, 3):
+            await say(repeated=number, load=host_pb2.Load(actors=number))
+            assert await next_part(stream) == relays_pb2.Part(stream=1, repeated=number)
+            assert replica.epochs.leader_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
+        stream.close()
+
+
+async def next_part(stream: StreamCall) -> relays_pb2.Part:
+    """The next message of the leader, which has one part."""
+    (part,) = relays_pb2.Parts.FromString(await stream.read() or b"").parts
+    return part
+
+
+async def replies(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
+    """The next message of this kind."""
+    while True:
+        for part in relays_pb2.Parts.FromString(await stream.read() or b"").parts:
+            message = host_pb2.ServerMessage.FromString(part.message)
+            if message.WhichOneof("message") == kind:
+                return message
+
+
+async def test_a_relay_redials_a_silent_leader() -> None:
+    async with ActorTestCluster(actors=[Cart], hosts=1, replicas=3) as cluster:
+        leader = cluster.log.leader or ""
+        service = next(each._host_service for name, each in cluster.replicas.items() if name != leader)
+        assert service is not None
+
+        async def is_answered() -> bool:
+            """Whether the leader answers a host that waits for 2 s, here by a refusal."""
+            to_host, said = HostSender(cast("Any", None)), host_pb2.Hello(namespace="default")
+            route = await service._attach(said, to_host)
+            assert isinstance(route, RelayedRoute)
+            route.send(host_pb2.HostMessage(hello=said), by_relay=False)
+            await asyncio.sleep(2)
+            route.close()
+            return to_host._status.done()
+
+        assert await is_answered()
+        (relay,) = service._leaders.values()
+        connection = cast("Any", relay._channel)._connection
+        connection.line.drop()  # as when a firewall forgets it, or the leader's name gets another address
+        connection.server_end.line.drop()
+        answered = [await is_answered() for _ in range(10)]
+        assert not answered[0]
+        assert all(answered[4:])

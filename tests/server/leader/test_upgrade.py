@@ -1,0 +1,100 @@
+"""Tests that the leader raises the feature level only when all replicas support it, using a fictitious level."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from attrs import evolve
+from structlog.testing import capture_logs
+
+from callboard.cli.doctor.replica_rules import diagnose, summarize
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.consensus.etcd_engine.settings import EtcdSettings
+from callboard.consensus.interface import ProposalError
+from callboard.core.state import feature_levels
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.snapshot import encode_state
+from callboard.protos.generated import admin_pb2
+from callboard.server.leader import upgrade
+from callboard.server.replica import Replica
+from callboard.testing import ActorTestCluster
+from harness.cluster.certificates import CertificateAuthority
+from harness.cluster.etcd import EtcdCluster
+from tests.support.cart import Cart
+from tests.support.replicas import group, until
+
+PRESENT = feature_levels.KNOWN_FEATURE_LEVEL
+
+
+@pytest.fixture(params=["pysyncobj", "etcd"])
+def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str, Any]]:
+    """Settings for `group`. With etcd no replica's --initial-cluster names the others."""
+    if request.param == "pysyncobj":
+        yield {}
+        return
+    with EtcdCluster(tmp_path / "etcd", 1) as etcd:
+        yield {"etcd": EtcdSettings(endpoints=",".join(etcd.endpoints), lease_ms=60_000)}
+
+
+async def examined(replicas: list[Replica]) -> DiagnosticReport:
+    request = admin_pb2.StatusRequest(health=True)
+    return DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
+
+
+@pytest.mark.slow
+async def test_the_leader_waits_for_the_last_replica_and_names_it(
+    engine: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upgrade, "REPORT_S", 0.05)
+    async with group(tmp_path, CertificateAuthority(), **engine) as replicas:
+        monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", PRESENT + 1)
+        await until(
+            lambda: all(len(each.engine.status().peers_connected) == 2 for each in replicas),
+            "the replicas know each other",
+        )
+
+        async def upgraded(replica: Replica) -> None:
+            replica.upgrade._settings = evolve(replica.settings, feature_level=PRESENT + 1)
+            replica.upgrade.known = PRESENT + 1
+            replica.upgrade._waiting.after_s = 0
+            await replica.upgrade.run()
+
+        *others, last = sorted(replicas, key=Replica.leads, reverse=True)
+        name = last.settings.replica_id
+        with capture_logs() as lines:
+            async with asyncio.TaskGroup() as tasks:
+                for replica in others:
+                    tasks.create_task(upgraded(replica))
+                await until(lambda: any("feature_level" in line for line in lines), "the leader waits, or raises")
+                assert "raised the feature level" not in [line["event"] for line in lines]
+                await until(
+                    lambda: others[0].upgrade.find_pending() == (PRESENT + 1, [name]), "only the last is awaited"
+                )
+                found = await examined(replicas)
+                assert any(each.what.endswith(f"support it, and is waiting for {name}.") for each in diagnose(found))
+                assert "3 of 3 replicas responded" in summarize(found)
+                with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
+                    await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
+                assert {each.state.feature_level for each in replicas} == {PRESENT}
+                tasks.create_task(upgraded(last))
+        assert {each.state.feature_level for each in replicas} == {PRESENT + 1}
+        assert any(name in line.get("waits_for", "") and line["log_level"] == "warning" for line in lines)
+
+
+async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its replica may have gone back to the former version."""
+    async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
+        leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)
+        monkeypatch.setattr(leader.upgrade, "_settings", evolve(leader.settings, feature_level=PRESENT + 1))
+        names = sorted(each.settings.replica_id for each in followers)
+        monkeypatch.setattr(leader.group, "replica_ids", lambda: frozenset(names))
+        for follower in followers:
+            follower.upgrade.known = PRESENT + 1
+            await follower.upgrade._report()
+        assert leader.upgrade.find_pending() == (PRESENT + 1, [])
+        await cluster.advance(upgrade.REPORT_TTL_MS)
+        assert leader.upgrade.find_pending() == (PRESENT + 1, names)
