@@ -11,7 +11,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 from attrs import evolve
-from prometheus_client import CollectorRegistry, generate_latest
 from structlog.testing import capture_logs
 
 from callboard.cli.doctor.replica_rules import diagnose, list_skipped_checks
@@ -25,6 +24,7 @@ from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
 from harness.cluster.alerts import HOSTS, RULES, Scrape, find_ever_firing, find_firing_after, scrape
 from tests.support.cart import Cart
+from tests.support.metrics import lasting, metrics
 from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, serving
 
 
@@ -34,21 +34,6 @@ class Lamp(Actor):
         compute(blocks_ms)
         if not works:
             raise KeyError("bulb")
-
-
-def metrics(cluster: ActorTestCluster) -> dict[str, float]:
-    """What Prometheus scrapes now."""
-    found = scrape({name: each.metrics.exposition().decode() for name, each in cluster.replicas.items()})
-    for name, host in cluster.hosts.items():
-        registry = CollectorRegistry()
-        registry.register(host.metrics)
-        found |= scrape({name: cluster.processes[name].call(generate_latest, registry).decode()}, HOSTS)
-    return {name: value for name, value in found.items() if not name.startswith("process_")}  # all share one process
-
-
-def lasting(*scrapes: Scrape, minutes: int = 12) -> set[str]:
-    """The alerts that fire if the last scrape stays as it is."""
-    return find_firing_after([*scrapes, *[scrapes[-1]] * minutes])
 
 
 @asynccontextmanager

@@ -16,6 +16,7 @@ from harness.faults.nemesis.registry import INJECTORS, NEMESES
 from harness.faults.runner import run
 from harness.faults.schedules import Schedule
 from harness.faults.validation import check
+from harness.faults.verdicts import MEANING
 
 
 @pytest.fixture
@@ -41,3 +42,8 @@ def test_the_example_nemesis_is_validated_and_generated(example: Schedule) -> No
 @pytest.mark.slow
 async def test_the_example_scenario_passes(example: Schedule, tmp_path: Path) -> None:
     assert (await run(tmp_path, example, print)).problems == []
+
+
+def test_the_readme_names_every_verdict() -> None:
+    named = set(re.findall(r"`([a-z_]+)`", (REPOSITORY / "harness" / "README.md").read_text()))
+    assert MEANING.keys() <= named

@@ -27,7 +27,7 @@ from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.matrix.workload import Application, keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.deploy.test_alerts import lasting, metrics
+from tests.support.metrics import lasting, metrics
 from tests.support.replicas import group, host_of, until
 
 

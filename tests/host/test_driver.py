@@ -16,7 +16,7 @@ from callboard.core.hosts.leader_events import SendWelcome
 from callboard.core.hosts.messages import NO_INCARNATION, Welcome
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
-from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, StoreUnavailableError
+from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, StoreUnavailableError, driver
 from callboard.host.runtime.handoff import Handoff
 from callboard.protos import convert
 from callboard.protos.generated import admin_pb2, host_pb2
@@ -248,3 +248,12 @@ async def test_a_host_whose_name_another_took_before_it_was_welcomed_does_not_st
     async with host_at(lambda _hello: [next(replies)], MemoryStore()) as host:
         with pytest.raises(HostRefusedError, match=text):
             await host.start()
+
+
+async def test_the_wait_for_deregistration_is_bounded() -> None:
+    async with ActorTestCluster([Cart], hosts=1) as cluster:
+        await cluster.isolate("host-1")
+        await cluster.advance(20_000)
+        began_ms = cluster.clock.now_ms()
+        await cluster.stop("host-1")
+        assert driver.DEREGISTER_TIMEOUT_MS <= cluster.clock.now_ms() - began_ms < 2 * driver.DEREGISTER_TIMEOUT_MS

@@ -17,7 +17,7 @@ from callboard.core.state.table_view import build_view
 from callboard.host.runtime.load.usage import WINDOW_MS, CpuMeter, UsageReporter
 from callboard.host.stores.base import ActorKey
 from callboard.protos.convert import decode_usage
-from tests.core.hosts.test_balancer import Fleet
+from tests.support.fleet import Fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("seed", range(3))]
 

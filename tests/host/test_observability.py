@@ -15,10 +15,14 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, method
+from callboard.host.common.stats import Histogram
+from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.testing import ActorTestCluster
-from callboard.testing.virtual_time import compute
+from callboard.testing.virtual_time import advance, compute
 from harness.cluster.processes import HOST, PortLease
+from tests.support.cart import Cart
 from tests.support.replicas import memory_settings, serving
+from tests.support.single_host import LoneHost
 
 
 class Stock(Actor):
@@ -172,3 +176,21 @@ async def test_a_stalled_host_reports_whether_it_was_busy_or_frozen(caplog: pyte
     assert "cpu_seconds=0.0" not in computed
     assert "CPU-bound code outside of turns" in computed
     assert "cpu_seconds=0.0 times_in_10_minutes=2 cause='the process was frozen" in frozen
+
+
+def test_a_histogram_has_the_sum_of_its_times() -> None:
+    durations = Histogram()
+    for seconds in (0.25, 2):
+        durations.add(seconds)
+    assert (durations.total_s, durations.list_buckets()[-1]) == (2.25, ("+Inf", 2))
+
+
+@pytest.mark.virtual_time
+async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
+    host, renewal_ms = LoneHost(Cart), 2000
+    host.give()
+    for _ in range(3 * RECENT_MS // renewal_ms):
+        await advance(renewal_ms)
+        await host.actor(Cart).add(1)
+        host.report_load()
+    assert RECENT_MS - 2 * SAMPLE_MS <= host._health.report().turns * renewal_ms <= RECENT_MS

@@ -81,7 +81,7 @@ OWN_TESTS = {
     "recovery_keeps_the_evidence": "tests/properties/reference/test_drains.py",
     "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",
     "only_the_certificate_is_watched": "tests/properties/reference/test_tls_files.py",
-    "cancelled_early_calls_leak": "tests/testing/test_bounds.py",
+    "cancelled_early_calls_leak": "tests/host/runtime/calls/test_early_calls.py",
     "monitor_suspends_turns": "tests/host/runtime/turns/test_anyio_suite.py",
     "turns_queue_in_the_store": "tests/host/runtime/load/test_shedding.py",
     "overload_counts_as_a_burst": "tests/host/runtime/load/test_shedding.py",

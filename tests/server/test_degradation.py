@@ -12,9 +12,9 @@ from callboard.server.degradation import Degradation
 from callboard.server.hosts.admission import BATCH_INTERVAL_S, BATCH_SIZE, AdmissionQueue
 from callboard.testing import ActorTestCluster
 from harness.simulation.starvation import StarvedCluster
-from tests.deploy.test_alerts import lasting, metrics
 from tests.support.cart import Cart
 from tests.support.doctor import diagnose
+from tests.support.metrics import lasting, metrics
 
 pytestmark = pytest.mark.virtual_time
 

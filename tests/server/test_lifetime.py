@@ -22,7 +22,7 @@ from callboard.server.replica import Replica
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.server.hosts.test_new_fences import restore
+from tests.support.backups import restore
 from tests.support.log_driver import LogDriver
 from tests.support.replicas import OnlyLifeSettings
 

@@ -17,8 +17,8 @@ from callboard.server.group import GroupView
 from callboard.server.leader.port_probes import AWAIT_PEERS_S
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE, REPLICA_PORT
-from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
+from tests.support.datacenter import open_datacenter
 
 REPLICAS = ("replica-1", "replica-2", "replica-3")
 ADDRESSES = tuple(f"{name}:{REPLICA_PORT}" for name in REPLICAS)

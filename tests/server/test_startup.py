@@ -23,8 +23,8 @@ from callboard.server.startup import start_when_possible
 from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import HOST, PortLease
-from tests.server.dapr.test_sentry import Sentry, serving
 from tests.support.replicas import memory_settings, until
+from tests.support.sentry import Sentry, serving
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from harness.checkers.verdict import Verdict
 from harness.simulation.checkers import run_checkers
 from harness.simulation.plan import Fault, Plan, draw
 from harness.simulation.run import run_plan
-from tests.simulation.test_simulator import SMALL
+from tests.support.plans import SMALL
 
 pytestmark = pytest.mark.simulated
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from callboard.core.state.slot_records import HandoffSettings
 from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.campaign import run_seed
@@ -20,14 +19,11 @@ from harness.simulation.plan import KINDS, PLANNED, SIDECAR_KINDS, Fault, Plan, 
 from harness.simulation.retry_checker import Waste
 from harness.simulation.run import run_plan
 from harness.simulation.shrink import shrink
+from tests.support.plans import SEEDS_MAX, SMALL
 
 pytestmark = pytest.mark.simulated
 
 ROOT = Path(__file__).resolve().parents[2]
-TIMES = HandoffSettings(lease_ms=2000, drain_ms=400, margin_ms=200, tick_ms=200, failure_timeout_ms=2300)
-SMALL = Plan(seed=1, handoff=TIMES, duration_ms=6000, hosts=3, callers=1)
-SEEDS_MAX = 100
-"""The most seeds that a test tries until one shows what the test looks for."""
 ALL_KINDS = sorted({**KINDS, **PLANNED, **SIDECAR_KINDS})
 RUNS = 8
 """That have all kinds of faults together."""

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import re
+from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 
 from attrs import astuple, evolve
+from click.testing import CliRunner, Result
 
 from callboard.cli.doctor import replica_rules
 from callboard.cli.doctor.reports import DiagnosticReport, Finding
+from callboard.cli.main import main
+from harness.cluster.processes import wait_until
 
 MESSAGES = {
     "StatusReply": ("engine_details", "engine_needs", "restore_awaited"),
@@ -62,3 +69,38 @@ def _reword(message: Any) -> None:
         if field.message_type is not None:
             for part in [value] if hasattr(value, "ListFields") else value:
                 _reword(part)
+
+
+OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stalled"
+
+
+async def run(*arguments: str) -> Result:
+    """Run a command of callboard in a thread."""
+    return await asyncio.to_thread(lambda: CliRunner().invoke(main, arguments, catch_exceptions=False))
+
+
+async def says(addresses: Sequence[str], code: int, *expected: str, flags: Sequence[str] = ()) -> None:
+    """Ask until the answer has exactly the findings that match `expected`, in any order: a trouble takes a while to
+    show itself everywhere. The last answer is in the error."""
+    last = ""
+
+    async def matches() -> bool:
+        nonlocal last
+        result = await run("doctor", "--output=json", f"--address={','.join(addresses)}", *flags)
+        last = f"exit code {result.exit_code}: {result.output}"
+        found = json.loads(result.stdout)["findings"]
+        findings = [f"{each['what']} -> {each['remedy']} {each['command']}" for each in found]
+        findings = [each for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
+        if result.exit_code != code and (code, result.exit_code, findings) != (0, 1, []):
+            return False
+        if len(findings) != len(expected):
+            return False
+        if not all(any(re.search(pattern, finding) for finding in findings) for pattern in expected):
+            return False
+        print(f"exit code {code}:", *(findings or ["nothing is wrong"]), sep="\n  ")
+        return True
+
+    try:
+        await wait_until(matches, deadline_s=40, what=f"exit code {code} and {expected}")
+    except TimeoutError as error:
+        raise AssertionError(f"{error}; the last answer is {last}") from None

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from attrs import evolve
 
+from callboard.core.state import commands, membership
 from callboard.core.state.commands import (
     UNPROTECTED,
     Command,
@@ -85,3 +87,17 @@ class LogDriver(Log):
 
     def owners(self, kind: str = "cart") -> tuple[int, ...]:
         return self.namespace.tables[kind].owners
+
+
+def encoded(requests: Sequence[Command | Request]) -> list[bytes]:
+    """Log entries. A command by itself is a request without an id."""
+    return [commands.encode_request(each if isinstance(each, Request) else Request(each)) for each in requests]
+
+
+def replay(log: Sequence[bytes]) -> tuple[ReplicatedState, list[str]]:
+    """The state after all entries, and the code and number of each answer."""
+    state, replies = ReplicatedState(), []
+    for index, entry in enumerate(log, start=1):
+        state, result = membership.apply(state, index, commands.decode_request(entry))
+        replies.append(f"{result.code.value} {result.number}")
+    return state, replies

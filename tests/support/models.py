@@ -12,9 +12,9 @@ from attrs import define
 from hypothesis import HealthCheck, Phase, seed, settings, target
 from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_machine_as_test
 
-from callboard.core.state.slot_records import HandoffSettings, HostNamespace
+from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord
 from harness.checkers.violation import PropertyViolation
-from spec.model.exclusive import Server
+from spec.model.exclusive import Member, Server
 from spec.model.leases import Times
 
 _BLOB = re.compile(r"reproduce_failure\('[^']+', b'([^']*)'\)")
@@ -154,3 +154,9 @@ def bounded(examples: int, steps: int) -> settings:
 def steps_of(machine: type[Any]) -> int:
     """Return how many steps the machine's examples have in its own tests."""
     return int(machine.TestCase.settings.stateful_step_count)
+
+
+def as_member(host: HostRecord) -> Member:
+    """Convert a host record to the model's type, without an incarnation."""
+    details = (host.address, host.labels)
+    return Member(0, host.process, host.actor_types, host.weight, details, host.store_id, host.leaving)

@@ -28,6 +28,7 @@ from callboard.host import (
     Policy,
     StaleFenceError,
     method,
+    persistent,
 )
 from callboard.host.common.limits import REPLY_MS
 from callboard.testing import ActorTestCluster, run, settle
@@ -303,3 +304,10 @@ async def test_stop_waits_as_long_as_the_host_may_take_to_leave() -> None:
         asyncio.get_running_loop().call_later(650, Cart.doors["door"].set)
         await cluster.stop("host-1")
         assert await held == 1
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+async def test_each_move_takes_an_actor_to_another_host(hosts: int) -> None:
+    async with ActorTestCluster([Cart], hosts=hosts) as cluster:
+        for name in "fffaaabc":
+            assert cluster.owner(Cart, name) != await cluster.move(Cart, name)

@@ -26,8 +26,8 @@ from callboard.transport import grpc_transport, http, tls_terminator
 from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.util.log_throttle import RejectionThrottle
 from harness.cluster.certificates import CertificateAuthority, replica_identity
-from tests.consensus.pysyncobj_engine.test_transport import Group
 from tests.support.cart import Cart
+from tests.support.consensus.peers import Group
 from tests.support.replicas import LONG_TIMEOUTS, host_of, memory_settings, serving
 
 FILES = 300

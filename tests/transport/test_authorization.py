@@ -45,8 +45,8 @@ from harness.cluster.certificates import CertificateAuthority, Name, replica_ide
 from harness.cluster.processes import REPOSITORY, open_channel
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.tools.documents import format_markdown_table
-from tests.consensus.pysyncobj_engine.test_transport import Group
 from tests.support.cart import Cart
+from tests.support.consensus.peers import Group
 from tests.support.replicas import group, host_of, memory_settings, report_of, serving, until
 
 PAGE = REPOSITORY / "spec" / "guide" / "threats.md"

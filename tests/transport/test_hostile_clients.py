@@ -35,7 +35,7 @@ from callboard.transport.identity import ANY_REPLICA, HostIdentity
 from callboard.transport.listener import raise_descriptor_limit
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
-from tests.consensus.pysyncobj_engine.test_transport import framed
+from tests.support.consensus.peers import framed
 from tests.support.replicas import METHOD, ending, report_of, streamed
 from tests.transport.attack_target import FILES, Port
 

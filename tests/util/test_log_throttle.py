@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from callboard.util.log_throttle import LogThrottle
+import pytest
+
+from callboard.server import failing_work
+from callboard.server.failing_work import FailingWork
+from callboard.testing.virtual_time import advance
+from callboard.util import log_throttle
+from callboard.util.log_throttle import LogThrottle, RejectionThrottle
 
 
 def test_the_first_warning_waits_and_the_next_come_once_a_minute() -> None:
@@ -25,3 +31,16 @@ def test_a_permanent_failure_is_logged_immediately() -> None:
     problem = LogThrottle(after_s=2)
     assert problem.record_failure(0, passing=False)
     assert not problem.record_failure(1, passing=False)
+
+
+@pytest.mark.virtual_time
+async def test_log_throttle_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (log_throttle, failing_work):
+        monkeypatch.setattr(module, "REJECTIONS_KEPT", 2)
+    rejections, work = RejectionThrottle(), FailingWork()
+    logged = [rejections.is_due(caller, "", now_s) for now_s, caller in enumerate("ababcba")]
+    assert logged == [True, True, False, False, True, False, True]
+    for name in "aabbcc":
+        work.record_failure(name, "no", passing=False)
+        await advance(10)
+    assert work.list_persistent() == ["b: no", "c: no"]

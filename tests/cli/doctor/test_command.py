@@ -13,7 +13,7 @@ import resource
 import shutil
 import socket
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import permutations
@@ -22,13 +22,11 @@ from pathlib import Path
 import psutil
 import pytest
 from attrs import evolve
-from click.testing import CliRunner, Result
 
 from callboard.cli.doctor import host_rules
 from callboard.cli.doctor.command import _classify_failure
 from callboard.cli.doctor.replica_rules import _guess_id, is_serving, list_recent_events, list_skipped_checks, summarize
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport, ReplicaReport, Unanswered
-from callboard.cli.main import main
 from callboard.consensus.interface import LinkCode
 from callboard.core.state.commands import TakeStore
 from callboard.core.state.host_history import FLAPS
@@ -52,50 +50,16 @@ from harness.cluster.hosts import HostProcess, demo_host
 from harness.cluster.processes import Cluster, PortLease, ServerProcess, wait_until
 from harness.faults.nemesis.disk import mount_small_disk
 from tests.support.cart import Cart
-from tests.support.doctor import diagnose
+from tests.support.doctor import OF_A_BUSY_MACHINE, diagnose, run, says
 from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, join, memory_settings, serving, until
 
 pytestmark = pytest.mark.process
-
-OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stalled"
 
 
 @pytest.fixture(autouse=True)
 def check_rewording(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also diagnose every report from a real cluster with reworded messages."""
     monkeypatch.setattr("callboard.cli.doctor.command.diagnose", diagnose)
-
-
-async def run(*arguments: str) -> Result:
-    """Run a command of callboard in a thread."""
-    return await asyncio.to_thread(lambda: CliRunner().invoke(main, arguments, catch_exceptions=False))
-
-
-async def says(addresses: Sequence[str], code: int, *expected: str, flags: Sequence[str] = ()) -> None:
-    """Ask until the answer has exactly the findings that match `expected`, in any order: a trouble takes a while to
-    show itself everywhere. The last answer is in the error."""
-    last = ""
-
-    async def matches() -> bool:
-        nonlocal last
-        result = await run("doctor", "--output=json", f"--address={','.join(addresses)}", *flags)
-        last = f"exit code {result.exit_code}: {result.output}"
-        found = json.loads(result.stdout)["findings"]
-        findings = [f"{each['what']} -> {each['remedy']} {each['command']}" for each in found]
-        findings = [each for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
-        if result.exit_code != code and (code, result.exit_code, findings) != (0, 1, []):
-            return False
-        if len(findings) != len(expected):
-            return False
-        if not all(any(re.search(pattern, finding) for finding in findings) for pattern in expected):
-            return False
-        print(f"exit code {code}:", *(findings or ["nothing is wrong"]), sep="\n  ")
-        return True
-
-    try:
-        await wait_until(matches, deadline_s=40, what=f"exit code {code} and {expected}")
-    except TimeoutError as error:
-        raise AssertionError(f"{error}; the last answer is {last}") from None
 
 
 async def reports_blocked_port(cluster: Cluster, blocked: ServerProcess) -> bool:

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from pysyncobj import journal as library_journal
 from pysyncobj import syncobj
 
-from callboard.consensus.interface import EngineStartError, NotApplied, Peer
+from callboard.consensus.interface import EngineNotYetError, EngineStartError, NotApplied, Peer
 from callboard.consensus.pysyncobj_engine import raft_library
 from callboard.consensus.pysyncobj_engine.engine import PysyncobjEngine
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.consensus.pysyncobj_engine.options import CoreSettings, PysyncobjOptions
+from callboard.consensus.pysyncobj_engine.salvage import salvage
+from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
+from callboard.transport.listener import AddressError, AddressNotYetError, Listener
+from harness.cluster.processes import wait_until
 from tests.support.consensus.conformance import TIMEOUT_MS
 from tests.support.consensus.state_machine import ListMachine
 
@@ -100,3 +106,37 @@ async def test_an_engine_whose_task_dies_reports_it(tmp_path: Path, monkeypatch:
 def test_settings_that_cannot_work_are_rejected(change: dict[str, int], reason: str) -> None:
     with pytest.raises(EngineStartError, match=reason):
         CoreSettings(**change)
+
+
+@pytest.mark.parametrize(("error", "passes"), [(AddressNotYetError("taken"), True), (AddressError("forbidden"), False)])
+async def test_a_listen_failure_reports_retryability_and_releases_the_directory(
+    error: Exception, passes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Listener, "listen", Mock(side_effect=error))
+    peers = (Peer("r2", "127.0.0.1", 1), Peer("r3", "127.0.0.1", 1))
+    for _ in range(2):
+        with pytest.raises(EngineStartError, match=str(error)) as rejected:
+            await PysyncobjEngine(
+                PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=peers), ListMachine()
+            ).start()
+        assert isinstance(rejected.value, EngineNotYetError) is passes
+    assert salvage(tmp_path, ListMachine()) == (0, False), "a group that never met has no log"
+
+
+def test_links_share_the_certificate_of_the_services_if_they_have_the_same_files(tmp_path: Path) -> None:
+    certificates = Mock()
+    settings = PysyncobjSettings(data_dir=tmp_path, tls=certificates.files)
+    engine: Any = settings.build("r1", ListMachine(), certificates=certificates, random=Mock(), trace=None)
+    assert engine._options.tls is certificates
+
+
+async def test_salvage_applies_each_command_once_when_log_and_snapshot_overlap(tmp_path: Path) -> None:
+    live, salvaged, settings = ListMachine(), ListMachine(), CoreSettings(snapshot_entries=6, keep_entries=3)
+    engine = PysyncobjEngine(PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=(), settings=settings), live)
+    await engine.start()
+    await wait_until(lambda: engine.leadership().is_local, what="it leads")
+    while (view := engine.inspect()) is None or not view.snapshot_index:
+        await engine.propose(b"command", timeout_ms=60_000)
+    await engine.stop()
+    salvage(tmp_path, salvaged)
+    assert salvaged.entries == live.entries

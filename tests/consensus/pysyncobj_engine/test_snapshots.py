@@ -63,3 +63,11 @@ def test_chunks_out_of_order_of_another_sender_or_too_many_are_dropped() -> None
     assert receiver.add("a", BASE, 0, b"x" * 10)
     assert not receiver.add("a", Base(50, 4), 10, b"x")
     assert not receiver.add("a", BASE, 0, b"x" * 101)
+
+
+def test_a_snapshot_of_a_later_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as later:
+        later.setattr(snapshots, "FORMAT_VERSION", snapshots.FORMAT_VERSION + 1)
+        written = snapshots.encode(SNAPSHOT)
+    with pytest.raises(snapshots.SnapshotCorrupt, match="this version of callboard reads"):
+        snapshots.decode(written)

@@ -9,8 +9,7 @@ from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.commands import AwaitState, BeginRestore, EndGroup, StartEpoch, TakeState
 from callboard.core.state.snapshot import encode_state
 from spec.model.identity import find_cluster
-from tests.core.state.feature_level_fixture import encoded, replay
-from tests.support.log_driver import Log, LogDriver
+from tests.support.log_driver import Log, LogDriver, encoded, replay
 
 
 def test_elections_and_a_resize_keep_the_id_and_a_restore_replaces_it() -> None:

@@ -9,10 +9,9 @@ they are: for a new level raise `KNOWN_FEATURE_LEVEL`, and add what is new to `l
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from pathlib import Path
 
-from callboard.core.state import commands, membership, snapshot
+from callboard.core.state import snapshot
 from callboard.core.state.commands import (
     AnnounceService,
     AwaitState,
@@ -46,11 +45,11 @@ from callboard.core.state.commands import (
     TakeStore,
 )
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
-from callboard.core.state.records import ReplicatedState
 from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_records import Balance, HostMark, HostRecord, MoveCause, SlotSwap, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
+from tests.support.log_driver import encoded, replay
 
 DIRECTORY = Path(__file__).parent / "feature_levels"
 
@@ -64,11 +63,6 @@ def logs() -> dict[str, list[bytes]]:
         "a move": encoded(a_move()),
         "swaps": encoded(swaps()),
     }
-
-
-def encoded(requests: Sequence[Command | Request]) -> list[bytes]:
-    """Log entries. A command by itself is a request without an id."""
-    return [commands.encode_request(each if isinstance(each, Request) else Request(each)) for each in requests]
 
 
 def sidecars() -> list[Command | Request]:
@@ -174,15 +168,6 @@ def a_move() -> list[Command | Request]:
         *(EndGroup("five", ("h:5",)), CommitHostBatch(4, "carts"), StartEpoch("r2", "n4")),
         CreateNamespace("sidecars"),
     ]
-
-
-def replay(log: Sequence[bytes]) -> tuple[ReplicatedState, list[str]]:
-    """The state after all entries, and the code and number of each answer."""
-    state, replies = ReplicatedState(), []
-    for index, entry in enumerate(log, start=1):
-        state, result = membership.apply(state, index, commands.decode_request(entry))
-        replies.append(f"{result.code.value} {result.number}")
-    return state, replies
 
 
 def main() -> None:

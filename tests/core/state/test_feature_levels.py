@@ -9,7 +9,8 @@ import pytest
 from callboard.core.state import snapshot
 from callboard.core.state.commands import KINDS, decode_request, encode_request
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
-from tests.core.state.feature_level_fixture import DIRECTORY, replay
+from tests.core.state.feature_level_fixture import DIRECTORY
+from tests.support.log_driver import replay
 
 REWRITE = "unreleased level: run python -m tests.core.state.feature_level_fixture; released level: add a new one"
 

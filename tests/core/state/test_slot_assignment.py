@@ -8,8 +8,15 @@ movement.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
+from itertools import product
+from math import ceil
 from pathlib import Path
 
+import pytest
+
+from callboard.core.state import slot_assignment
 from callboard.core.state.slot_assignment import Candidate, assign, empty_table
 from callboard.core.state.slot_records import SlotTable
 
@@ -38,3 +45,46 @@ def test_assignments_match_the_golden_file() -> None:
         table = assign(table, hosts, int(said["version"]), successors, joined="joined" in words)
         assert table == SlotTable(numbers(said["owners"]), numbers(said["since"])), f"version {said['version']}"
     assert len(blocks) == 40
+
+
+def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
+    """Return the table after the last of `hosts` has joined."""
+    after, newcomer = assign(before, hosts, 1, {}, joined=True), hosts[-1]
+    received = Counter(new for old, new in zip(before.owners, after.owners, strict=True) if old != new)
+    share = ceil(len(after.owners) * newcomer.weight / sum(host.weight for host in hosts))
+    assert received.pop(newcomer.incarnation, 0) <= share, f"the newcomer gets more than its share: {hosts}"
+    assert received.total() <= len(hosts) - 1, f"more than one further slot moves for each host: {hosts}"
+    return after
+
+
+@pytest.mark.slow
+def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host() -> None:
+    """Five hosts join in turn; then the first host leaves and joins again."""
+    for slots, weights in product((7, 64), product((1, 3, 20), repeat=5)):
+        hosts = [
+            Candidate(incarnation, weight, cordoned=False, draining=False)
+            for incarnation, weight in enumerate((*weights, weights[0]), start=1)
+        ]
+        table = empty_table(slots)
+        for count in range(1, len(hosts)):
+            table = checked_join(table, hosts[:count])
+        checked_join(assign(table, hosts[1:-1], 1, {}, joined=False), hosts[1:])
+
+
+def test_one_host_can_receive_several_of_the_further_slots() -> None:
+    """The bound limits only the sum. Hosts without slots leave, so the heavy host's share grows but nothing moves."""
+    *hosts, newcomer = (Candidate(n, 20 if n == 21 else 1, cordoned=False, draining=False) for n in range(1, 23))
+    before = empty_table(16)
+    for count in range(len(hosts)):
+        before = checked_join(before, hosts[: count + 1])
+    after = checked_join(before, [*(host for host in hosts if host.incarnation in before.owners), newcomer])
+    assert after.owners.count(21) - before.owners.count(21) == 3
+
+
+def test_seeded_bug_a_join_reassigns_all_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    def keep_nothing(_receivers: Sequence[Candidate], keeps: dict[int, int], _slots: int) -> None:
+        keeps.update(dict.fromkeys(keeps, 0))
+
+    monkeypatch.setattr(slot_assignment, "_make_room", keep_nothing)
+    with pytest.raises(AssertionError, match="more than one further slot moves"):
+        test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host()

@@ -27,10 +27,9 @@ from callboard.core.state.slot_assignment import Candidate, assign, empty_table
 from callboard.core.state.slot_records import EARLIER_HOSTS, HostMark, SlotGrants, slot_of
 from callboard.core.state.versions import Policy
 from spec.model.exclusive import Server
-from tests.properties.reference.table_machine import as_member
 from tests.support.leader_driver import record
 from tests.support.log_driver import Log, LogDriver
-from tests.support.models import agree_on_grants
+from tests.support.models import agree_on_grants, as_member
 
 SLOTS = 16
 

@@ -40,15 +40,12 @@ from callboard.core.state.store_owners import (
     generation_after,
 )
 from callboard.core.state.versions import MAX_NEW_GENERATION, Policy
-from tests.support.leader_driver import SETTINGS, LeaderDriver, record
+from tests.support.leader_driver import SETTINGS, LeaderDriver
 from tests.support.log_driver import Log, LogDriver
+from tests.support.store_owners import fail_over, host
 
 NONE = StoreOwnership()
 OTHER = StoreOwnership("other/1", 7 << 32, 20_000)
-
-
-def host(name: str, found: StoreOwnership | None, store_id: str = "db", process: str = "p1") -> HostRecord:
-    return evolve(record(name, process=process), store_id=store_id, store_floor=found)
 
 
 def ours(log: LogDriver, store_id: str = "db") -> StoreOwnership:
@@ -306,10 +303,6 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
 
-def fail_over(stored: StoreOwnership, number: int) -> StoreOwnership:
-    return evolve(stored, owner=f"{stored.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
-
-
 @given(st.lists(st.sampled_from(["fail over", "lose writes", "read"]) | st.integers(0, 3), max_size=30), st.booleans())
 @example(["fail over", "read", "fail over", "read", 1, 0], False)
 @example(["lose writes", "read", "fail over", "read", 1, 0], True)
@@ -518,3 +511,12 @@ def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> N
     assert closed == [CloseStream(2, "FAILED_PRECONDITION", REJECTION)]
     assert sorted(each.stream_id for each in welcomed) == [1, 3]
     assert sorted(driver.namespace.members) == ["a", "c"]
+
+
+def test_a_random_generation_follows_the_maximum_store_generation() -> None:
+    assert generation_after(MAX_NEW_GENERATION - 1, 1, "first") == MAX_NEW_GENERATION
+    generated = generation_after(MAX_NEW_GENERATION, 1, "second")
+    assert generated in RANDOM_GENERATIONS
+    assert generation_after(generated, generated, "third") not in {generated, generated + 1}, (
+        "the store may have seen the next one"
+    )

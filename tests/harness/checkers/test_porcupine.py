@@ -16,7 +16,7 @@ from harness.checkers.verdict import CheckResult, Verdict
 from harness.faults.runner import HISTORY, SCHEDULE, RunReport
 from harness.faults.schedules import Schedule
 from harness.faults.schedules import save as save_schedule
-from tests.harness.checkers.test_membership import INVALID, VALID, acked, listed
+from tests.harness.checkers.membership_histories import INVALID, VALID, acked, listed
 from tests.support.histories import note, operation
 
 SCHEDULED = Schedule("recheck", 1, 1, ())

@@ -19,7 +19,7 @@ from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
-from tests.simulation.test_simulator import SEEDS_MAX, SMALL, TIMES
+from tests.support.plans import SEEDS_MAX, SMALL, TIMES
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 

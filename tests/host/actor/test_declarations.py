@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
+import inspect
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,6 +15,7 @@ from typing import Any
 import attrs
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 from callboard.host import (
     ActivationFailedError,
@@ -28,6 +32,7 @@ from callboard.host import (
 )
 from callboard.host.actor.definition import ActorType
 from callboard.testing import ActorTestCluster
+from tests.support.mail import Mail
 
 
 class Account(Actor):
@@ -340,3 +345,80 @@ async def test_state_that_is_declared_in_init_is_rejected() -> None:
     async with ActorTestCluster(actors=[Late]) as cluster:
         with pytest.raises(ActivationFailedError, match="declare cents in the body of the class"):
             await cluster.client.actor(Late, "a").owner()
+
+
+def with_user(function: Callable[..., Awaitable[Any]], *, wraps: bool = True, hides: bool = False) -> Any:
+    """A decorator that adds an argument."""
+
+    async def wrapper(actor: Actor, *arguments: Any) -> Any:
+        return await function(actor, *arguments, user="ann")
+
+    if hides:
+        signature = inspect.signature(function)
+        wrapper.__signature__ = signature.replace(parameters=list(signature.parameters.values())[:-1])  # type: ignore[attr-defined]
+    return functools.wraps(function)(wrapper) if wraps else wrapper
+
+
+async def greet(self: Actor, user: str) -> str:
+    return user
+
+
+async def query(self: Actor, user: asyncio.Lock) -> None:
+    """Its added argument cannot travel."""
+
+
+def actor_class(**methods: Any) -> Any:
+    return type("Desk", (Actor,), methods)
+
+
+async def test_errors_about_a_decorated_method_name_the_decorator() -> None:
+    with pytest.raises(TypeError, match=r"user cannot be serialized: .* if its decorator adds or removes an argument"):
+        ActorType.from_class(actor_class(query=method(with_user(query))))
+    with pytest.raises(TypeError, match=r"the decorator of Desk\.greet needs functools\.wraps"):
+        ActorType.from_class(actor_class(greet=method(with_user(greet, wraps=False))))
+    desk = actor_class(greet=method(with_user(greet)), advised=method(with_user(query, hides=True)))
+    async with ActorTestCluster(actors=[desk]) as cluster:
+        with pytest.raises(BadCallError, match=r"missing a required argument: 'user'; if its decorator adds"):
+            await cluster.client.actor(desk, "a").greet()
+        await cluster.client.actor(desk, "a").advised()
+
+
+@dataclass
+class Totals:
+    count: int = 0
+
+
+async def yields(self: Actor) -> int:  # type: ignore[misc]
+    yield 1
+
+
+async def takes_actor(self: Actor, mail: Mail) -> None:
+    """Wants a reference."""
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        (lambda: Mail().context, r"Mail\.context is not set yet: use it in on_activate or later, not in __init__"),
+        (lambda: persistent(Totals()), r"persistent takes a class .* not Totals\(count=0\)"),  # type: ignore[arg-type]
+        (lambda: ActorType.from_class(actor_class(on_reminder=greet)), r"needs the parameters \(self, name, payload\)"),
+        (lambda: ActorType.from_class(actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
+        (
+            lambda: ActorType.from_class(actor_class(take=method(takes_actor))),
+            "Mail is an actor class: pass the actor's id",
+        ),
+    ],
+)
+def test_mistakes_in_a_class_are_reported(mistake: Callable[[], object], text: str) -> None:
+    with pytest.raises((TypeError, AttributeError), match=text):
+        mistake()
+
+
+Numbers = TypeAliasType("Numbers", AsyncIterator[int])
+
+
+def test_an_alias_of_a_stream_is_not_a_mistake() -> None:
+    async def count(self: Actor) -> Numbers:
+        yield 1
+
+    assert ActorType.from_class(actor_class(count=method(count))).methods["count"].streams

@@ -296,3 +296,9 @@ def test_a_set_of_unknown_records_arrives_as_a_list(monkeypatch: pytest.MonkeyPa
     sent = caught(ValueError({Shortage("tea")}))
     monkeypatch.delitem(globals(), "Shortage")
     assert repr(sent.to_exception()) == "ValueError([{'item': 'tea'}])"
+
+
+def test_the_notes_of_an_exception_travel_only_in_its_traceback() -> None:
+    error = KeyError("sku")
+    error.add_note("a note")
+    assert b"a note" not in serialize_exception(error, "sku").state

@@ -14,10 +14,13 @@ from itertools import cycle
 import pytest
 
 from callboard.host import Actor, DeactivationReason, OutcomeUnknownError, method
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.runtime import handoff
 from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.testing import ActorTestCluster
 from callboard.transport import StatusError
+from tests.support.endless import Endless, working
 
 MINUTE_MS = 60_000
 TURN_MS = 12 * MINUTE_MS
@@ -338,3 +341,17 @@ async def test_interleaving_calls_that_overlap_do_not_outlast_a_stop(names: list
         await cluster.stop(cluster.owner(Talk, "a"))
         polling.cancel()
         assert not any(await asyncio.gather(*polls))
+
+
+@pytest.mark.virtual_time
+async def test_retained_turns_time_out_and_the_longest_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handoff, "MOVED_NAMED_MAX", 2)
+    async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
+        calls = [await working(cluster, name) for name in "abc"]
+        await cluster.add_host()
+        await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
+        await cluster.advance(10_000)
+        assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.list_moved_turns()] == ["a", "b"]
+        assert not any(call.done() for call in calls)
+        await cluster.advance(11_000)
+        assert all(isinstance(call.exception(), OutcomeUnknownError) for call in calls)

@@ -701,3 +701,14 @@ async def test_results_and_arguments_have_the_unknown_fields_that_their_turn_sav
         card = cluster.client.actor(CardOfNewerRelease, "a")
         await card.keep(ANN)
         assert await card.get() == await cluster.client.actor(Archive, "a").get() == replace(ANN, name="ANN")
+
+
+class Pair(msgspec.Struct, array_like=True):
+    first: int
+    second: int
+
+
+def test_an_array_with_more_fields_than_its_class_is_rejected() -> None:
+    assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
+    with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
+        find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))

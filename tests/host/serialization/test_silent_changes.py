@@ -276,3 +276,62 @@ def test_a_state_cannot_have_enum_values_that_depend_on_member_order() -> None:
     for kind in (Status, Access):
         with pytest.raises(TypeError, match=rf"Order\.status: .*{kind.__name__} is numbered by auto"):
             persistent(pydantic.create_model("Order", status=(kind | None, None)))
+
+
+@dataclass
+class Totals:
+    count: int = 0
+
+
+class Careless(Actor):
+    totals = persistent(Totals)
+
+    @method
+    async def misspell(self) -> None:
+        self.totals.cuont = 1  # type: ignore[attr-defined]
+
+
+async def test_a_misspelled_field_of_the_state_is_not_lost_silently() -> None:
+    async with ActorTestCluster(actors=[Careless]) as cluster:
+        with pytest.raises(
+            ActorFailedError, match=r"`Careless\.totals\.cuont` would be lost: Totals has no such field"
+        ):
+            await cluster.client.actor(Careless, "a").misspell()
+
+
+@dataclass
+class Derived:
+    totals: Totals = field(default_factory=Totals)
+
+    def __post_init__(self) -> None:
+        self._doubled = 0
+        vars(self.totals)["_parent"] = self
+
+
+@dataclass
+class Books:
+    note: str = ""
+    derived: Derived = field(default_factory=Derived)
+    years: dict[str, list[Totals | None]] = field(default_factory=lambda: {"last": [None, Totals()]})
+
+
+class Bookkeeper(Actor):
+    books = persistent(Books)
+
+    @method
+    async def set(self, name: str, note: str = "") -> None:
+        self.books.note = note
+        setattr(self.books.years["last"][1], name, 1)
+
+
+async def test_a_misspelled_field_in_a_part_of_the_state_is_not_lost_silently() -> None:
+    async with ActorTestCluster(actors=[Bookkeeper]) as cluster:
+        keeper = cluster.client.actor(Bookkeeper, "a")
+        with pytest.raises(
+            ActorFailedError, match=r"books\.years\[\.\.\.\]\[\.\.\.\]\.cuont` would be lost: Totals has no"
+        ):
+            await keeper.set("cuont")
+        await keeper.set("count")
+        await keeper.set("_cache")
+        with pytest.raises(ActorFailedError, match="cuont` would be lost"):
+            await keeper.set("cuont", note="x" * 100_000)

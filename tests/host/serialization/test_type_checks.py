@@ -18,6 +18,7 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypeVar
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -30,7 +31,8 @@ from typing_extensions import TypedDict
 
 from callboard.host import Actor, ActorFailedError, BadCallError, method, persistent
 from callboard.host.actor.state import Persistent
-from callboard.host.serialization.round_trip import Codec
+from callboard.host.serialization import type_checks
+from callboard.host.serialization.round_trip import Codec, describe_encoding_error
 from callboard.host.serialization.type_checks import build_codec
 from callboard.testing import ActorTestCluster
 
@@ -566,3 +568,16 @@ def test_a_field_of_pydantic_is_rejected_where_nothing_applies_it(make: Any) -> 
     kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
     with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
         build_codec(kind)
+
+
+def test_the_path_to_an_unencodable_value_is_truncated() -> None:
+    value: object = object()
+    for _ in range(50):
+        value = {"a_long_name": value}
+    assert len(describe_encoding_error(value, TypeError("no"))) < 300
+
+
+def test_a_recursive_alias_is_rejected_as_recursive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(type_checks, "Codec", Mock(side_effect=RecursionError("too deep")))
+    with pytest.raises(TypeError, match="a recursive alias"):
+        type_checks._build_codec(int, stored=True)

@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import asyncpg
@@ -26,14 +25,9 @@ from callboard.host import (
 )
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
+from tests.host.stores.databases import context
 
 NEWER = "another host serves the actor now"
-
-
-def context(fence: int, actor_id: str = """a:b %s 'ä' "c" \\x :d ? $1 {e} --""") -> Any:
-    """The parts of an actor's context that the check uses."""
-    key = ActorKey("shop", "Account", actor_id)
-    return SimpleNamespace(key=key, fence=fence, namespace="shop", actor_type="Account", actor_id=actor_id)
 
 
 async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:

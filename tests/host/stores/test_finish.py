@@ -5,55 +5,21 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar
 
 import asyncpg
 import pytest
 
-from callboard.host import (
-    Actor,
-    ActorFailedError,
-    CallError,
-    PostgresStore,
-    ReminderQuery,
-    SqliteStore,
-    StoreUnavailableError,
-    method,
-    persistent,
-)
+from callboard.host import Actor, ActorFailedError, CallError, ReminderQuery, StoreUnavailableError, method, persistent
 from callboard.host.runtime.context.transaction import ActivationTransaction
 from callboard.host.runtime.reminders.delivery import ReminderDelivery
 from callboard.testing import ActorTestCluster
+from tests.host.stores.databases import Database
 
 HOUR_MS = 3_600_000
 REJECTED = (sqlite3.IntegrityError, asyncpg.RaiseError)
-
-
-class Database:
-    """The application's side of a store. `place`: a dsn, or the path of a file."""
-
-    def __init__(self, place: str | Path) -> None:
-        self.place = place
-        self.store = SqliteStore(place) if isinstance(place, Path) else PostgresStore(place, timeout_ms=60_000)
-
-    async def run(self, *statements: str, end: str = "COMMIT") -> list[tuple[Any, ...]]:
-        """Run a transaction. Returns the rows of its last statement."""
-        if isinstance(self.place, Path):
-            with closing(sqlite3.connect(self.place, timeout=60, isolation_level=None)) as file:
-                file.execute("BEGIN IMMEDIATE")
-                rows = [file.execute(statement).fetchall() for statement in statements][-1]
-                file.execute(end)
-                return rows
-        connection = await asyncpg.connect(self.place)
-        try:
-            await connection.execute("BEGIN")
-            rows = [await connection.fetch(statement) for statement in statements][-1]
-            await connection.execute(end)
-            return [tuple(row) for row in rows]
-        finally:
-            await connection.close()
 
 
 class Job(Actor):

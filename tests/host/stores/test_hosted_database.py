@@ -25,8 +25,7 @@ from callboard.host import (
 )
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
-from tests.host.stores.test_fence_check import context
-from tests.host.stores.test_shared_database import opened
+from tests.host.stores.databases import context, opened
 
 pytestmark = pytest.mark.slow
 

@@ -29,11 +29,10 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import step
 from spec.model import leases as model
-from tests.core.state.test_store_owners import host
-from tests.host.stores.test_ownership import live
-from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
+from tests.support.datacenter import open_datacenter
 from tests.support.log_driver import LogDriver
+from tests.support.store_owners import host, live
 
 FIRST = StoreOwnership("us/1", 1 << 32, 6000)
 LONGER = StoreOwnership("us/1 lease 30000", 1 << 32, 30_000)

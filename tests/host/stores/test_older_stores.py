@@ -12,7 +12,7 @@ import pytest
 
 from callboard.host import Actor, ReminderQuery, method, persistent
 from callboard.testing import ActorTestCluster
-from tests.host.stores.test_finish import Database
+from tests.host.stores.databases import Database
 
 DUMPS = {path.stem: path.read_text() for path in Path(__file__).with_name("eb4873f7").iterdir()}
 

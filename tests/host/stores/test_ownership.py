@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 import pytest
 
 from callboard.cli.dev_server import WAIT_NOTICE, announce_waits
-from callboard.core.state.commands import RaiseGeneration
 from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import latest_generation
 from callboard.host import (
@@ -18,50 +16,19 @@ from callboard.host import (
     HostRefusedError,
     MemoryStore,
     PostgresStore,
-    StateStore,
     StoreOwnership,
     method,
     persistent,
 )
+from callboard.host.stores import ownership
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
-from tests.core.state.test_store_owners import fail_over
 from tests.support.cart import Cart
+from tests.support.store_owners import LaterGeneration, fail_over, live
 
 DAY_MS = 86_400_000
 LONG = HandoffSettings(lease_ms=30_000, failure_timeout_ms=31_000)
-
-
-class LaterGeneration(ActorTestCluster):
-    """Begins in a later generation, as with the memory engine or after a restore, which take the time in seconds."""
-
-    generation = 0
-
-    async def _create_namespace_after(self, former: StoreOwnership) -> None:
-        """Waits for the leases of the former cluster, as a cluster in production does."""
-        await self._create_namespace()
-        await self.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
-
-    async def _start_hosts(self, names: Sequence[str]) -> None:
-        leader_epoch = self.replicas["replica-1"].leader_epoch
-        if self.generation and not self.hosts and leader_epoch is not None:
-            await leader_epoch.proposer.propose(RaiseGeneration(self.generation))
-        await super()._start_hosts(names)
-
-
-async def live(store: StateStore, handoff: HandoffSettings | None = None, generation: int = 0) -> tuple[int, int]:
-    """One life of a cluster, in which a cart moves. Returns what its first call was answered, and how long the start
-    took."""
-    cluster = LaterGeneration(actors=[Cart], hosts=2, store=store, handoff=handoff)
-    cluster.generation = generation
-    began_ms = cluster.clock.now_ms()
-    async with cluster:
-        took_ms = cluster.clock.now_ms() - began_ms
-        first = await cluster.client.actor(Cart, "a").add()
-        await cluster.move(Cart, "a")
-        assert await cluster.client.actor(Cart, "a").add() == first + 1
-    return first, took_ms
 
 
 @pytest.mark.slow
@@ -240,3 +207,7 @@ async def test_failovers_can_use_up_the_generations(caplog: pytest.LogCaptureFix
             await cluster.advance(15_000)
             assert await cart.add() == number
             store.fail_over(number + 1)
+
+
+def test_an_ownership_record_rejects_a_negative_fence() -> None:
+    assert [ownership._find_fence_problem(fence, 10**12) is None for fence in (-1, 0)] == [False, True]

@@ -26,7 +26,7 @@ from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.consensus.etcd_engine.test_proposer import KEYS, Store
+from tests.support.consensus.etcd_store import KEYS, Store
 from tests.support.consensus.state_machine import ListMachine
 from tests.support.races.held import Event, Gate, nothing
 from tests.support.races.machine import Machine, fixed_scripts, guarantees_hold, play

@@ -14,7 +14,7 @@ import pytest
 from callboard.host import Actor, CallError, StoreError, method, persistent
 from callboard.testing.virtual_time import advance, settle
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.properties.races.test_runtime import OneHost
+from tests.properties.races.one_host import OneHost
 from tests.support.races.held import Event
 from tests.support.races.machine import guarantees_hold, play
 from tests.support.single_host import SETTINGS

@@ -3,37 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
 import shutil
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from attrs import define, evolve, field
-from cryptography import x509
+from attrs import evolve
 
 from callboard.protos.generated.console_pb2 import Question
 from callboard.server.dapr import sentry
-from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
+from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest
 from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
 from callboard.server.health import inspect_certificates
-from callboard.transport import Code, ServerCall, Service, StatusError
+from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tunnels import Tunnels
-from harness.cluster.certificates import DAY, CertificateAuthority
-from tests.cli.doctor.test_command import says
+from harness.cluster.certificates import CertificateAuthority
 from tests.support import replicas
+from tests.support.doctor import says
 from tests.support.replicas import memory_settings, until
-from tests.support.transports import Relay, served
-
-SENTRY = "spiffe://cluster.local/ns/dapr-system/dapr-sentry"
-TOKEN = "only this pod has it"  # noqa: S105
-PLACEMENT = "spiffe://cluster.local/ns/dapr-system/dapr-placement"
+from tests.support.sentry import PLACEMENT, SENTRY, TOKEN, Sentry, serving
+from tests.support.transports import served
 
 
 async def who(_message: bytes, call: ServerCall) -> bytes:
@@ -41,44 +35,6 @@ async def who(_message: bytes, call: ServerCall) -> bytes:
 
 
 FOR_REPLICAS = Service("S", {"Who": who}, callers=(ReplicaIdentity,))
-
-
-@define
-class Sentry:
-    """Certifies whoever has the token."""
-
-    ca: CertificateAuthority
-    asked: list[SignCertificateRequest] = field(factory=list)
-    spoil: Callable[[SignCertificateResponse], None] = lambda _reply: None
-    """What else happens to an answer."""
-    token: str = TOKEN
-
-    async def sign(self, message: bytes, _call: ServerCall) -> bytes:
-        request = SignCertificateRequest.FromString(message)
-        self.asked.append(request)
-        if request.token != self.token:
-            raise StatusError(Code.PERMISSION_DENIED, "the token is not valid")
-        key = x509.load_pem_x509_csr(request.certificate_signing_request).public_key()
-        name = f"spiffe://{request.trust_domain}/ns/{request.namespace}/{request.id}"
-        reply = SignCertificateResponse(workload_certificate=self.ca.certify(key, name))
-        reply.valid_until.FromDatetime(dt.datetime.now(dt.UTC) + DAY)
-        self.spoil(reply)
-        return reply.SerializeToString()
-
-
-@asynccontextmanager
-async def serving(directory: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
-    files = service.ca.write(directory, name, kind="Ed25519")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.certificate, files.key)
-    context.set_alpn_protocols(["h2"])
-    token = directory / "token"
-    token.write_text(TOKEN)
-    async with served(Service("dapr.proto.sentry.v1.CA", {"SignCertificate": service.sign})) as server:
-        relay = Relay(server.port, served=context)
-        port = await relay.start()
-        yield SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system", token, kubernetes=True)
-        await relay.close()
 
 
 async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -> None:

@@ -10,25 +10,13 @@ from callboard.host.actor.definition import get_type_name
 from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
+from tests.support.backups import REPLICA, restore
 from tests.support.cart import Cart
 
 pytestmark = pytest.mark.virtual_time
 
 KINDS: list[type[Cart]] = [type(f"Cart{number}", (Cart,), {}) for number in range(6)]
 SLOT_BITS = 8
-REPLICA = "replica-1"
-
-
-async def restore(cluster: ActorTestCluster, backup: bytes) -> None:
-    """Restore a backup, and restart the router's watch: with one address, it adopts no other cluster."""
-    restorer, watch = cluster.replicas[REPLICA].admin.restorer, cluster._router._watch
-
-    async def restart_watch() -> None:
-        await watch.stop()
-        watch.start()
-
-    await cluster.run(cluster.processes[REPLICA].start(restorer.restore(backup, 0, take_store=True)))
-    await cluster.run(restart_watch())
 
 
 async def restore_and_scatter(cluster: ActorTestCluster) -> None:

@@ -14,8 +14,8 @@ from callboard.host.common import quorum_probe
 from callboard.server.hosts import service as host_service
 from callboard.server.hosts.stream import HostStream
 from callboard.testing import ActorTestCluster, network
-from tests.host.test_cluster_identity import open_datacenter
 from tests.support.cart import Cart
+from tests.support.datacenter import open_datacenter
 
 
 @pytest.fixture(autouse=True)

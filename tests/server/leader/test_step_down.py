@@ -27,11 +27,11 @@ from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.matrix.workload import keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.deploy.test_alerts import lasting, metrics
-from tests.server.dapr.test_sentry import PLACEMENT
 from tests.support.cart import Cart
 from tests.support.doctor import diagnose
+from tests.support.metrics import lasting, metrics
 from tests.support.replicas import group, memory_settings, until
+from tests.support.sentry import PLACEMENT
 
 FIRST = "replica-1"
 

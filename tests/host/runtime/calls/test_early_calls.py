@@ -5,10 +5,20 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from callboard.core.state.slot_records import SlotTable
 from callboard.core.state.table_view import HostEntry, TableView, make_view
-from callboard.host import Actor, CallSettings, Client, Host, SqliteStore, method
+from callboard.host import Actor, CallError, CallSettings, Client, Host, SqliteStore, method
+from callboard.host.common.errors import BusyError
+from callboard.host.common.limits import RuntimeLimits
+from callboard.host.runtime.calls.early_calls import EarlyCalls
+from callboard.testing.virtual_time import settle
 from harness.cluster.processes import wait_until
+from harness.seeded_bugs import BUGS, inject_bug
+from tests.support.cart import Cart
+from tests.support.leaks import track_permits
+from tests.support.single_host import LoneHost
 
 
 class Lamp(Actor):
@@ -54,3 +64,44 @@ async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> No
         await asyncio.gather(call, return_exceptions=True)
         await client.close()
         await host.kill()
+
+
+@pytest.mark.virtual_time
+async def test_early_calls_are_bounded_and_release_their_permits() -> None:
+    early = EarlyCalls(2)
+    for _ in range(2):
+        waiting = [asyncio.ensure_future(early.wait("A", 0, 1000)) for _ in range(3)]
+        await settle()
+        assert isinstance(waiting[2].exception(), BusyError)
+        waiting[0].cancel()
+        early.wake()
+        await settle()
+        assert waiting[1].result() is None
+
+
+@pytest.mark.virtual_time
+async def test_early_calls_are_bounded_and_always_release_their_permits() -> None:
+    host = LoneHost(Cart, limits=RuntimeLimits(early_calls_max=2))
+    host.give(granted=False)
+    for end in ("cancel", "deadline", "grant"):
+        calls = [await host.begin(host.actor(Cart, name, timeout_ms=500).add()) for name in "ab"]
+        with pytest.raises(CallError, match="2 calls are already waiting"):
+            await host.actor(Cart, "c", timeout_ms=200).add()
+        for call in calls if end == "cancel" else ():
+            call.cancel()
+        if end == "grant":
+            host.grant()
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        assert host.runtime.early.permits.held == 0
+    assert results == [1, 1]
+    await host.runtime.close()
+
+
+@pytest.mark.virtual_time
+async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
+    with (
+        track_permits(),
+        inject_bug(BUGS["cancelled_early_calls_leak"]),
+        pytest.raises(AssertionError, match="assert 2 == 0"),
+    ):
+        await test_early_calls_are_bounded_and_always_release_their_permits()

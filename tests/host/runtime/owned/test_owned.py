@@ -27,35 +27,7 @@ from callboard.host import (
 )
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import current_process
-
-KEYS = [f"key-{number}" for number in range(12)]
-
-
-def now_s() -> float:
-    return asyncio.get_running_loop().time()
-
-
-class Work:
-    """A function that runs until it is cancelled, and records its starts and ends."""
-
-    def __init__(self, cleanup_s: float = 0) -> None:
-        self.cleanup_s = cleanup_s
-        self.keys: list[OwnedKey] = []
-        self.starts: list[float] = []
-        self.ends: list[float] = []
-
-    async def run(self, key: OwnedKey) -> None:
-        self.keys.append(key)
-        self.starts.append(now_s())
-        try:
-            await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            await asyncio.sleep(self.cleanup_s)
-            self.ends.append(now_s())
-            raise
-
-    def holds(self, names: list[str]) -> bool:
-        return sorted(key.name for key in self.keys if key.held) == sorted(names)
+from tests.support.owned_work import KEYS, Work, now_s
 
 
 async def test_keys_restart_without_a_caller_and_the_store_rejects_the_former_owner() -> None:

@@ -10,7 +10,7 @@ import pytest
 from callboard.host import Actor, ActorFailedError, Commit, MemoryStore, StoreUnavailableError, method, persistent
 from callboard.host.common.errors import VersionConflictError
 from callboard.testing import ActorTestCluster
-from tests.host.stores.test_stale_state import Cart, StoreFault
+from tests.support.store_faults import Cart, StoreFault
 
 pytestmark = pytest.mark.virtual_time
 

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import pytest
@@ -17,6 +18,7 @@ from callboard.host import (
     DeactivationReason,
     OutcomeUnknownError,
     ReminderQuery,
+    StoreError,
     method,
     persistent,
 )
@@ -262,3 +264,68 @@ async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluste
         await cluster.add_host()
         await cluster.stop(owner)
     await cluster.stop(cluster.owner(Booking, "a"))
+
+
+class Feed(Actor):
+    """Goes on in the background, also when its activation has ended."""
+
+    count = persistent(int)
+
+    async def on_activate(self) -> None:
+        self.news = asyncio.create_task(self.follow())
+
+    async def follow(self) -> None:
+        while True:
+            await asyncio.sleep(1)
+            self.count += 1
+            await self.context.save_state()
+
+    @method
+    async def end(self) -> None:
+        ended.append(self.news)
+        self.context.deactivate()
+
+
+ended: list[asyncio.Task[None]] = []
+
+
+async def test_tasks_of_an_ended_activation_write_nothing() -> None:
+    async with ActorTestCluster(actors=[Feed]) as cluster:
+        await cluster.client.actor(Feed, "a").end()
+        await cluster.advance(10_000)
+        with pytest.raises(StoreError, match="this activation has ended"):
+            await ended.pop()
+
+
+@dataclass
+class Offer:
+    """A state whose validator refuses later what it has accepted, as one that reads the clock does."""
+
+    price: int = 0
+    rejected: ClassVar[int | None] = None
+
+    def __post_init__(self) -> None:
+        if self.price == self.rejected:
+            raise ValueError("the offer has expired")
+
+
+class Seller(Actor):
+    offer = persistent(Offer)
+
+    @method
+    async def add(self, amount: int, fails: bool = False) -> int:
+        self.offer.price += amount
+        if fails:
+            raise KeyError(amount)
+        return self.offer.price
+
+
+async def test_changes_that_cannot_be_undone_end_with_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorTestCluster([Seller], hosts=1) as cluster:
+        seller = cluster.client.actor(Seller, "a")
+        await seller.add(5)
+        monkeypatch.setattr(Offer, "rejected", 5)
+        with pytest.raises(ActorFailedError, match="the offer has expired"):
+            await seller.add(1, fails=True)
+        monkeypatch.setattr(Offer, "rejected", None)
+        assert await seller.add(0) == 5

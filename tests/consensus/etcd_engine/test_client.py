@@ -1,0 +1,22 @@
+"""Tests how the etcd client selects an endpoint."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from callboard.consensus.etcd_engine.client import EtcdClient
+from callboard.consensus.etcd_engine.errors import EtcdUnreachable
+
+
+@pytest.mark.virtual_time
+async def test_other_calls_avoid_an_endpoint_of_etcd_as_soon_as_one_call_has_failed_there() -> None:
+    client = EtcdClient([])
+    client._endpoints = [Mock(), working := Mock()]
+    failing = AsyncMock(side_effect=EtcdUnreachable("down"))
+    pausing = asyncio.ensure_future(client._repeat("a read", failing, 1000, linearizable=False))
+    await asyncio.sleep(0)
+    assert client._get_endpoint() is working
+    pausing.cancel()

@@ -1,0 +1,22 @@
+"""Tests the etcd engine's data directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from callboard.consensus.etcd_engine.directory import IDENTITY_FILE, ReplicaDirectory
+from callboard.consensus.interface import EngineStartError
+
+
+def test_failure_to_record_a_lease_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ReplicaDirectory(tmp_path / "gone").write_lease(7)
+    assert "cannot be written" in caplog.text
+
+
+def test_a_directory_that_cannot_be_read_is_not_mistaken_for_a_new_one(tmp_path: Path) -> None:
+    assert (ReplicaDirectory(tmp_path).read_identity(), ReplicaDirectory(tmp_path).read_lease()) == (None, 0)
+    (tmp_path / IDENTITY_FILE).mkdir()
+    with pytest.raises(EngineStartError, match="Is a directory"):
+        ReplicaDirectory(tmp_path).read_identity()

@@ -1,0 +1,9 @@
+"""Tests the embedded engine's trace records."""
+
+from __future__ import annotations
+
+from callboard.consensus.pysyncobj_engine import tracing
+
+
+def test_traces_tell_entries_apart() -> None:
+    assert tracing.entry_name(b"one") != tracing.entry_name(b"two")

@@ -1,0 +1,27 @@
+"""Tests the observers and settings that all engines share."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+from attrs import field, frozen
+
+from callboard.consensus.common import LeadershipFeed
+from callboard.consensus.interface import EngineSettings, Leadership, flag, list_engine_flags
+
+
+def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    feed, observer = LeadershipFeed(), Mock()
+    feed.observe(Mock(side_effect=KeyError))
+    feed.observe(observer)
+    feed.publish(Leadership("r1", 1, is_local=True))
+    assert (observer.call_count, len(caplog.records)) == (1, 1)
+
+
+def test_flagged_settings_fields_become_engine_flags() -> None:
+    @frozen
+    class Settings(EngineSettings):
+        size: int = field(default=0, metadata=flag("--size", "A size."))
+
+    assert [each.metadata["flag"] for each in list_engine_flags(Settings)] == ["--size"]

@@ -1,0 +1,108 @@
+"""Tests the options and summaries of fault campaigns."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from callboard.core.state.versions import Policy
+from harness.faults import pytest_plugin
+from harness.faults.__main__ import main
+from harness.faults.campaign import describe_campaign, explain_failure, is_out_of_time, parse_seeds, select_schedules
+from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
+from harness.faults.runner import SCHEDULE, RunReport
+from harness.faults.schedules import Schedule
+from harness.faults.schedules import save as save_schedule
+from tests.harness.faults.saved_runs import leave_run
+
+
+def test_seeds_are_given_as_ranges() -> None:
+    found = {text: parse_seeds(text, 6.5 * DURATION_S) for text in ("", "7", "1-65", "7-")}
+    assert found == {"": range(0), "7": range(7, 8), "1-65": range(1, 66), "7-": range(7, 14)}
+
+
+@pytest.mark.parametrize(
+    ("changes", "complaint"),
+    [
+        ({"fault_time": "soon"}, "soon"),
+        ({"fault_seeds": "1-"}, "has no end"),
+        ({"fault_seeds": "9-3"}, "has no seed"),
+        ({"fault_seeds": "few"}, "'few' must look like"),
+        ({"fault_schedule": ["missing.json"]}, "missing.json is not a schedule"),
+    ],
+)
+def test_bad_options_are_reported(changes: dict[str, Any], complaint: str, pytestconfig: pytest.Config) -> None:
+    with pytest.raises(ValueError, match=complaint):
+        select_schedules(argparse.Namespace(**{**vars(pytestconfig.option), **changes}))
+
+
+def test_two_schedules_of_one_name_are_rejected(tmp_path: Path) -> None:
+    paths = [tmp_path / "a.json", tmp_path / "b.json"]
+    for path in paths:
+        save_schedule(draw(1), path)
+    with pytest.raises(ValueError, match="two schedules have the name 'seed-1-etcd-eventual-postgres'"):
+        select_schedules(argparse.Namespace(fault_schedule=paths))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_the_shortest_campaign_covers_all_policies_engines_and_stores(seed: int, tmp_path: Path) -> None:
+    leave_run(tmp_path / "earlier", stale=False)
+    results = RunReport.from_directory(tmp_path / "earlier").write()
+    (tmp_path / "earlier" / "results.json").write_text(json.dumps(results | {"stats": {"live_s": 2}}))
+    options = argparse.Namespace(fault_schedule=[], fault_seeds=f"{seed}-", fault_time="1s")
+    runs = [each for each in select_schedules(options) if not is_out_of_time(each, tmp_path, options)]
+    assert len({(each.policy, each.store) for each in runs}) == len(runs) == COVERING_SEEDS
+    assert {each.policy for each in runs} == set(Policy)
+    assert {each.engine for each in runs} == {"pysyncobj", "etcd"}
+
+
+def test_a_campaign_reports_the_distribution_of_recovery_times() -> None:
+    *_, measured, empty = describe_campaign({"recovery_s": {"failover": [*range(1, 21)], "convergence": []}})
+    assert (measured.split(), empty.split()) == (
+        ["failover", "20", "1.0", "10.5", "18.0", "20.0"],
+        ["convergence", "0"],
+    )
+
+
+@pytest.mark.slow
+def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> None:
+    for seed, exit_code in ((1, 1), (2, 0)):
+        leave_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
+        save_schedule(Schedule("stale", seed, 9.0, (), expect=("single_activation",)), run / SCHEDULE)
+        assert main([str(tmp_path)]) == exit_code
+
+
+def session_in(directory: Path, **options: str) -> Any:
+    usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
+    return SimpleNamespace(rootpath=directory, option=SimpleNamespace(**usual | options))
+
+
+@pytest.mark.parametrize("name", ["seeds", "time", "schedule"])
+def test_a_session_ignores_no_option_of_live_runs(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
+    usual = pytestconfig.getini("addopts")
+    pytest_plugin.pytest_configure(session_in(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))
+    for markexpr in ("control", usual[usual.index("-m") + 1]):
+        with pytest.raises(pytest.UsageError, match=f"--fault-{name} needs -m live"):
+            pytest_plugin.pytest_configure(session_in(tmp_path, markexpr=markexpr, **{f"fault_{name}": "1"}))
+
+
+@pytest.mark.parametrize("earlier", ["earlier", "controls/stale/run-1"])
+def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) -> None:
+    config = session_in(tmp_path)
+    pytest_plugin.pytest_configure(config)
+    leave_run(tmp_path / earlier, stale=False)
+    with pytest.raises(pytest.UsageError, match="has earlier runs"):
+        pytest_plugin.pytest_configure(config)
+
+
+def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None:
+    first, where, again = explain_failure(tmp_path, {"problems": ["r1 does not run"], "results": []}).splitlines()
+    assert first == "r1 does not run"
+    assert str(tmp_path) in where
+    assert again.endswith(SCHEDULE)

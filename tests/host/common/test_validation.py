@@ -1,0 +1,18 @@
+"""Tests the validation of names and addresses."""
+
+from __future__ import annotations
+
+import pytest
+
+from callboard.host import HostSettings
+from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_name_problem
+
+
+def test_name_length_limits() -> None:
+    accepted = [find_name_problem("name", "n" * size) is None for size in (0, 1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1)]
+    assert accepted == [False, True, True, False]
+
+
+def test_an_address_for_metrics_is_checked_immediately() -> None:
+    with pytest.raises(SettingError, match="metrics"):
+        HostSettings(metrics="nowhere")

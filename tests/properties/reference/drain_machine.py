@@ -1,0 +1,91 @@
+"""Runs the drain policy and the replicated state while hosts fail, recover and fail again."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule
+
+from callboard.core.hosts.auto_drain import CONFIRM_PERIODS, DOUBLINGS_MAX, RECOVERY_PERIODS, DrainPolicy
+from callboard.core.hosts.messages import HealthReport
+from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_membership import commit_batch, create
+from callboard.core.state.slot_records import HostFault, HostRecord
+from callboard.core.state.versions import Policy
+
+WITNESSES, SUSPECTS = "abcd", "xy"
+"""Six hosts, so the limits allow both suspects to be drained. tests/core/state/test_drains.py covers the limits."""
+FAULTS = st.sampled_from([HostFault.STORE, HostFault.PORT, HostFault.LEASE])
+
+
+class DrainMachine(RuleBasedStateMachine):
+    """Every lasting fault causes a drain, a brief one never does, and each drain of a host doubles its probation.
+
+    Times are in probe periods.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
+        hosts = tuple(HostRecord(name, f"{name}:1", ("A",), name) for name in WITNESSES + SUSPECTS)
+        self.state, _ = commit_batch(state, CommitHostBatch(0, "n", hosts))
+        self.now_ms = 0
+        self.drained = set[str]()
+        self.drains = Counter[str]()
+        self.change_leader()
+
+    @rule()
+    def change_leader(self) -> None:
+        """Drains are replicated, but a new leader starts without evidence."""
+        self.policy = DrainPolicy(self.state.host_namespaces["n"], is_enabled=True)
+        self.policy.follow(self.policy.namespace, self.now_ms)
+        self.faulty_for, self.healthy_for = Counter[str](), Counter[str]()
+
+    @rule(
+        faults=st.dictionaries(st.sampled_from(SUSPECTS), FAULTS, min_size=1),
+        duration=st.integers(1, CONFIRM_PERIODS + 2),
+        then_healthy=st.sampled_from([0, 2, RECOVERY_PERIODS - 1, RECOVERY_PERIODS, 2 * RECOVERY_PERIODS]),
+    )
+    def fail(self, faults: dict[str, HostFault], duration: int, then_healthy: int) -> None:
+        for present in [faults] * duration + [{}] * then_healthy:
+            self.run_period(present)
+            for name in SUSPECTS:
+                self.check(name, faults=present)
+            assert set(self.policy.drained) == self.drained, "a healthy host was drained"
+
+    def run_period(self, faults: dict[str, HostFault]) -> None:
+        self.now_ms += self.policy.period_ms
+        unreached = tuple(name for name in faults if faults[name] is HostFault.PORT)
+        reached = tuple(name for name in SUSPECTS if name not in unreached)
+        for name in WITNESSES:
+            self.policy.observe(name, HealthReport(reached=reached, unreached=unreached), self.now_ms)
+        for name in SUSPECTS:
+            own = (faults[name],) if name in faults and name in reached else ()
+            self.policy.observe(name, HealthReport(faults=own), self.now_ms)
+        if changes := self.policy.decide(self.now_ms):
+            self.state, _ = commit_batch(self.state, CommitHostBatch(0, "n", drains=tuple(changes)))
+            self.policy.follow(self.state.host_namespaces["n"], self.now_ms)
+
+    def check(self, name: str, faults: dict[str, HostFault]) -> None:
+        self.healthy_for[name] = 0 if name in faults else self.healthy_for[name] + 1
+        self.faulty_for[name] += name in faults
+        if self.healthy_for[name] >= RECOVERY_PERIODS:
+            self.faulty_for[name] = 0
+        namespace = self.policy.namespace
+        is_drained = namespace.members[name].incarnation not in namespace.tables["A"].owners
+        if name in self.drained:
+            probation = RECOVERY_PERIODS << min(self.drains[name] - 1, DOUBLINGS_MAX)
+            assert is_drained == (self.healthy_for[name] < probation), f"{name} must return after {probation} periods"
+        elif is_drained:
+            assert self.faulty_for[name] >= CONFIRM_PERIODS, f"{name} was drained for a brief fault"
+            assert namespace.get_drain_fault(name) is faults[name]
+            self.drains[name] += 1
+        else:
+            assert self.faulty_for[name] <= CONFIRM_PERIODS, f"{name} keeps its slots despite a lasting fault"
+        (self.drained.add if is_drained else self.drained.discard)(name)
+
+
+DrainMachine.TestCase.settings = settings(stateful_step_count=12)

@@ -1,0 +1,23 @@
+"""An actor whose turn never finishes."""
+
+from __future__ import annotations
+
+import asyncio
+
+from callboard.host import Actor, method
+from callboard.testing import ActorTestCluster
+
+HOUR_MS = 3_600_000
+
+
+class Endless(Actor):
+    @method
+    async def work(self) -> None:
+        await asyncio.Event().wait()
+
+
+async def working(cluster: ActorTestCluster, actor_id: str = "a") -> asyncio.Task[None]:
+    """A call whose turn runs."""
+    call = asyncio.ensure_future(cluster.client.actor(Endless, actor_id, timeout_ms=HOUR_MS).work())
+    await cluster.advance(1000)
+    return call

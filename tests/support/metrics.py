@@ -1,0 +1,23 @@
+"""Builds the time series on which alert rules are evaluated."""
+
+from __future__ import annotations
+
+from prometheus_client import CollectorRegistry, generate_latest
+
+from callboard.testing import ActorTestCluster
+from harness.cluster.alerts import HOSTS, Scrape, find_firing_after, scrape
+
+
+def metrics(cluster: ActorTestCluster) -> dict[str, float]:
+    """What Prometheus scrapes now."""
+    found = scrape({name: each.metrics.exposition().decode() for name, each in cluster.replicas.items()})
+    for name, host in cluster.hosts.items():
+        registry = CollectorRegistry()
+        registry.register(host.metrics)
+        found |= scrape({name: cluster.processes[name].call(generate_latest, registry).decode()}, HOSTS)
+    return {name: value for name, value in found.items() if not name.startswith("process_")}  # all share one process
+
+
+def lasting(*scrapes: Scrape, minutes: int = 12) -> set[str]:
+    """The alerts that fire if the last scrape stays as it is."""
+    return find_firing_after([*scrapes, *[scrapes[-1]] * minutes])

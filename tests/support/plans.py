@@ -1,0 +1,11 @@
+"""Small simulator plans."""
+
+from __future__ import annotations
+
+from callboard.core.state.slot_records import HandoffSettings
+from harness.simulation.plan import Plan
+
+TIMES = HandoffSettings(lease_ms=2000, drain_ms=400, margin_ms=200, tick_ms=200, failure_timeout_ms=2300)
+SMALL = Plan(seed=1, handoff=TIMES, duration_ms=6000, hosts=3, callers=1)
+SEEDS_MAX = 100
+"""The most seeds that a test tries until one shows what the test looks for."""

@@ -1,0 +1,56 @@
+"""Builds the hosts and clusters that compete for a state store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import evolve
+
+from callboard.core.state.commands import RaiseGeneration
+from callboard.core.state.slot_records import HandoffSettings, HostRecord, StoreOwnership
+from callboard.core.state.store_owners import FAILOVER
+from callboard.host import StateStore
+from callboard.protos.generated import admin_pb2
+from callboard.testing import ActorTestCluster
+from callboard.testing.cluster import NAMESPACE
+from tests.support.cart import Cart
+from tests.support.leader_driver import record
+
+
+def host(name: str, found: StoreOwnership | None, store_id: str = "db", process: str = "p1") -> HostRecord:
+    return evolve(record(name, process=process), store_id=store_id, store_floor=found)
+
+
+def fail_over(stored: StoreOwnership, number: int) -> StoreOwnership:
+    return evolve(stored, owner=f"{stored.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
+
+
+class LaterGeneration(ActorTestCluster):
+    """Begins in a later generation, as with the memory engine or after a restore, which take the time in seconds."""
+
+    generation = 0
+
+    async def _create_namespace_after(self, former: StoreOwnership) -> None:
+        """Waits for the leases of the former cluster, as a cluster in production does."""
+        await self._create_namespace()
+        await self.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
+
+    async def _start_hosts(self, names: Sequence[str]) -> None:
+        leader_epoch = self.replicas["replica-1"].leader_epoch
+        if self.generation and not self.hosts and leader_epoch is not None:
+            await leader_epoch.proposer.propose(RaiseGeneration(self.generation))
+        await super()._start_hosts(names)
+
+
+async def live(store: StateStore, handoff: HandoffSettings | None = None, generation: int = 0) -> tuple[int, int]:
+    """One life of a cluster, in which a cart moves. Returns what its first call was answered, and how long the start
+    took."""
+    cluster = LaterGeneration(actors=[Cart], hosts=2, store=store, handoff=handoff)
+    cluster.generation = generation
+    began_ms = cluster.clock.now_ms()
+    async with cluster:
+        took_ms = cluster.clock.now_ms() - began_ms
+        first = await cluster.client.actor(Cart, "a").add()
+        await cluster.move(Cart, "a")
+        assert await cluster.client.actor(Cart, "a").add() == first + 1
+    return first, took_ms
