@@ -27,7 +27,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 _EXCLUDED = pytest.StashKey[int]()
 _SLOW = [HealthCheck.too_slow, HealthCheck.data_too_large]
 
-pytest_plugins = ["harness.faults.pytest_plugin"]
+pytest_plugins = ["harness.faults.pytest_plugin", "tests.support.claims"]
 
 # Where CI is set, Hypothesis would always draw the same examples. Ours are random without --hypothesis-seed.
 settings.register_profile(
@@ -65,7 +65,7 @@ logging.getLogger("asyncio").addFilter(_format_without_parsing)
 def pytest_deselected(items: Sequence[pytest.Item]) -> None:
     """Count the slow tests that this session excludes."""
     for item in items:
-        if item.get_closest_marker("slow"):
+        if item.get_closest_marker("slow") and not {"live", "control"} & {each.name for each in item.iter_markers()}:
             count = item.config.stash[_EXCLUDED] = item.config.stash.get(_EXCLUDED, 0) + 1
             getattr(item.config, "workeroutput", {})["slow_excluded"] = count
 

@@ -22,24 +22,6 @@ RESOURCES = {
     "follower": ("peers", "port", "replicas", "disk", "cpu"),
     "host": ("port", "replicas", "store", "cpu"),
 }
-CAUGHT_BY = {
-    "late_hosts_do_not_probe": "follower/replicas/black-hole",
-    "waiting_streams_are_not_woken": "leader/cpu/refused",
-    "stalls_excuse_dead_hosts": "combined/crash-all-stall",
-    "blackouts_evict_all_hosts": "all-hosts/cpu/black-hole",
-    "blocked_leader_stays": "leader/port/black-hole",
-    "slow_leader_stays": "leader/peers/slow-1000",
-    "successor_waits_for_its_timeout": "leader/peers/slow-1000",
-    "one_follower_deposes_the_leader": "follower/replicas/black-hole",
-    "grant_ignores_pending": "control/join-drain-leave",
-    "unreachable_hosts_keep_slots": "host/port/black-hole",
-    "hosts_without_store_keep_slots": "host/store/refused",
-    "hosts_without_lease_keep_slots": "host/replicas/flapping",
-    "drained_hosts_keep_busy_actors": "host/port/black-hole",
-    "one_passing_probe_readmits": "host/port/flapping",
-    "shared_faults_drain_hosts": "all-hosts/store/refused",
-}
-"""Seeded bugs, each with a cell that fails with the bug and passes without it."""
 
 
 class Group(StrEnum):

@@ -55,7 +55,7 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
     if "lint" in tiers or "fast" in tiers:
         stages += [
             Stage("style", "ruff", ["ruff check .", "ruff format --check ."]),
-            Stage("layers", "import-linter", ["lint-imports --no-cache"]),
+            Stage("layers", "import-linter", ["lint-imports --no-cache", "python -m harness.tools.import_rule"]),
             Stage("protos", "generated code matches spec/protos", ["python -m harness.tools.protos --check"]),
             Stage("types", "mypy --strict", ["mypy"]),
         ]
@@ -71,9 +71,9 @@ def plan_stages(tiers: Collection[str]) -> list[Stage]:
     if markers := {tier: each for tier, each in (("fast", "not slow"), ("slow", "slow")) if tier in tiers}:
         selection = f"({' or '.join(markers.values())}) and not live and not control"
         pytest = f"python -m pytest -q -n {WORKERS} --dist=worksteal --hypothesis-seed=0 -m '{selection}'"
-        # In a fresh clone, each worker would otherwise compile every module. -k only shortens the output.
-        precompile = "python -m pytest -qqq --collect-only -k test_stages"
-        stages.append(Stage("tests", f"the {' and '.join(markers)} tests", [precompile, pytest], is_pytest=True))
+        # This collection also compiles every test module. In a fresh clone, each worker would otherwise do so.
+        claims = "python -m tests.seeded_bugs.claims"
+        stages.append(Stage("tests", f"the {' and '.join(markers)} tests", [claims, pytest], is_pytest=True))
     return stages
 
 

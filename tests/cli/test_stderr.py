@@ -153,6 +153,7 @@ def test_a_log_file_on_a_hung_disk_blocks_nobody(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.catches("log_is_not_queued", in_subprocess=True)
 def test_the_bug_log_is_not_queued_is_caught(tmp_path: Path) -> None:
     prelude = "import pytest, harness.seeded_bugs as s; s.BUGS['log_is_not_queued'].prepare(pytest.MonkeyPatch())"
     assert log_to_hung_file(tmp_path / "log", prelude) == 1

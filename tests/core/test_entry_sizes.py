@@ -157,6 +157,7 @@ def test_after_a_restore_each_command_for_new_fences_fits() -> None:
     assert ask_for_every_other_slot(kinds=4) > 2
 
 
+@pytest.mark.catches("sizes_are_estimated")
 def test_seeded_bug_sizes_are_estimated_is_found() -> None:
     with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="a log entry takes 49152"):
         ask_for_every_other_slot(kinds=4)

@@ -318,17 +318,20 @@ async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
         await until(lambda: hosts[0].runner.protocol.drained_for == "port", "the leader is the second witness")
 
 
+@pytest.mark.catches("one_witness_drains_a_host")
 async def test_the_bug_one_witness_drains_a_host_is_caught() -> None:
     with inject_bug(BUGS["one_witness_drains_a_host"]), pytest.raises(AssertionError):
         await test_one_witness_drains_nobody(3)
 
 
 @pytest.mark.slow
+@pytest.mark.catches("readmissions_do_not_back_off")
 async def test_the_bug_readmissions_do_not_back_off_is_caught(without_store: set[str]) -> None:
     with inject_bug(BUGS["readmissions_do_not_back_off"]), pytest.raises(AssertionError):
         await test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store)
 
 
+@pytest.mark.catches("unresponsive_hosts_keep_their_lease")
 async def test_the_bug_unresponsive_hosts_keep_their_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):
         await test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(monkeypatch)

@@ -256,11 +256,13 @@ async def test_hosts_stop_serving_before_the_new_owner_of_their_store_begins() -
         assert await add_to_all(web) == {3}
 
 
+@pytest.mark.catches("hosts_ignore_the_store_owner")
 async def test_seeded_bug_hosts_ignore_the_store_owner() -> None:
     with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="answer reads"):
         await test_hosts_stop_serving_before_the_new_owner_of_their_store_begins()
 
 
+@pytest.mark.catches("any_replica_replaces_the_cluster")
 async def test_seeded_bug_any_replica_replaces_the_cluster(caplog: pytest.LogCaptureFixture) -> None:
     with inject_bug(BUGS["any_replica_replaces_the_cluster"]), pytest.raises(AssertionError, match="h1"):
         await test_another_cluster_gets_the_address_of_a_dead_replica(caplog)

@@ -127,6 +127,7 @@ async def test_a_host_that_every_replica_rejects_ends_its_process_or_tells_the_p
             assert process.alive
 
 
+@pytest.mark.catches("hosts_that_are_out_keep_their_table")
 async def test_a_program_that_asks_its_own_dead_host_is_detected() -> None:
     with inject_bug(BUGS["hosts_that_are_out_keep_their_table"]), pytest.raises(CallError, match="is shutting down"):
         await test_a_host_whose_name_another_process_took_rejoins_when_the_name_is_free()

@@ -19,7 +19,7 @@ from harness.seeded_bugs import BUGS
 from tests.properties.cluster.shrink import replay
 from tests.properties.reference.machines import find_machine
 from tests.properties.search import MACHINES, search
-from tests.seeded_bugs.detectors import OWN_TESTS
+from tests.seeded_bugs.claims import collect_claims
 
 BUG_SEARCH_MS = 300_000
 WIDTH = 80
@@ -45,9 +45,11 @@ def _choose_machine(bug: str) -> str:
         examples = "".join(f"\n  {name}" for name, each in BUGS.items() if each.part == "cluster")
         raise click.BadParameter(f"{bug!r} is not in harness/seeded_bugs. Try:{examples}", param_hint="--bug")
     for name, machine in MACHINES.items():
-        if machine is find_machine(BUGS[bug]) or OWN_TESTS.get(bug) == f"{machine.__module__.replace('.', '/')}.py":
+        if machine is find_machine(BUGS[bug]):
             return name
-    return "cluster"
+    # The test file of each other machine is named after it.
+    tests = collect_claims("tests/properties").get(bug, ())
+    return next((name for name in MACHINES for test in tests if f"/test_{name}" in test), "cluster")
 
 
 @click.command(help=__doc__)

@@ -1,13 +1,14 @@
-"""Seeded bug detectors: state machines, walks, traces, scenarios, the simulator, the fault matrix, live runs and TLC.
+"""Seeded bug detectors: marked tests, state machines, walks, traces, the simulator, live runs and TLC.
 
 A detector injects one bug, searches for a failure within a budget, and reports the effort. The tests show that the
 same detectors pass without the bug. Machines and TLC must name a property that the bug is registered to violate. In
-whole clusters any property counts, because violations cascade. Traces and scenarios name no property.
+whole clusters any property counts, because violations cascade. Traces and marked tests name no property.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -19,24 +20,20 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
-import pytest
 from attrs import evolve, frozen
 
 from callboard.core.state.versions import Policy
 from harness.conformance.gather import SUBJECTS, TraceSet
 from harness.faults.campaign import find
 from harness.faults.scenarios import CONTROLS
-from harness.matrix import cells
-from harness.matrix.experiment import run_cell
 from harness.modelcheck.traces import validate_traces
 from harness.seeded_bugs import BUGS, Bug, Scope, inject_bug
 from harness.simulation.plan import draw
 from harness.simulation.run import run_plan
-from tests.consensus.pysyncobj_engine.test_faults import CAUGHT_BY, test_a_scenario_catches_its_bug
-from tests.harness.simulation.test_seeded_bugs import CASES, test_a_seeded_bug_is_found
 from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
 from tests.properties.search import run_batch
+from tests.seeded_bugs.claims import collect_claims
 from tests.support.models import NotFoundError, search, steps_of
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -50,53 +47,6 @@ TRACED = {
 """The specifications whose traces may show a bug of a part."""
 LIVENESS = {"EventuallyServed", "Convergence"}
 """What never happens shows in no finite trace."""
-OWN_TESTS = {
-    "leader_waits_for_the_earlier_lease": "tests/properties/cluster/test_cluster.py",
-    "longer_lease_is_not_recorded": "tests/properties/cluster/test_cluster.py",
-    "rejected_watch_keeps_its_permit": "tests/properties/races/test_streams.py",
-    "shared_dial_is_not_shielded": "tests/properties/races/test_adapters.py",
-    "failed_access_keeps_its_permit": "tests/properties/races/test_store_adapters.py",
-    "save_checks_the_lease_before_the_lock": "tests/properties/races/test_lost_grants.py",
-    "forget_unused_removes_live_actors": "tests/host/stores/test_stores.py",
-    "tokenless_writes_always_pass": "tests/host/stores/test_policy_changes.py",
-    "step_downs_do_not_back_off": "tests/server/leader/test_step_down.py",
-    "leader_that_cannot_write_stays": "tests/server/leader/test_step_down.py",
-    "leader_with_expired_certificate_stays": "tests/server/leader/test_step_down.py",
-    "one_witness_drains_a_host": "tests/host/test_auto_drain.py",
-    "readmissions_do_not_back_off": "tests/host/test_auto_drain.py",
-    "unresponsive_hosts_keep_their_lease": "tests/host/test_auto_drain.py",
-    "log_is_not_queued": "tests/cli/test_stderr.py",
-    "stalled_disk_blocks_the_loop": "tests/server/test_stalled_disk.py",
-    "pool_stays_on_former_primary": "tests/host/stores/test_failover.py",
-    "forgotten_name_leaves_no_floor": "tests/server/test_lifetime.py",
-    "metrics_outlive_their_namespace": "tests/server/test_lifetime.py",
-    "generation_used_twice": "tests/server/test_lifetime.py",
-    "reminders_commit_separately": "tests/properties/reference/test_atomic_turns.py",
-    "lost_responses_count_as_rollbacks": "tests/properties/reference/test_atomic_turns.py",
-    "sync_starts_at_first_change": "tests/properties/reference/test_journal_changes.py",
-    "etcd_read_joins_earlier_read": "tests/properties/races/test_etcd_log.py",
-    "batch_uses_one_namespace": "tests/properties/reference/test_store_batches.py",
-    "update_ignores_token": "tests/properties/reference/test_store_batches.py",
-    "commit_clears_later_reminders": "tests/properties/races/test_runtime.py",
-    "recovery_keeps_the_evidence": "tests/properties/reference/test_drains.py",
-    "key_lists_are_compared_by_length": "tests/properties/reference/test_owned_keys.py",
-    "only_the_certificate_is_watched": "tests/properties/reference/test_tls_files.py",
-    "cancelled_early_calls_leak": "tests/host/runtime/calls/test_early_calls.py",
-    "monitor_suspends_turns": "tests/host/runtime/turns/test_anyio_suite.py",
-    "turns_queue_in_the_store": "tests/host/runtime/load/test_shedding.py",
-    "overload_counts_as_a_burst": "tests/host/runtime/load/test_shedding.py",
-    "pauses_do_not_grow": "tests/simulation/test_simulator.py",
-    "models_are_read_by_aliases": "tests/testing/test_property_checks.py",
-    "unknown_fields_are_dropped": "tests/testing/test_property_checks.py",
-    "hosts_ignore_the_store_owner": "tests/host/test_cluster_identity.py",
-    "any_replica_replaces_the_cluster": "tests/host/test_cluster_identity.py",
-    "any_swap_is_accepted": "tests/core/hosts/test_balancer.py",
-    "swaps_skip_the_handoff": "tests/properties/cluster/test_cluster.py",
-    "swaps_give_nothing_back": "tests/properties/cluster/test_cluster.py",
-    "sizes_are_estimated": "tests/core/test_entry_sizes.py",
-    "services_admit_everybody": "tests/transport/test_contract.py",
-    "callers_compare_addresses": "tests/transport/test_contract.py",
-}
 TRACES_PER_RUN = 4
 FIRST_RUNS = 2
 SEED_CPU_S = 30.0
@@ -186,23 +136,14 @@ def traces(bug: Bug, limits: Limits) -> Finding:
     return Finding(False, f"{count} traces")
 
 
-def scenarios(bug: Bug, _limits: Limits) -> Finding:
-    """The scenario that a test has for the bug: the engine alone, or a small simulated cluster, with certain faults; or
-    a test of its own, whose name has the bug's."""
-    if bug.name in OWN_TESTS:
-        command = [sys.executable, "-m", "pytest", "-q", OWN_TESTS[bug.name], "-k", bug.name]
-        return Finding(subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0, "1 test")
-    if bug.name not in CAUGHT_BY.keys() | CASES.keys():
+def marked_tests(bug: Bug, _limits: Limits) -> Finding:
+    """The tests that claim the bug with the `catches` marker. All must pass."""
+    if not (tests := collect_claims().get(bug.name)):
         return NOT_ITS_BUSINESS
-    with pytest.MonkeyPatch.context() as patched:
-        try:
-            if bug.name in CAUGHT_BY:
-                test_a_scenario_catches_its_bug(bug.name, patched)
-            else:
-                test_a_seeded_bug_is_found(bug.name)
-        except pytest.fail.Exception:
-            return Finding(False, "1 scenario")
-    return Finding(True, "1 scenario")
+    command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", *tests]
+    # With CI set, a test that lacks a program fails. If it were skipped, the bug would count as caught.
+    result = subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "1"}, capture_output=True, check=False)
+    return Finding(result.returncode == 0, ", ".join(tests))
 
 
 def simulator(bug: Bug, limits: Limits) -> Finding:
@@ -239,17 +180,6 @@ def _limited() -> Iterator[None]:
         signal.signal(signal.SIGVTALRM, before)
 
 
-def matrix(bug: Bug, limits: Limits) -> Finding:
-    """The bug's cell of the fault matrix, until a seed misses a target that it meets without the bug."""
-    if bug.name not in cells.CAUGHT_BY:
-        return NOT_ITS_BUSINESS
-    cell = cells.CELLS[cells.CAUGHT_BY[bug.name]]
-    for seed in range(1, limits.seeds + 1):
-        if run_cell(cell, seed, bug=bug.name).list_misses() and not run_cell(cell, seed).list_misses():
-            return Finding(True, f"seed {seed}", cell.name)
-    return Finding(False, f"{limits.seeds} seeds")
-
-
 def processes(bug: Bug, _limits: Limits) -> Finding:
     """Real processes that have the bug, under the faults that show it (harness/faults/scenarios.py has them)."""
     control = next((control for control in CONTROLS if control.name == bug.name), None)
@@ -271,12 +201,11 @@ def tlc(bug: Bug, _limits: Limits) -> Finding:
 
 
 DETECTORS: dict[str, Detector] = {
+    "tests": marked_tests,
     "machines": machines,
     "walks": walks,
     "cluster": cluster,
     "traces": traces,
-    "scenarios": scenarios,
-    "matrix": matrix,
     "simulator": simulator,
     "processes": processes,
     "TLC": tlc,
@@ -284,6 +213,7 @@ DETECTORS: dict[str, Detector] = {
 
 
 REQUIRED_DETECTORS = {
+    "tests": tuple(BUGS),
     "machines": tuple(name for name, bug in BUGS.items() if find_machine(bug)),
     "walks": tuple(name for name, bug in BUGS.items() if find_walk(bug)),
     "cluster": (
@@ -315,8 +245,6 @@ REQUIRED_DETECTORS = {
         "success_is_reported_early",
         "ranges_are_lost",
     ),
-    "scenarios": tuple(CASES),
-    "matrix": tuple(cells.CAUGHT_BY),
 }
 """Bugs that a detector is known to find: if it does not any more, it has become weaker."""
 
@@ -329,7 +257,9 @@ def is_found(row: Mapping[str, str], *detectors: str) -> bool:
 def missed(name: str, row: Mapping[str, str]) -> list[str]:
     """Return a line for each detector that has to find this bug and did not, and one if all have looked in vain."""
     weaker = [
-        detector for detector in row if name in REQUIRED_DETECTORS.get(detector, ()) and not is_found(row, detector)
+        detector
+        for detector in row
+        if name in REQUIRED_DETECTORS.get(detector, ()) and row[detector].startswith("missed (")
     ]
     # TLC looks at the specification's own mutant, not at the code.
     nobody = row.keys() == DETECTORS.keys() and not is_found(row, *DETECTORS.keys() - {"TLC"})

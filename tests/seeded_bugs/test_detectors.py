@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 from itertools import product
 
 import pytest
@@ -13,26 +11,13 @@ from click.testing import CliRunner
 
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.seeded_bugs.__main__ import main
-from tests.seeded_bugs.detectors import DETECTORS, OWN_TESTS, ROOT, Finding, Limits, missed, run_detectors
+from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, missed, run_detectors
 
 
 @pytest.mark.parametrize("name", BUGS)
 def test_seeded_bug_patch_targets_exist(name: str) -> None:
     with inject_bug(BUGS[name]):
         assert BUGS[name].what
-
-
-@pytest.mark.slow
-def test_own_tests_are_named_after_their_bugs() -> None:
-    """The `scenarios` detector selects them by name, so it misses a bug whose test was renamed or moved."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *sorted(set(OWN_TESTS.values()))]
-    tests = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
-    untested = [
-        name
-        for name, path in OWN_TESTS.items()
-        if not any(each.startswith(f"{path}::") and name in each for each in tests)
-    ]
-    assert untested == []
 
 
 @pytest.mark.slow
@@ -66,7 +51,7 @@ def test_missed_bugs_are_errors() -> None:
     assert missed("any_epoch_may_write", {"traces": "missed (80 traces)"}) != []
     all_missed = dict.fromkeys(DETECTORS, "-") | {"simulator": "missed (20 seeds)", "TLC": "MCModel"}
     assert missed("b", all_missed) == ["b: missed by all detectors"]
-    assert missed("b", all_missed | {"scenarios": "1 scenario"}) == []
+    assert missed("b", all_missed | {"tests": "caught (test_a)"}) == []
 
 
 WRONG = [("machines", "any_epoch_may_write"), ("walks", "unlock_without_update"), ("walks", "release_while_serving")]

@@ -23,6 +23,7 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.backups import restore
+from tests.support.claims import catching
 from tests.support.log_driver import LogDriver
 from tests.support.replicas import OnlyLifeSettings
 
@@ -87,7 +88,9 @@ async def test_a_deleted_namespace_leaves_only_a_floor(monkeypatch: pytest.Monke
         assert replica.state.host_namespaces[NAMESPACE].fence >= fence
 
 
-@pytest.mark.parametrize("bug", ["forgotten_name_leaves_no_floor", "metrics_outlive_their_namespace"])
+@pytest.mark.parametrize(
+    "bug", [catching("forgotten_name_leaves_no_floor"), catching("metrics_outlive_their_namespace")]
+)
 async def test_a_bug_of_deletion_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS[bug]), pytest.raises(AssertionError):
         await test_a_deleted_namespace_leaves_only_a_floor(monkeypatch)
@@ -144,6 +147,7 @@ async def test_clusters_in_quick_succession_have_rising_fences(year: int, restor
 
 
 @pytest.mark.parametrize("restores", [True, False])
+@pytest.mark.catches("generation_used_twice")
 async def test_the_bug_generation_used_twice_is_caught(restores: bool) -> None:
     with inject_bug(BUGS["generation_used_twice"]), pytest.raises(AssertionError, match="fences repeat"):
         await test_clusters_in_quick_succession_have_rising_fences(2039, restores)

@@ -149,6 +149,7 @@ async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_p
         assert result.exit_code == 0, result.output
 
 
+@pytest.mark.catches("stalled_disk_blocks_the_loop")
 async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.hang_s = 0.6
     with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):

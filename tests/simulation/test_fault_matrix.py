@@ -8,12 +8,11 @@ import pytest
 from attrs import evolve
 
 from harness.matrix import report
-from harness.matrix.cells import CAUGHT_BY, CELLS, Cell, Fault, Group, select_cells
+from harness.matrix.cells import CELLS, Cell, Fault, Group, select_cells
 from harness.matrix.experiment import run_cell
 from harness.matrix.results import Measurement, is_acceptable
 from harness.matrix.workload import MIX, WRITE, Call, find_recovery, find_worst_class
-from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.detectors import Limits, matrix
+from tests.support.claims import catching
 
 
 @pytest.mark.slow
@@ -42,9 +41,32 @@ def test_busy_application_is_left_alone() -> None:
 
 @pytest.mark.slow
 @pytest.mark.simulated
-@pytest.mark.parametrize("bug", CAUGHT_BY)
-def test_cell_catches_seeded_bug(bug: str) -> None:
-    assert matrix(BUGS[bug], Limits()).found
+@pytest.mark.parametrize(
+    ("bug", "name"),
+    [
+        catching("late_hosts_do_not_probe", "follower/replicas/black-hole"),
+        catching("waiting_streams_are_not_woken", "leader/cpu/refused"),
+        catching("stalls_excuse_dead_hosts", "combined/crash-all-stall"),
+        catching("blackouts_evict_all_hosts", "all-hosts/cpu/black-hole"),
+        catching("blocked_leader_stays", "leader/port/black-hole"),
+        catching("slow_leader_stays", "leader/peers/slow-1000"),
+        catching("successor_waits_for_its_timeout", "leader/peers/slow-1000"),
+        catching("one_follower_deposes_the_leader", "follower/replicas/black-hole"),
+        catching("grant_ignores_pending", "control/join-drain-leave"),
+        catching("unreachable_hosts_keep_slots", "host/port/black-hole"),
+        catching("hosts_without_store_keep_slots", "host/store/refused"),
+        catching("hosts_without_lease_keep_slots", "host/replicas/flapping"),
+        catching("drained_hosts_keep_busy_actors", "host/port/black-hole"),
+        catching("one_passing_probe_readmits", "host/port/flapping"),
+        catching("shared_faults_drain_hosts", "all-hosts/store/refused"),
+    ],
+)
+def test_cell_catches_seeded_bug(bug: str, name: str) -> None:
+    """With the bug, some seed misses a target that it meets without the bug."""
+    cell = CELLS[name]
+    assert any(
+        run_cell(cell, seed, bug=bug).list_misses() and not run_cell(cell, seed).list_misses() for seed in range(1, 21)
+    )
 
 
 @pytest.mark.slow

@@ -80,6 +80,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.catches("pauses_do_not_grow")
 def test_pauses_do_not_grow_is_caught() -> None:
     """This bug breaks no property, but callers that meet a dead host retry far more often."""
     plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))

@@ -28,7 +28,6 @@ from callboard.host import (
     Policy,
     StaleFenceError,
     method,
-    persistent,
 )
 from callboard.host.common.limits import REPLY_MS
 from callboard.testing import ActorTestCluster, run, settle

@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from callboard.host import Actor, method, persistent
 from callboard.testing.property_checks import check_releases, check_values
 from harness.seeded_bugs import BUGS, inject_bug
+from tests.support.claims import catching
 from tests.testing.generated_classes import releases
 
 TRIALS = settings(deadline=None, suppress_health_check=list(HealthCheck))
@@ -50,7 +51,10 @@ def test_a_release_deletes_nothing_that_another_one_has_stored(data: st.DataObje
 
 @pytest.mark.parametrize(
     ("bug", "invariant"),
-    [("models_are_read_by_aliases", values_come_back), ("unknown_fields_are_dropped", releases_delete_nothing)],
+    [
+        catching("models_are_read_by_aliases", values_come_back),
+        catching("unknown_fields_are_dropped", releases_delete_nothing),
+    ],
 )
 def test_each_invariant_catches_its_bug(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
     """Registration itself may notice the bug in a drawn class, and refuse the class with a TypeError."""

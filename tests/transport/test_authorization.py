@@ -470,6 +470,7 @@ async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors:
 
 
 @pytest.mark.slow
+@pytest.mark.catches("services_admit_everybody")
 async def test_the_bug_services_admit_everybody_is_caught(tmp_path: Path, impostors: Impostors) -> None:
     with (
         inject_bug(BUGS["services_admit_everybody"]),

@@ -34,6 +34,7 @@ from callboard.transport.listener import AddressError
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.seeded_bugs import BUGS, inject_bug
+from tests.support.claims import catching
 from tests.support.transports import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, answered, served
 
 MESSAGE_BYTES = 1_000_000
@@ -628,7 +629,7 @@ async def test_both_sides_see_the_peer_identity(world: World, tmp_path: Path) ->
     await identities_are_checked(world, tmp_path)
 
 
-@pytest.mark.parametrize("bug", ["services_admit_everybody", "callers_compare_addresses"])
+@pytest.mark.parametrize("bug", [catching("services_admit_everybody"), catching("callers_compare_addresses")])
 async def test_a_side_that_skips_the_identity_check_is_caught(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()
     with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):

@@ -1,7 +1,7 @@
 """Tests the embedded engine with faults at exact messages and writes.
 
 V1 to D4 are the defects of DEFECTS.md that a test here would show if the engine did not guard the library against them.
-`CAUGHT_BY` says which test finds which seeded bug.
+The last test repeats the scenarios with seeded bugs.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.guards import GuardedRaft
 from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE
 from callboard.testing.virtual_time import compute, run
-from harness.seeded_bugs import BUGS, engine, inject_bug
+from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.disk import no_fault
+from tests.support.claims import catching
 from tests.support.consensus import conformance
 from tests.support.consensus.conformance import EngineConformance, assert_outcomes, eventually, settled
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
@@ -601,46 +602,44 @@ def of_suite(test: str) -> Story:
     return story
 
 
-CAUGHT_BY: dict[str, Story] = {
-    "votes_are_forgotten": test_a_replica_votes_once_in_a_term,
-    "votes_not_persisted": test_a_replica_votes_once_in_a_term,
-    "votes_in_a_known_term_are_not_synced": test_a_replica_votes_once_in_a_term,
-    "rollback_goes_unnoticed": test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced,
-    "failed_sync_is_repeated_at_start": test_an_entry_whose_sync_failed_is_rewritten_before_it_counts,
-    "journal_not_synced": test_acknowledged_commands_survive_a_power_cut_at_any_write,
-    "replies_leave_before_the_sync": test_acknowledged_commands_survive_a_power_cut_at_any_write,
-    "followers_cut_first": test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages,
-    "commit_index_is_believed": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "old_acknowledgements_count": test_stale_or_out_of_range_acknowledgements_are_ignored,
-    "exceptions_of_commands_pass": of_suite("test_a_raising_command_counts_as_applied_and_stops_no_replica"),
-    "conflicts_go_back_one_entry_at_a_time": test_a_long_conflicting_tail_is_repaired_quickly,
-    "chunks_are_not_answered": test_a_leader_stays_while_its_only_follower_receives_a_snapshot,
-    "nobody_is_asked_before_an_election": test_a_replica_that_was_cut_off_deposes_nobody,
-    "elections_need_every_replica": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "snapshots_are_not_checked": test_a_damaged_snapshot_is_rejected,
-    "leader_commits_alone": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
-    "leaders_rewrite_their_log": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "entries_change_on_the_way": test_a_long_conflicting_tail_is_repaired_quickly,
-    "entries_are_applied_twice": test_a_deposed_leader_gives_up_its_entries_for_a_snapshot,
-    "success_is_reported_early": test_a_deposed_leader_notifies_proposers_immediately,
-    "unknown_is_reported_as_rejected": test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome,
-    "waiting_proposals_are_forgotten": test_a_deposed_leader_notifies_proposers_immediately,
-    "reads_without_quorum": of_suite("test_an_isolated_leader_confirms_nothing"),
-    "remote_reads_skip_the_barrier": test_reads_share_an_entry_appended_after_they_started,
-    "followers_never_reply": test_an_old_snapshot_replaces_nothing,
-}
-
-
-def test_each_seeded_engine_bug_has_a_scenario() -> None:
-    assert CAUGHT_BY.keys() == {bug.name for bug in engine.BUGS}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("bug", CAUGHT_BY)
-def test_a_scenario_catches_its_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("bug", "scenario"),
+    [
+        catching("votes_are_forgotten", test_a_replica_votes_once_in_a_term),
+        catching("votes_not_persisted", test_a_replica_votes_once_in_a_term),
+        catching("votes_in_a_known_term_are_not_synced", test_a_replica_votes_once_in_a_term),
+        catching("rollback_goes_unnoticed", test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced),
+        catching("failed_sync_is_repeated_at_start", test_an_entry_whose_sync_failed_is_rewritten_before_it_counts),
+        catching("journal_not_synced", test_acknowledged_commands_survive_a_power_cut_at_any_write),
+        catching("replies_leave_before_the_sync", test_acknowledged_commands_survive_a_power_cut_at_any_write),
+        catching("followers_cut_first", test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages),
+        catching("commit_index_is_believed", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("old_acknowledgements_count", test_stale_or_out_of_range_acknowledgements_are_ignored),
+        catching(
+            "exceptions_of_commands_pass", of_suite("test_a_raising_command_counts_as_applied_and_stops_no_replica")
+        ),
+        catching("conflicts_go_back_one_entry_at_a_time", test_a_long_conflicting_tail_is_repaired_quickly),
+        catching("chunks_are_not_answered", test_a_leader_stays_while_its_only_follower_receives_a_snapshot),
+        catching("nobody_is_asked_before_an_election", test_a_replica_that_was_cut_off_deposes_nobody),
+        catching("elections_need_every_replica", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("snapshots_are_not_checked", test_a_damaged_snapshot_is_rejected),
+        catching("leader_commits_alone", test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome),
+        catching("leaders_rewrite_their_log", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("entries_change_on_the_way", test_a_long_conflicting_tail_is_repaired_quickly),
+        catching("entries_are_applied_twice", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("success_is_reported_early", test_a_deposed_leader_notifies_proposers_immediately),
+        catching("unknown_is_reported_as_rejected", test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome),
+        catching("waiting_proposals_are_forgotten", test_a_deposed_leader_notifies_proposers_immediately),
+        catching("reads_without_quorum", of_suite("test_an_isolated_leader_confirms_nothing")),
+        catching("remote_reads_skip_the_barrier", test_reads_share_an_entry_appended_after_they_started),
+        catching("followers_never_reply", test_an_old_snapshot_replaces_nothing),
+    ],
+)
+def test_scenario_catches_bug(bug: str, scenario: Story, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending
     with (
         inject_bug(BUGS[bug]),
         pytest.raises((AssertionError, EngineStartError, OutcomeUnknown, TimeoutError, pytest.fail.Exception)),
     ):
-        run(CAUGHT_BY[bug]())
+        run(scenario())

@@ -54,6 +54,7 @@ def test_balancing_ends(
     fleet.balance(loads)
 
 
+@pytest.mark.catches("any_swap_is_accepted")
 def test_finds_any_swap_is_accepted() -> None:
     with inject_bug(BUGS["any_swap_is_accepted"]), pytest.raises(AssertionError, match="BalancingEnds"):
         Fleet(100, 100).balance({"K": {0: 3}})

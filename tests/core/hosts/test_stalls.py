@@ -11,7 +11,7 @@ from callboard.core.hosts.host_events import CancelTurns, Ended, EndReason, Host
 from callboard.core.hosts.messages import RETAINED_BYTES_MAX
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
-from harness.seeded_bugs.handoff import BUGS
+from harness.seeded_bugs import BUGS
 from tests.support.protocol.checks import check_healed
 from tests.support.protocol.network import ProtocolNetwork
 from tests.support.protocol.parts import KINDS, SETTINGS, SLOT_BITS, Process, Slot, slots_of
@@ -107,7 +107,8 @@ def test_a_stall_cancels_no_turn_and_keeps_membership_within_the_lease(policy: P
 
 
 @pytest.mark.slow
+@pytest.mark.catches("stalls_count_for_turns")
 def test_seeded_bug_a_host_counts_the_time_of_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
-    next(bug for bug in BUGS if bug.name == "stalls_count_for_turns").prepare(monkeypatch)
+    BUGS["stalls_count_for_turns"].prepare(monkeypatch)
     with pytest.raises(PropertyViolation, match="DrainIsGiven"):
         sum(stall_at_any_step(seed, Policy.EXCLUSIVE) for seed in range(50))

@@ -13,7 +13,7 @@ from attrs import evolve
 from callboard.core.hosts.messages import NO_INCARNATION, Gone
 from callboard.core.state.versions import Policy
 from harness.checkers.violation import PropertyViolation
-from harness.seeded_bugs.handoff import BUGS
+from harness.seeded_bugs import BUGS
 from tests.support.protocol.checks import check_healed
 from tests.support.protocol.network import ProtocolNetwork
 from tests.support.protocol.parts import SETTINGS
@@ -56,9 +56,10 @@ def test_a_member_is_never_told_that_its_process_was_removed() -> None:
         network.is_true(gone, host)
 
 
+@pytest.mark.catches("lost_slots_are_kept")
 def test_seeded_bug_two_hosts_serve_a_slot_after_the_heal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody calls meanwhile: only the end shows it."""
-    bug = next(bug for bug in BUGS if bug.name == "lost_slots_are_kept")
+    bug = BUGS["lost_slots_are_kept"]
     bug.prepare(monkeypatch)
     network = ProtocolNetwork(Random(1), bug.policy)
     network.start("a", ("cart",))

@@ -6,17 +6,18 @@ import pytest
 
 from harness.seeded_bugs import BUGS
 from tests.seeded_bugs.detectors import Limits, traces
+from tests.support.claims import catching
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        "grant_ignores_pending",
-        "table_of_the_version_before",
-        "any_epoch_may_write",
-        "leader_commits_alone",
-        "lease_from_receipt",
-        "ranges_are_lost",
+        catching("grant_ignores_pending"),
+        catching("table_of_the_version_before"),
+        catching("any_epoch_may_write"),
+        catching("leader_commits_alone"),
+        catching("lease_from_receipt"),
+        catching("ranges_are_lost"),
     ],
 )
 @pytest.mark.slow

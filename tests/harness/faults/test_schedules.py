@@ -25,8 +25,6 @@ from harness.faults.schedules import GRANTED_MS, SHORT, FaultSpec, Schedule, loa
 from harness.faults.schedules import save as save_schedule
 from harness.faults.validation import check
 from harness.faults.verdicts import list_checkers
-from harness.seeded_bugs import BUGS, Scope
-from tests.seeded_bugs.detectors import OWN_TESTS
 
 
 def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
@@ -164,9 +162,7 @@ def test_each_generated_schedule_begins_with_a_long_fault_of_the_leader_on_its_o
         assert first.at_s + first.duration_s < min(each.at_s for each in others)
 
 
-def test_each_process_bug_has_a_control_or_its_own_test_and_each_checker_has_a_control() -> None:
-    covered = {control.bug for control in CONTROLS} | OWN_TESTS.keys()
-    assert {bug.name for bug in BUGS.values() if bug.needs is Scope.PROCESSES} <= covered
+def test_each_checker_has_a_control() -> None:
     checkers = {name for policy in Policy for name in list_checkers(policy)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 

@@ -1,12 +1,13 @@
 """Tests that each simulator checker catches a seeded bug.
 
-Any code change alters what a seed does, so a test tries the seed in seeds.json first and then searches. `python -m
-tests.harness.simulation.test_seeded_bugs` regenerates the file to avoid these searches.
+Any code change alters what a seed does, so a test tries the seed in seeds.json first and then searches. With
+RECORD_SEEDS=1 and without `-n`, the tests update that file.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from callboard.testing.shared_log import LogTimes
 from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.plan import Fault, Plan, QuietKind
 from harness.simulation.run import run_plan
+from tests.support.claims import catching
 from tests.support.plans import SEEDS_MAX, SMALL, TIMES
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -58,224 +60,6 @@ def cut(for_ms: int) -> Fault:
     return Fault(500, "cut_host", 0, 0, for_ms)
 
 
-CASES: dict[str, tuple[str, Plan]] = {
-    # -- the log
-    "state_depends_on_the_replica": (
-        "ReplicaAgreement: r. has a different state",
-        evolve(IDLE, faults=CRASHES, log=LogTimes(snapshot_entries=10)),
-    ),
-    "replies_are_forgotten": ("ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
-    "retries_have_no_number": ("ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
-    "journal_not_synced": (
-        "DurableMembership",
-        evolve(
-            IDLE,
-            embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000),
-            faults=tuple(Fault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)),
-        ),
-    ),
-    "relays_wait_longer_for_each_leader": (
-        "NothingTwice: .*a host has used up more than half",
-        evolve(
-            IDLE,
-            duration_ms=8000,
-            log=LogTimes(replies_lost_percent=0, lag_percent=0),
-            quiet=QuietKind.ELECTIONS,
-            faults=tuple(Fault(800 * number, "elect", number) for number in range(1, 10)),
-        ),
-    ),
-    "version_never_rises": ("GenerationExact", SIDECARS),
-    "any_epoch_may_write": (
-        "LinearizableMembership: a command of epoch",
-        evolve(IDLE, faults=CHANGES_AT_ELECTIONS, log=LogTimes(late_percent=100, inherited_percent=0)),
-    ),
-    "leaves_reshuffle": ("MinimalMovement: .* both of which stay", evolve(IDLE, faults=(Fault(500, "leave"),))),
-    "restarts_reshuffle": ("MinimalMovement: .* of the same name", evolve(IDLE, faults=(Fault(500, "kill_host"),))),
-    "joins_get_only_what_is_free": ("Balance", IDLE),
-    "fences_fall": ("FenceMonotonic: fence of .* falls", IDLE),
-    # -- what operators and routers see
-    "reads_ask_no_quorum": (
-        "LinearizableMembership: key mark/",
-        evolve(IDLE, duration_ms=8000, faults=(Fault(500, "isolate_replica", 0, 0, 7000),)),
-    ),
-    "unknown_changes_are_said_not_to_be_made": (
-        "DefiniteOrUnknown: an operator was told",
-        evolve(IDLE, faults=MARKS_AT_ELECTIONS, log=LogTimes(commit_ms=(20, 40), inherited_percent=100)),
-    ),
-    "lookups_count_slots_wrongly": ("OwnerAgreement", IDLE),
-    "watch_goes_back": (
-        "TableMonotonic: c. installs",
-        evolve(
-            IDLE,
-            log=LogTimes(lag_percent=60, lag_ms=(300, 800)),
-            faults=tuple(Fault(300 * number, ("join", "reset_all")[number % 2]) for number in range(1, 9)),
-        ),
-    ),
-    "ranges_are_lost": ("TableAgreement", IDLE),
-    "routers_keep_their_first_table": ("Convergence: c. lacks the newest table", IDLE),
-    "hosts_that_are_out_keep_their_table": ("Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)),
-    # -- rights of hosts
-    "grant_ignores_pending": ("SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
-    "fences_do_not_rise": ("FenceMonotonic: .* gets", IDLE),
-    "tombstone_removed_immediately": (
-        "GoneImpliesLeaseExpired",
-        evolve(BUSY, faults=(cut(2400), Fault(520, "remove"))),
-    ),
-    "new_leader_does_not_wait": (
-        "GoneImpliesLeaseExpired",
-        evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
-    ),
-    "answered_without_a_round": ("GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
-    "an_earlier_entry_confirms_the_leader": (
-        "GoneImpliesLeaseExpired: .* after the last quorum check",
-        evolve(BUSY, faults=(Fault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))),
-    ),
-    "lease_from_receipt": ("GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
-    "deregisters_while_serving": ("GoneImpliesLeaseExpired: .* declared gone", evolve(BUSY, hosts=1, faults=TWIN)),
-    "every_deregistration_believed": ("GoneImpliesLeaseExpired", evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),))),
-    "leaders_serve_after_the_end_of_their_group": (
-        "GoneImpliesLeaseExpired",
-        evolve(BUSY, duration_ms=8000, faults=(Fault(500, "move_cluster"),)),
-    ),
-    "admits_to_lost_slot": (
-        "TurnsInsideGrants: .* admits",
-        evolve(LONG, callers=4, long_percent=80, faults=(Fault(300, "cut_host", 2, 0, 2500), *JOINS)),
-    ),
-    "lease_check_ignores_the_fence": (
-        "TurnsInsideGrants: .* lets an effect pass",
-        evolve(LONG, handoff=LONG_TIMEOUTS, long_ms=3000, resist_percent=100, faults=(cut(2300),)),
-    ),
-    "admits_up_to_the_cancel_deadline": ("DrainIsGiven", evolve(BUSY, faults=(cut(2400),))),
-    "leases_have_no_end": (
-        "DuplicateWindow",
-        evolve(BUSY, policy=Policy.EVENTUAL, handoff=evolve(TIMES, max_isolation_ms=2000), faults=(cut(2400),)),
-    ),
-    "reads_pass_under_any_fence": ("StoreHasOneCluster", evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),))),
-    "hosts_serve_any_cluster": ("CallsStayInCluster", evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),))),
-    # -- what has to come right
-    "the_silent_stay": ("Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
-    "installed_tables_are_not_noted": ("Convergence: .* after recovery, without any fault", IDLE),
-    "tombstones_stay": ("EventuallyServed: slot", evolve(IDLE, faults=LOST)),
-    "leaving_hosts_wait_for_ever": ("EventuallyServed: .* have not left", IDLE),
-    "grace_without_end": (
-        "Convergence: members are",
-        evolve(SIDECARS, hosts=1, faults=(Fault(500, "kill_leader", 0, 0, 2000), Fault(520, "stop_sidecar"))),
-    ),
-    "one_slow_host_delays_all": (
-        "SlowHostIsolation: .* though no former owner is slow",
-        evolve(IDLE, handoff=LONG_TIMEOUTS, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
-    ),
-    # -- actors and their callers
-    "always_the_turn": ("TurnBased", BUSY),
-    "late_turns_are_said_not_to_have_run": (
-        "DefiniteOrUnknown: .* had a turn",
-        evolve(BUSY, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 899, 5000),)),
-    ),
-    "unknown_outcomes_retried": (
-        "DefiniteOrUnknown: .* is (there 2 times|not linearizable)",
-        evolve(BUSY, faults=tuple(Fault(500 * number, "reset_all") for number in range(1, 6))),
-    ),
-    "the_store_reads_from_a_lagging_copy": (
-        "DefiniteOrUnknown: key list/.* is not linearizable",
-        evolve(BUSY, faults=JOINS),
-    ),
-    **dict.fromkeys(
-        ("writes_pass_under_any_fence", "stores_compare_only_versions"),
-        (
-            "FenceMonotonic: .* was accepted after",
-            evolve(
-                BUSY,
-                handoff=SHORT,
-                callers=4,
-                long_percent=20,
-                faults=(
-                    Fault(200, "slow_store", 0, 899, 1500),
-                    *(Fault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1)),
-                ),
-            ),
-        ),
-    ),
-    "the_runtime_skips_the_lease_check": (
-        "TurnsInsideGrants: .* begins a turn",
-        evolve(
-            BUSY,
-            duration_ms=4000,
-            callers=4,
-            actors=20,
-            think_ms=(1, 20),
-            faults=(Fault(300, "slow_store", 0, 298, 3700), Fault(600, "freeze_host", 0, 0, 2300)),
-        ),
-    ),
-    "leaving_is_said_once": (
-        "PlannedChanges: .* could not hand off its actors",
-        evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
-    ),
-    "cancels_immediately": ("PlannedChanges", evolve(BUSY, faults=JOINS)),
-    "lost_reminders_are_acknowledged": (
-        "RemindersFire: .* neither delivered nor in the store",
-        evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
-    ),
-    "only_the_first_owner_reminds": ("RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))),
-    "keys_move_before_functions_return": ("SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
-    "only_the_first_grant_starts_keys": ("EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
-    "cancelled_reminders_stay": ("RemindersFire: .* after it was cancelled", BUSY),
-    "periods_count_from_the_delivery": ("RemindersFire: .* drifted from its schedule", BUSY),
-    **dict.fromkeys(
-        ("batches_reply_before_commit", "turns_reply_before_commit"),
-        ("SeenIsStored: .*Turnstile", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),))),
-    ),
-    "group_commit_replies_when_queued": ("SeenIsStored", evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),))),
-    "unanswered_batches_are_retried": (
-        "NoUnexpectedErrors: .* version conflict with itself",
-        evolve(BUSY, faults=(Fault(500, "store_loses_replies", 0, 1, 2000),)),
-    ),
-    "results_leave_before_the_save": ("SeenIsStored", BUSY),
-    "activations_begin_with_an_empty_state": (
-        "SeenIsStored: .* lost at the end",
-        evolve(BUSY, duration_ms=1500, faults=JOINS[:1]),
-    ),
-    "results_come_twice": ("DefiniteOrUnknown: operation .* repeats", BUSY),
-    "ended_streams_keep_their_connections": (
-        "NothingLeft: .* several connections",
-        evolve(BUSY, delay_ms=20, cancel_percent=10),
-    ),
-    "loads_do_not_wait_for_saves": ("NoUnexpectedErrors: .* conflict with itself", BUSY),
-    "abandoned_calls_stay_open": ("NothingLeft", evolve(BUSY, delay_ms=20, cancel_percent=10)),
-    # -- sidecars
-    "update_before_all_have_locked": ("BarrierOrder: round", SIDECARS),
-    "unlock_without_update": ("BarrierOrder: .* gets unlock", SIDECARS),
-    "acknowledgement_without_version": (
-        "BarrierOrder: round .* has not acknowledged",
-        evolve(
-            SIDECARS,
-            sidecars=5,
-            delay_ms=60,
-            faults=tuple(sorted(SIDECAR_CHURN + ELECTIONS, key=lambda fault: fault.at_ms)),
-        ),
-    ),
-    "push_of_an_old_version": (
-        "TableMonotonic: dapr/",
-        evolve(SIDECARS, faults=(Fault(500, "start_sidecar"), Fault(1200, "reset_sidecar"))),
-    ),
-    "timeout_cuts_everyone": (
-        "SlowHostIsolation: .* is cut although",
-        evolve(
-            SIDECARS, duration_ms=5000, faults=(Fault(500, "freeze_sidecar", 0, 0, 4400), Fault(600, "start_sidecar"))
-        ),
-    ),
-    "no_timeout": (
-        "SlowHostIsolation: round .* cut nobody",
-        evolve(
-            SIDECARS, duration_ms=6000, faults=(Fault(500, "freeze_sidecar", 0, 0, 5400), Fault(600, "start_sidecar"))
-        ),
-    ),
-    # -- processes
-    "a_task_is_lost": ("NoUnexpectedErrors: .* never retrieved", IDLE),
-    "only_the_first_leader_starts_an_epoch": ("NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)),
-    "a_replica_stops_without_its_watch": ("NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
-}
-
-
 def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
     """Return a seed with which the plan's violation matches `wanted`: `first`, or else the lowest that does."""
     found, seeds = set[str](), list[int]([first, *range(1, SEEDS_MAX + 1)])
@@ -287,21 +71,298 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
     pytest.fail(f"no seed up to {SEEDS_MAX} shows {wanted!r}, but: {sorted(found)[:10]}")
 
 
-def seed_of(bug: str) -> int:
+@pytest.mark.parametrize(
+    ("bug", "finding", "plan"),
+    [
+        # -- the log
+        catching(
+            "state_depends_on_the_replica",
+            "ReplicaAgreement: r. has a different state",
+            evolve(IDLE, faults=CRASHES, log=LogTimes(snapshot_entries=10)),
+        ),
+        catching("replies_are_forgotten", "ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+        catching("retries_have_no_number", "ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+        catching(
+            "journal_not_synced",
+            "DurableMembership",
+            evolve(
+                IDLE,
+                embedded=CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000),
+                faults=tuple(Fault(1000 * number, "power_all", 0, 0, 100) for number in (1, 2)),
+            ),
+        ),
+        catching(
+            "relays_wait_longer_for_each_leader",
+            "NothingTwice: .*a host has used up more than half",
+            evolve(
+                IDLE,
+                duration_ms=8000,
+                log=LogTimes(replies_lost_percent=0, lag_percent=0),
+                quiet=QuietKind.ELECTIONS,
+                faults=tuple(Fault(800 * number, "elect", number) for number in range(1, 10)),
+            ),
+        ),
+        catching("version_never_rises", "GenerationExact", SIDECARS),
+        catching(
+            "any_epoch_may_write",
+            "LinearizableMembership: a command of epoch",
+            evolve(IDLE, faults=CHANGES_AT_ELECTIONS, log=LogTimes(late_percent=100, inherited_percent=0)),
+        ),
+        catching(
+            "leaves_reshuffle", "MinimalMovement: .* both of which stay", evolve(IDLE, faults=(Fault(500, "leave"),))
+        ),
+        catching(
+            "restarts_reshuffle",
+            "MinimalMovement: .* of the same name",
+            evolve(IDLE, faults=(Fault(500, "kill_host"),)),
+        ),
+        catching("joins_get_only_what_is_free", "Balance", IDLE),
+        catching("fences_fall", "FenceMonotonic: fence of .* falls", IDLE),
+        # -- what operators and routers see
+        catching(
+            "reads_ask_no_quorum",
+            "LinearizableMembership: key mark/",
+            evolve(IDLE, duration_ms=8000, faults=(Fault(500, "isolate_replica", 0, 0, 7000),)),
+        ),
+        catching(
+            "unknown_changes_are_said_not_to_be_made",
+            "DefiniteOrUnknown: an operator was told",
+            evolve(IDLE, faults=MARKS_AT_ELECTIONS, log=LogTimes(commit_ms=(20, 40), inherited_percent=100)),
+        ),
+        catching("lookups_count_slots_wrongly", "OwnerAgreement", IDLE),
+        catching(
+            "watch_goes_back",
+            "TableMonotonic: c. installs",
+            evolve(
+                IDLE,
+                log=LogTimes(lag_percent=60, lag_ms=(300, 800)),
+                faults=tuple(Fault(300 * number, ("join", "reset_all")[number % 2]) for number in range(1, 9)),
+            ),
+        ),
+        catching("ranges_are_lost", "TableAgreement", IDLE),
+        catching("routers_keep_their_first_table", "Convergence: c. lacks the newest table", IDLE),
+        catching(
+            "hosts_that_are_out_keep_their_table", "Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)
+        ),
+        # -- rights of hosts
+        catching("grant_ignores_pending", "SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
+        catching("fences_do_not_rise", "FenceMonotonic: .* gets", IDLE),
+        catching(
+            "tombstone_removed_immediately",
+            "GoneImpliesLeaseExpired",
+            evolve(BUSY, faults=(cut(2400), Fault(520, "remove"))),
+        ),
+        catching(
+            "new_leader_does_not_wait",
+            "GoneImpliesLeaseExpired",
+            evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
+        ),
+        catching("answered_without_a_round", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
+        catching(
+            "an_earlier_entry_confirms_the_leader",
+            "GoneImpliesLeaseExpired: .* after the last quorum check",
+            evolve(BUSY, faults=(Fault(200, "other_namespace", 0, 0, 2500),) * 3, log=LogTimes(commit_ms=(80, 120))),
+        ),
+        catching("lease_from_receipt", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
+        catching(
+            "deregisters_while_serving", "GoneImpliesLeaseExpired: .* declared gone", evolve(BUSY, hosts=1, faults=TWIN)
+        ),
+        catching(
+            "every_deregistration_believed",
+            "GoneImpliesLeaseExpired",
+            evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),)),
+        ),
+        catching(
+            "leaders_serve_after_the_end_of_their_group",
+            "GoneImpliesLeaseExpired",
+            evolve(BUSY, duration_ms=8000, faults=(Fault(500, "move_cluster"),)),
+        ),
+        catching(
+            "admits_to_lost_slot",
+            "TurnsInsideGrants: .* admits",
+            evolve(LONG, callers=4, long_percent=80, faults=(Fault(300, "cut_host", 2, 0, 2500), *JOINS)),
+        ),
+        catching(
+            "lease_check_ignores_the_fence",
+            "TurnsInsideGrants: .* lets an effect pass",
+            evolve(LONG, handoff=LONG_TIMEOUTS, long_ms=3000, resist_percent=100, faults=(cut(2300),)),
+        ),
+        catching("admits_up_to_the_cancel_deadline", "DrainIsGiven", evolve(BUSY, faults=(cut(2400),))),
+        catching(
+            "leases_have_no_end",
+            "DuplicateWindow",
+            evolve(BUSY, policy=Policy.EVENTUAL, handoff=evolve(TIMES, max_isolation_ms=2000), faults=(cut(2400),)),
+        ),
+        catching(
+            "reads_pass_under_any_fence",
+            "StoreHasOneCluster",
+            evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),)),
+        ),
+        catching(
+            "hosts_serve_any_cluster",
+            "CallsStayInCluster",
+            evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),)),
+        ),
+        # -- what has to come right
+        catching("the_silent_stay", "Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
+        catching("installed_tables_are_not_noted", "Convergence: .* after recovery, without any fault", IDLE),
+        catching("tombstones_stay", "EventuallyServed: slot", evolve(IDLE, faults=LOST)),
+        catching("leaving_hosts_wait_for_ever", "EventuallyServed: .* have not left", IDLE),
+        catching(
+            "grace_without_end",
+            "Convergence: members are",
+            evolve(SIDECARS, hosts=1, faults=(Fault(500, "kill_leader", 0, 0, 2000), Fault(520, "stop_sidecar"))),
+        ),
+        catching(
+            "one_slow_host_delays_all",
+            "SlowHostIsolation: .* though no former owner is slow",
+            evolve(IDLE, handoff=LONG_TIMEOUTS, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
+        ),
+        # -- actors and their callers
+        catching("always_the_turn", "TurnBased", BUSY),
+        catching(
+            "late_turns_are_said_not_to_have_run",
+            "DefiniteOrUnknown: .* had a turn",
+            evolve(BUSY, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 899, 5000),)),
+        ),
+        catching(
+            "unknown_outcomes_retried",
+            "DefiniteOrUnknown: .* is (there 2 times|not linearizable)",
+            evolve(BUSY, faults=tuple(Fault(500 * number, "reset_all") for number in range(1, 6))),
+        ),
+        catching(
+            "the_store_reads_from_a_lagging_copy",
+            "DefiniteOrUnknown: key list/.* is not linearizable",
+            evolve(BUSY, faults=JOINS),
+        ),
+        *(
+            catching(
+                bug,
+                "FenceMonotonic: .* was accepted after",
+                evolve(
+                    BUSY,
+                    handoff=SHORT,
+                    callers=4,
+                    long_percent=20,
+                    faults=(
+                        Fault(200, "slow_store", 0, 899, 1500),
+                        *(Fault(1690 + n, "kill_host", n, 0, 300) for n in (0, 1)),
+                    ),
+                ),
+            )
+            for bug in ("writes_pass_under_any_fence", "stores_compare_only_versions")
+        ),
+        catching(
+            "the_runtime_skips_the_lease_check",
+            "TurnsInsideGrants: .* begins a turn",
+            evolve(
+                BUSY,
+                duration_ms=4000,
+                callers=4,
+                actors=20,
+                think_ms=(1, 20),
+                faults=(Fault(300, "slow_store", 0, 298, 3700), Fault(600, "freeze_host", 0, 0, 2300)),
+            ),
+        ),
+        catching(
+            "leaving_is_said_once",
+            "PlannedChanges: .* could not hand off its actors",
+            evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
+        ),
+        catching("cancels_immediately", "PlannedChanges", evolve(BUSY, faults=JOINS)),
+        catching(
+            "lost_reminders_are_acknowledged",
+            "RemindersFire: .* neither delivered nor in the store",
+            evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
+        ),
+        catching(
+            "only_the_first_owner_reminds", "RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))
+        ),
+        catching("keys_move_before_functions_return", "SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
+        catching("only_the_first_grant_starts_keys", "EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
+        catching("cancelled_reminders_stay", "RemindersFire: .* after it was cancelled", BUSY),
+        catching("periods_count_from_the_delivery", "RemindersFire: .* drifted from its schedule", BUSY),
+        *(
+            catching(bug, "SeenIsStored: .*Turnstile", evolve(BUSY, faults=(Fault(500, "slow_store", 0, 0, 2000),)))
+            for bug in ("batches_reply_before_commit", "turns_reply_before_commit")
+        ),
+        catching(
+            "group_commit_replies_when_queued",
+            "SeenIsStored",
+            evolve(BUSY, faults=(Fault(500, "store_away", 0, 1, 500),)),
+        ),
+        catching(
+            "unanswered_batches_are_retried",
+            "NoUnexpectedErrors: .* version conflict with itself",
+            evolve(BUSY, faults=(Fault(500, "store_loses_replies", 0, 1, 2000),)),
+        ),
+        catching("results_leave_before_the_save", "SeenIsStored", BUSY),
+        catching(
+            "activations_begin_with_an_empty_state",
+            "SeenIsStored: .* lost at the end",
+            evolve(BUSY, duration_ms=1500, faults=JOINS[:1]),
+        ),
+        catching("results_come_twice", "DefiniteOrUnknown: operation .* repeats", BUSY),
+        catching(
+            "ended_streams_keep_their_connections",
+            "NothingLeft: .* several connections",
+            evolve(BUSY, delay_ms=20, cancel_percent=10),
+        ),
+        catching("loads_do_not_wait_for_saves", "NoUnexpectedErrors: .* conflict with itself", BUSY),
+        catching("abandoned_calls_stay_open", "NothingLeft", evolve(BUSY, delay_ms=20, cancel_percent=10)),
+        # -- sidecars
+        catching("update_before_all_have_locked", "BarrierOrder: round", SIDECARS),
+        catching("unlock_without_update", "BarrierOrder: .* gets unlock", SIDECARS),
+        catching(
+            "acknowledgement_without_version",
+            "BarrierOrder: round .* has not acknowledged",
+            evolve(
+                SIDECARS,
+                sidecars=5,
+                delay_ms=60,
+                faults=tuple(sorted(SIDECAR_CHURN + ELECTIONS, key=lambda fault: fault.at_ms)),
+            ),
+        ),
+        catching(
+            "push_of_an_old_version",
+            "TableMonotonic: dapr/",
+            evolve(SIDECARS, faults=(Fault(500, "start_sidecar"), Fault(1200, "reset_sidecar"))),
+        ),
+        catching(
+            "timeout_cuts_everyone",
+            "SlowHostIsolation: .* is cut although",
+            evolve(
+                SIDECARS,
+                duration_ms=5000,
+                faults=(Fault(500, "freeze_sidecar", 0, 0, 4400), Fault(600, "start_sidecar")),
+            ),
+        ),
+        catching(
+            "no_timeout",
+            "SlowHostIsolation: round .* cut nobody",
+            evolve(
+                SIDECARS,
+                duration_ms=6000,
+                faults=(Fault(500, "freeze_sidecar", 0, 0, 5400), Fault(600, "start_sidecar")),
+            ),
+        ),
+        # -- processes
+        catching("a_task_is_lost", "NoUnexpectedErrors: .* never retrieved", IDLE),
+        catching(
+            "only_the_first_leader_starts_an_epoch", "NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)
+        ),
+        catching("a_replica_stops_without_its_watch", "NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
+    ],
+)
+def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
     with inject_bug(BUGS[bug]):
-        return seed_that_shows(*CASES[bug], SEEDS.get(bug, 1))
-
-
-@pytest.mark.parametrize("bug", CASES)
-def test_a_seeded_bug_is_found(bug: str) -> None:
-    seed_of(bug)
+        seed = seed_that_shows(finding, plan, SEEDS.get(bug, 1))
+    if os.environ.get("RECORD_SEEDS"):
+        SEEDS[bug] = seed
+        seeds = {name: each for name, each in sorted(SEEDS.items()) if each != 1}
+        RECORDED.write_text(json.dumps(seeds, indent=1) + "\n", encoding="utf-8")
 
 
 def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:
     """Hosts count their leases by their own clocks, which the settings allow to be wrong by one per cent."""
     seed_that_shows("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)
-
-
-if __name__ == "__main__":
-    seeds = {bug: seed for bug in sorted(CASES) if (seed := seed_of(bug)) != 1}
-    RECORDED.write_text(json.dumps(seeds, indent=1) + "\n", encoding="utf-8")

@@ -65,6 +65,7 @@ async def test_leftover_host_cannot_commit(policy: Policy) -> None:
 
 
 @pytest.mark.virtual_time
+@pytest.mark.catches("tokenless_writes_always_pass")
 async def test_the_bug_tokenless_writes_always_pass_is_caught() -> None:
     with inject_bug(BUGS["tokenless_writes_always_pass"]), pytest.raises(pytest.fail.Exception):
         await test_leftover_host_cannot_commit(Policy.EVENTUAL)

@@ -81,6 +81,7 @@ async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> 
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
+@pytest.mark.catches("shared_dial_is_not_shielded")
 async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
     with inject_bug(BUGS["shared_dial_is_not_shielded"]), pytest.raises(AssertionError, match="nobody cancelled"):
         await sweep(GrpcAdapter(tmp_path), Disruption.TIMEOUT)

@@ -190,6 +190,7 @@ class EtcdLog(Machine):
 test_outcomes_are_true = guarantees_hold(EtcdLog, scripts=300)
 
 
+@pytest.mark.catches("etcd_read_joins_earlier_read")
 def test_finds_etcd_read_joins_earlier_read() -> None:
     with inject_bug(BUGS["etcd_read_joins_earlier_read"]), pytest.raises(AssertionError, match="a stale read"):
         list(map(partial(play, EtcdLog), fixed_scripts(300)))

@@ -163,6 +163,7 @@ def test_disruption_at_each_access(operation: str) -> None:
         assert accesses > 1, "the operation never reached the store"
 
 
+@pytest.mark.catches("save_checks_the_lease_before_the_lock")
 def test_finds_save_checks_the_lease_before_the_lock() -> None:
     with (
         inject_bug(BUGS["save_checks_the_lease_before_the_lock"]),

@@ -131,6 +131,7 @@ async def test_postgres_sweep(
 
 
 @pytest.mark.slow
+@pytest.mark.catches("failed_access_keeps_its_permit")
 async def test_finds_failed_access_keeps_its_permit(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
         await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)

@@ -105,6 +105,7 @@ class Streams(Group):
 test_streams_release_their_resources = guarantees_hold(Streams, scripts=30)
 
 
+@pytest.mark.catches("rejected_watch_keeps_its_permit")
 def test_finds_rejected_watch_keeps_its_permit() -> None:
     with (
         inject_bug(BUGS["rejected_watch_keeps_its_permit"]),

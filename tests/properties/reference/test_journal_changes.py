@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.properties.reference.journal_machine import JournalMachine
 from tests.support.machines import assert_finds
 
 TestJournal = JournalMachine.TestCase
 
 
+@pytest.mark.catches("sync_starts_at_first_change")
 def test_finds_sync_starts_at_first_change() -> None:
     assert_finds(JournalMachine, "sync_starts_at_first_change", "DurableMembership")

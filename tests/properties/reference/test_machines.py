@@ -19,6 +19,7 @@ from tests.properties.reference.membership_machine import TestMembership
 from tests.properties.reference.recorded_examples import find_example, reproduces
 from tests.properties.reference.store_machine import TestStores
 from tests.properties.reference.table_machine import TestTables
+from tests.support.claims import catching
 
 __all__ = ["TestActors", "TestConnection", "TestMembership", "TestStores", "TestTables"]
 
@@ -39,7 +40,7 @@ def bugs() -> Iterator[object]:
     for name, bug in BUGS.items():
         if detector := find_machine(bug) or find_walk(bug):
             violated = {(detector, each) for each in bug.properties}
-            yield pytest.param(name, marks=[pytest.mark.slow] * (violated <= covered))
+            yield catching(name, marks=[pytest.mark.slow] * (violated <= covered))
             if len(violated) == 1:  # of several properties, the detector may report any
                 covered |= violated
 

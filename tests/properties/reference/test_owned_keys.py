@@ -12,5 +12,6 @@ pytestmark = pytest.mark.slow
 TestOwnedKeys = OwnedMachine.TestCase
 
 
+@pytest.mark.catches("key_lists_are_compared_by_length")
 def test_finds_key_lists_are_compared_by_length() -> None:
     assert_finds(OwnedMachine, "key_lists_are_compared_by_length", "EventuallyServed")

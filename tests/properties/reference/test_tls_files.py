@@ -12,5 +12,6 @@ pytestmark = pytest.mark.slow
 TestTlsFiles = TlsMachine.TestCase
 
 
+@pytest.mark.catches("only_the_certificate_is_watched")
 def test_finds_only_the_certificate_is_watched() -> None:
     assert_finds(TlsMachine, "only_the_certificate_is_watched", "in use is not")

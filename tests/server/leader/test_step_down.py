@@ -28,6 +28,7 @@ from harness.cluster.etcd import EtcdCluster
 from harness.matrix.workload import keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.cart import Cart
+from tests.support.claims import catching
 from tests.support.doctor import diagnose
 from tests.support.metrics import lasting, metrics
 from tests.support.replicas import group, memory_settings, until
@@ -88,7 +89,7 @@ async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bug", ["", "step_downs_do_not_back_off"])
+@pytest.mark.parametrize("bug", ["", catching("step_downs_do_not_back_off")])
 async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off(bug: str) -> None:
     async with make_cluster() as cluster:
         for name in cluster.replicas:
@@ -171,7 +172,7 @@ async def test_a_cancelled_proposal_does_not_depose_an_idle_leader() -> None:
         assert (count_step_downs(cluster), list_unready(cluster)) == (0, [])
 
 
-@pytest.mark.parametrize("bug", ["", "leader_that_cannot_write_stays"])
+@pytest.mark.parametrize("bug", ["", catching("leader_that_cannot_write_stays")])
 async def test_rejected_writes_depose_a_leader(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with make_cluster() as cluster:
         monkeypatch.setattr(cluster.replicas[FIRST].engine, "propose", AsyncMock(side_effect=NotApplied("read-only")))
@@ -180,7 +181,7 @@ async def test_rejected_writes_depose_a_leader(bug: str, monkeypatch: pytest.Mon
         assert count_step_downs(cluster) == (0 if bug else 1)
 
 
-@pytest.mark.parametrize("bug", ["", "leader_with_expired_certificate_stays"])
+@pytest.mark.parametrize("bug", ["", catching("leader_with_expired_certificate_stays")])
 async def test_an_expired_certificate_deposes_a_leader(bug: str, tmp_path: Path) -> None:
     certificates = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity(FIRST)))
     expiry_ms = 1000 * read_certificate(certificates.current().certificate).not_after_s

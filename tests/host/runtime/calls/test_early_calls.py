@@ -98,6 +98,7 @@ async def test_early_calls_are_bounded_and_always_release_their_permits() -> Non
 
 
 @pytest.mark.virtual_time
+@pytest.mark.catches("cancelled_early_calls_leak")
 async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
     with (
         track_permits(),

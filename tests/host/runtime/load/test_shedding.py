@@ -263,11 +263,13 @@ async def test_a_turn_that_computes_in_steps_does_not_starve_long_turns() -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.catches("turns_queue_in_the_store")
 async def test_the_bug_turns_queue_in_the_store_is_caught() -> None:
     with inject_bug(BUGS["turns_queue_in_the_store"]), pytest.raises(AssertionError, match="goodput collapsed"):
         await test_overload_is_shed("write", 1000, 2, 1_000, local=True)
 
 
+@pytest.mark.catches("overload_counts_as_a_burst")
 async def test_the_bug_overload_counts_as_a_burst_is_caught() -> None:
     with inject_bug(BUGS["overload_counts_as_a_burst"]), pytest.raises(AssertionError, match="a backlog remains"):
         await test_overload_is_shed("write", 1, 2, 10_000, local=True)

@@ -54,6 +54,7 @@ def test_anyio_works_in_a_turn(path: str) -> None:
     compare_with_control(path)
 
 
+@pytest.mark.catches("monitor_suspends_turns", in_subprocess=True)
 def test_bug_monitor_suspends_turns_is_caught() -> None:
     with pytest.raises(AssertionError, match="fail only in a turn"):
         compare_with_control(MEMORY_STREAMS, "--bug=monitor_suspends_turns")

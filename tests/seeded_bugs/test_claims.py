@@ -1,0 +1,33 @@
+"""Tests the `catches` marker. `make test` checks the claims of the whole suite before it runs any test."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.processes import REPOSITORY
+from harness.seeded_bugs import BUGS
+from tests.seeded_bugs.claims import find_problems
+
+COMPLETE = {name: ["test_a"] for name in BUGS}
+
+
+def test_unclaimed_bug_is_reported() -> None:
+    claims = {name: tests for name, tests in COMPLETE.items() if name != "any_swap_is_accepted"}
+    assert find_problems(claims) == ['no test has the marker @pytest.mark.catches("any_swap_is_accepted")']
+
+
+def test_unknown_bug_is_reported() -> None:
+    assert find_problems(COMPLETE | {"typo": ["test_b"]}) == ["test_b: 'typo' is not in harness/seeded_bugs"]
+
+
+@pytest.mark.slow
+def test_claim_without_injection_fails(tmp_path: Path) -> None:
+    test = tmp_path / "test_claim.py"
+    test.write_text("import pytest\n@pytest.mark.catches('any_swap_is_accepted')\ndef test_nothing(): pass\n")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.claims", "-k", "any_swap_is_accepted", str(test)]
+    result = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert "the test claims any_swap_is_accepted, but does not inject it" in result.stdout
