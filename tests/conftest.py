@@ -21,7 +21,7 @@ from harness.cluster.postgres import PostgresServer
 from harness.cluster.programs import MissingProgramError
 from tests.support import leaks
 
-# Shells have their background jobs ignore Ctrl-C, and the processes of tests would inherit that.
+# Background jobs of a shell ignore Ctrl-C, and the tests' subprocesses would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 _EXCLUDED = pytest.StashKey[int]()
@@ -83,7 +83,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Importing all tests leaves little garbage, and looking for it would take a fifth of the time."""
+    """Disable garbage collection while tests are imported. It would take a fifth of the time and free little."""
     gc.disable()
     try:
         return (yield)
@@ -93,7 +93,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Tests with the marker `virtual_time` need no real time. Those with `also_on_uvloop` run twice."""
+    """Choose the event loop. `virtual_time` tests use the virtual loop, and `also_on_uvloop` tests run twice."""
     if item.get_closest_marker("also_on_uvloop"):
         return {"real": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     if item.get_closest_marker("virtual_time") is None:
@@ -105,8 +105,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Skip a test that raises MissingProgramError, so that the summary names it; where CI is set, the test has
-    failed."""
+    """Report a test that raises MissingProgramError as skipped. If CI is set, the test fails instead."""
     report = yield
     if call.excinfo is not None and isinstance(call.excinfo.value, MissingProgramError) and not os.environ.get("CI"):
         report.outcome = "skipped"
@@ -116,20 +115,20 @@ def pytest_runtest_makereport(
 
 @pytest.fixture(scope="session")
 def database_server() -> Iterator[PostgresServer]:
-    """PostgreSQL for all tests of this process. A test that stops it starts it again."""
+    """A PostgreSQL server shared by this process's tests. A test that stops the server must restart it."""
     with PostgresServer() as server:
         yield server
 
 
 def _uses_postgres(item: pytest.Function) -> bool:
-    """Tests that are parametrized by store request the server only when they run."""
+    """Also inspect the parameters, because tests parametrized by store request the server only when they run."""
     values = item.callspec.params.values() if hasattr(item, "callspec") else ()
     names = {each for each in values if isinstance(each, str)}
     return "database_server" in item.fixturenames or not names.isdisjoint({"postgres", "pgbouncer"})
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give each async test `nothing_left` as its first fixture, which ends last. Tests with PostgreSQL are slow."""
+    """Mark PostgreSQL tests as slow. Make `nothing_left` each async test's first fixture, so that it ends last."""
     if isinstance(item, pytest.Function) and _uses_postgres(item):
         item.add_marker("slow")
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
@@ -138,12 +137,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture
 async def nothing_left() -> AsyncIterator[None]:
-    """Fail if callboard has a task, timer or permit left when the test has stopped all that it began."""
+    """Run the test's cleanup functions, then fail if callboard leaked a task, timer or permit."""
     leaks.stops.set([])
     with leaks.track_permits() as list_held:
         yield
     for stop in reversed(leaks.stops.get()):
         await stop()
-    left = await leaks.left()
-    assert not left, "the test has to stop what it begins (`at_end`), and the code to cancel this when it stops"
+    left = await leaks.find_leaks()
+    assert not left, f"leaked {left}: either the test lacks a cleanup (`at_end`), or the code does not cancel these"
     await leaks.wait_until_released(list_held)

@@ -133,11 +133,11 @@ def check_exactly_one(history: History) -> CheckResult:
             places = {turn.place: turn for turn in by_actor.get(actor, ()) if turn.begun_ns >= settled.at_ns}
             if len(places) != 1:
                 what = "nowhere" if not places else f"in {len(places)} places"
-                text = f"actor {actor} runs {what} after everything had settled"
+                text = f"actor {actor} runs {what} after the cluster settled"
                 return CheckResult(
                     "exactly_one", Verdict.INVALID, (text, *(f"  {turn}" for turn in places.values())), stats
                 )
-    return pass_if_exercised("exactly_one", "actors", stats, "the run did not get that far")
+    return pass_if_exercised("exactly_one", "actors", stats, "the run ended before the cluster settled")
 
 
 def _find_overlaps(by_actor: Mapping[str, Sequence[Turn]], *, same_place: bool) -> Iterable[tuple[Turn, Turn]]:

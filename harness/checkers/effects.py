@@ -85,7 +85,7 @@ def check_saves(history: History) -> CheckResult:
         at_ns, answered_ns = saved_ns.get(each.argument), each.returned_ns or 0
         if at_ns is None or _earliest_ns(history, at_ns) > answered_ns + STORE_TIMES_NS:
             saved = "has no save" if at_ns is None else f"was saved only at {at_ns / 1e6:.3f} ms"
-            problems.append(f"value {each.argument} of {each.key}, answered at {answered_ns / 1e6:.3f} ms, {saved}")
+            problems.append(f"value {each.argument} of {each.key}, acknowledged at {answered_ns / 1e6:.3f} ms, {saved}")
     stats = {"acknowledged": len(appends), "unsaved": len(problems)}
     if problems:
         return CheckResult("saves", Verdict.INVALID, tuple(problems[:20]), stats)
@@ -116,15 +116,15 @@ def check_acknowledged_once(
                     stats["acknowledged"] += 1
                     stats["lost"] += count == 0
                     if count != 1:
-                        problems.append(f"acknowledged {value} is there {count} times")
+                        problems.append(f"acknowledged {value} appears {count} times")
                 case Outcome.FAIL:
                     if count:
-                        problems.append(f"{value} was rejected ({operation.error}), but is there {count} times")
+                        problems.append(f"{value} was rejected ({operation.error}), but appears {count} times")
                 case Outcome.INFO:
                     stats["unknown"] += 1
                     stats["unknown_present"] += count > 0
                     if count > 1:
-                        problems.append(f"{value} of unknown outcome is there {count} times")
+                        problems.append(f"{value} of unknown outcome appears {count} times")
         problems += [f"value {value!r} of {key} was never appended" for value in found]
     if problems:
         return CheckResult("acknowledged_once", Verdict.INVALID, tuple(problems[:20]), stats)

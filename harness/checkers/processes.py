@@ -46,7 +46,7 @@ def check_replicas(history: History) -> CheckResult:
             problem = _find_forgotten_vote(fields, votes)
         if problem:
             return CheckResult("replicas", Verdict.INVALID, (problem,), stats)
-    return pass_if_exercised("replicas", "states", stats, "no replica was asked")
+    return pass_if_exercised("replicas", "states", stats, "no replica was polled")
 
 
 def _find_forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, str]]) -> str:
@@ -56,7 +56,7 @@ def _find_forgotten_vote(fields: Mapping[str, Any], votes: dict[str, tuple[int, 
     votes[fields["directory"]] = present
     if present[0] < term or (present[0] == term and voted_for not in {NO_VOTE, present[1]}):
         earlier = f"term {term} and voted for {voted_for}"
-        return f"{fields['replica']} knew {earlier}, and later term {present[0]} and voted for {present[1]}"
+        return f"{fields['replica']} was in {earlier}, but later in term {present[0]} and voted for {present[1]}"
     return ""
 
 

@@ -49,7 +49,7 @@ def check_recovery(history: History) -> CheckResult:
             problems.append(f"no mark was written for {waited_ms} ms by a healthy cluster; the bound is {bound_ms} ms")
     if problems:
         return CheckResult("recovery", Verdict.INVALID, tuple(problems), stats)
-    return pass_if_exercised("recovery", "settled", stats, "the run did not get that far")
+    return pass_if_exercised("recovery", "settled", stats, "the run ended before the cluster settled")
 
 
 def check_failover(history: History) -> CheckResult:
@@ -105,11 +105,11 @@ def find_lost_minorities(history: History) -> Iterator[Failover]:
     has_sidecars = any(history.iter_notes("order"))
     for group, fault in product(history.iter_notes("group"), history.faults):
         hit, members = set(fault.target.partition(" ")[0].split(",")), set(group.fields["members"])
-        demanded = {"no actor answered": calls, "no mark was written": writes}
+        demanded = {"no actor responded": calls, "no mark was written": writes}
         hosts = {name for name in hit if re.fullmatch(r"h\d+", name)}
         hit -= hosts
         if hosts or has_sidecars:  # the actors of lost hosts wait for a failover, and sidecars run none
-            del demanded["no actor answered"]
+            del demanded["no actor responded"]
         bound_ms, recovers_ns = group.fields["serves_within_ms"], group.fields["recovers_within_ms"] * MS
         alone = (
             (max(fault.begun_ns, calm_ns + recovers_ns), end_ns)
@@ -197,7 +197,7 @@ def find_host_failovers(history: History) -> Iterator[Failover]:
             problem = f"no other host took over from {fault.target} within {bound_ms} ms"
         # A caller that the fault cuts off reaches no successor, and an operation does not name its caller.
         elif is_overdue and host == fault.target and not is_answered:
-            problem = f"no successor of {host} answered a call"
+            problem = f"no successor of {host} served a call"
         yield Failover(fault, problem, max(0, taken_ns - _silence_ns(history, fault)[0]) // MS)
 
 

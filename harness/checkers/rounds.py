@@ -126,11 +126,11 @@ class RoundChecker:
         if record is None:
             return
         if not record.owed:
-            text = f"{record.name} is cut although it acknowledged everything"
+            text = f"{record.name} is disconnected although it acknowledged everything"
             raise PropertyViolation("SlowHostIsolation", text)
         timeout_ms = min(self.settings.phase_ms_min, self.settings.round_timeout_ms)
         if now_ms - record.owed_since_ms < timeout_ms:
-            text = f"{record.name} is cut after {now_ms - record.owed_since_ms} ms, before {timeout_ms} ms"
+            text = f"{record.name} is disconnected after {now_ms - record.owed_since_ms} ms, before {timeout_ms} ms"
             raise PropertyViolation("SlowHostIsolation", text)
 
     def check_progress(self) -> None:
@@ -138,7 +138,7 @@ class RoundChecker:
         if self.round_version is None:
             return
         if not any(record.owed for record in self._members.values()):
-            raise PropertyViolation("SlowHostIsolation", f"round {self.round_version} waits for nobody")
+            raise PropertyViolation("SlowHostIsolation", f"round {self.round_version} is open but awaits no sidecar")
 
     def on_tick(self, now_ms: int, resumed_ms: int) -> None:
         """Check that a round does not wait past its bound, ignoring a replica pause that ended at `resumed_ms`."""
@@ -148,5 +148,5 @@ class RoundChecker:
         waited_ms = now_ms - max(self._waiting_from_ms, resumed_ms)
         longest_ms = self.settings.round_timeout_ms + 2 * phase_ms
         if waited_ms > longest_ms:
-            text = f"round {self.round_version} has waited {waited_ms} ms, over {longest_ms} ms, and cut nobody"
+            text = f"round {self.round_version} has waited {waited_ms} ms, over {longest_ms} ms, without timing out"
             raise PropertyViolation("SlowHostIsolation", text)

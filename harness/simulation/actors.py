@@ -49,7 +49,7 @@ class RecordedTurn:
 
     def __enter__(self) -> Self:
         if not self._process.grant_holds(self._grant):
-            text = f"{self._process.name} begins a turn of {self._actor}, and has lost the slot"
+            text = f"{self._process.name} starts a turn of {self._actor} after losing the slot"
             self._process.world.report_violation("TurnsInsideGrants", text)
         return self
 

@@ -95,7 +95,7 @@ class SimulatedHost(Host):
             table = protocol.view.tables[actor_type]
             if (table.owners[slot], table.since[slot]) != (protocol.incarnation, admitted.since):
                 self._report_violation(
-                    "TurnsInsideGrants", f"admits a turn of {actor_type}/{slot}, which its table gives to others"
+                    "TurnsInsideGrants", f"admits a turn of {actor_type}/{slot}, which its table assigns elsewhere"
                 )
             times = protocol.settings
             self._check_lease(protocol, now_ms + times.drain_ms + times.margin_ms, "DrainIsGiven")
@@ -109,7 +109,7 @@ class SimulatedHost(Host):
             self.process.world.record_goal(Goal.LEASE_CHECK_FAILED)
             return False
         if self._held.get((grant.actor_type, grant.slot)) != grant.fence and not protocol.retains(grant):
-            self._report_violation("TurnsInsideGrants", f"lets an effect pass under a grant that has ended: {grant}")
+            self._report_violation("TurnsInsideGrants", f"allows an effect under a grant that has ended: {grant}")
         self._check_lease(protocol, now_ms, "TurnsInsideGrants")
         return True
 
@@ -130,7 +130,7 @@ class SimulatedHost(Host):
         times, base_ms = protocol.settings, protocol._base_ms  # noqa: SLF001 - not public
         limit_ms = times.lease_ms if self.policy is Policy.EXCLUSIVE else times.max_isolation_ms
         if limit_ms and (base_ms is None or until_ms >= base_ms + limit_ms):
-            text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last renewal that was answered"
+            text = f"acts up to {until_ms} ms, {limit_ms} ms or more after the last acknowledged renewal"
             self._report_violation(name if self.policy is Policy.EXCLUSIVE else "DuplicateWindow", text)
         elif base_ms is not None and self.policy is Policy.EXCLUSIVE:
             call_outside(self.process.world.check_lease, self.process, base_ms)

@@ -107,7 +107,7 @@ def _describe_leak(each: object, now_ms: int) -> str:
         case HostService() if each._watch_permits.held > sum(one.watchers for one in each.watches._watched.values()):
             return "permits for watches that have ended"
         case TypeStats() if each.waiting:
-            return f"{each.waiting} places in mailboxes"
+            return f"{each.waiting} mailbox entries"
         case CallStream() if each._waiting:
             return f"{len(each._waiting)} calls to another host"
         case ServerCallStream() if each._running:
@@ -117,5 +117,5 @@ def _describe_leak(each: object, now_ms: int) -> str:
         case Proposer() if each._unanswered:
             return f"{len(each._unanswered)} proposals"
         case relay._Writer() if each._waiting_bytes.held and not each._waiting:
-            return f"{each._waiting_bytes.held} bytes for another replica that are written"
+            return f"{each._waiting_bytes.held} bytes reserved for relay messages that were already sent"
     return ""

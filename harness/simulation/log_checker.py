@@ -107,7 +107,7 @@ class LogChecker:
                 "DurableMembership", f"position {index} of {replica} has a different command than before"
             )
         if known.reply != reply:
-            text = f"{replica} answers {reply} to position {index}, where another replica answered {known.reply}"
+            text = f"{replica} returns {reply} at position {index}, but another replica returned {known.reply}"
             raise PropertyViolation("ReplicaAgreement", text)
         if index % COMPARED_EVERY == 0:
             self._compare(replica, index, after)
@@ -171,7 +171,7 @@ class LogChecker:
             return
         self.saw(Goal.REPEATED_REQUEST)
         if reply.code is not ResultCode.STALE_REQUEST and reply != self._done[key]:
-            raise PropertyViolation("ApplyOnce", f"request {key} is answered {reply}, after {self._done[key]}")
+            raise PropertyViolation("ApplyOnce", f"request {key} returns {reply}, but first returned {self._done[key]}")
         if _strip_counters(before) != _strip_counters(after):
             raise PropertyViolation("ApplyOnce", f"request {key} has a second effect: {request.command}")
 
@@ -328,7 +328,7 @@ class LogChecker:
         if not weights:
             return
         if not draining.isdisjoint(owners):
-            text = f"{min(draining.intersection(owners))} owns slots of {name}/{kind}, though it is to be drained"
+            text = f"{min(draining.intersection(owners))} owns slots of {name}/{kind}, although it is draining"
             raise PropertyViolation("Balance", text)
         shared = sum(1 for owner in owners if owner == 0 or owner in weights)
         for incarnation, weight in weights.items():

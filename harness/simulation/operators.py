@@ -195,5 +195,5 @@ class Operator:
         view = world.checker.views[world.plan.namespace, reply.version]
         owner = view.tables[actor_type].owners[slot_of(actor_type, actor_id, view.slot_bits)]
         if reply.incarnation != owner:
-            names = f"a replica names {reply.incarnation}, and version {reply.version} of the table {owner}"
+            names = f"a lookup returns {reply.incarnation}, but table version {reply.version} has {owner}"
             world.report_violation("OwnerAgreement", f"{names} as owner of {actor_type}/{actor_id}")

@@ -212,7 +212,7 @@ class Run:
         since_ms = world.loop.wall_ms()
         while due := [each for each in world.store.reminders() if each.due_at_ms <= since_ms]:
             if world.loop.time() > until_s + REMINDERS.compute_crash_backoff_ms(due[0].unfinished) / 1000:
-                text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and waits for {bound_ms} ms more"
+                text = f"{due[0].name} of {due[0].key} was due at {due[0].due_at_ms}, and is over {bound_ms} ms late"
                 raise PropertyViolation("RemindersFire", text)
             await asyncio.sleep(0.1)
         world.recorder.note("reminders_left", names=[each.name for each in world.store.reminders()])
@@ -275,12 +275,14 @@ class Run:
         """Yield a violation for each response that contradicts the store or the log."""
         world = self.world
         for actor in world.store.not_rolled_back:
-            yield PropertyViolation("TurnsAreAtomic", f"{actor} has the change of a turn that raised")
+            yield PropertyViolation("TurnsAreAtomic", f"{actor} kept the changes of a turn that raised")
         for ticket, key in world.store.seen_too_soon:
             yield PropertyViolation("SeenIsStored", f"a caller got ticket {ticket} of {key} before it was stored")
         for ticket, key in world.store.seen.items():
             if not world.store.has(key, ticket):
-                yield PropertyViolation("SeenIsStored", f"ticket {ticket} of {key} was seen, and is lost at the end")
+                yield PropertyViolation(
+                    "SeenIsStored", f"ticket {ticket} of {key} was returned, but is lost at the end"
+                )
         for key in world.store.conflicts:
             yield PropertyViolation("NoUnexpectedErrors", f"{key} has a version conflict with itself")
         for request_id in world.unchanged:

@@ -598,7 +598,7 @@ class World:
         left = [task for task in tasks if TURN not in repr(task)]  # actors may resist when their turns are cancelled
         if left:
             self.report_violation(
-                "NoUnexpectedErrors", f"{process.name} ends, and leaves {len(left)} tasks behind: {left[0]}"
+                "NoUnexpectedErrors", f"{process.name} exits and leaves {len(left)} tasks behind: {left[0]}"
             )
 
     def check_grant(self, process: HostProcess, effect: Granted) -> None:

@@ -1,6 +1,7 @@
 """A chat with an AI model.
 
-A reminder writes each answer, and readers only follow. So an answer continues if its reader leaves or its host dies.
+A reminder generates each answer, and readers only stream it. The answer therefore continues if its reader disconnects
+or its host crashes.
 """
 
 import asyncio
@@ -13,16 +14,16 @@ from callboard.host import Actor, method, persistent
 WORDS = 10
 
 
-async def model(begun: list[str]) -> AsyncIterator[str]:
-    """Continue an answer. Like a real model, this stand-in is slow, and has other words each time."""
-    for _ in range(WORDS - len(begun)):
+async def model(prefix: list[str]) -> AsyncIterator[str]:
+    """Continue an answer. Like a real model, this stub is slow and returns different words each time."""
+    for _ in range(WORDS - len(prefix)):
         await asyncio.sleep(0.1)
         yield secrets.token_hex(4)
 
 
 @dataclass
 class Exchange:
-    """A question, and its answer until now. `over`: the answer is complete, or was stopped."""
+    """A question and its answer so far. `over` is true once the answer is complete or was stopped."""
 
     question: str = ""
     words: list[str] = field(default_factory=list)
@@ -39,14 +40,14 @@ class Chat(Actor):
 
     @method
     async def ask(self, question: str) -> int:
-        """Begin an answer, and return its number."""
+        """Start an answer, and return its number."""
         number = len(self.exchanges)
         await self.context.remind(str(number), due_ms=0)
         self.exchanges.append(Exchange(question))
         return number
 
     async def on_reminder(self, name: str, payload: bytes) -> None:
-        """Write an answer. Each word is saved before a reader gets it, so another host goes on after that word."""
+        """Generate an answer. Each word is saved before a reader receives it, so another host can resume there."""
         number = int(name)
         if number >= len(self.exchanges):  # the question was not saved
             return
@@ -59,14 +60,14 @@ class Chat(Actor):
 
     @method(interleave=True)
     async def stop(self, number: int) -> list[str]:
-        """End an answer, and return its words."""
+        """Stop an answer, and return its words."""
         self.exchanges[number].over = True
         await self.wake_readers()
         return self.exchanges[number].words
 
     @method(interleave=True)
     async def follow(self, number: int, known: int) -> AsyncIterator[str]:
-        """Stream an answer, without the words that the reader knows."""
+        """Stream an answer, skipping the first `known` words."""
         while True:
             async with self.news:
                 while len(self.exchanges[number].words) <= known:

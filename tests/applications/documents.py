@@ -11,7 +11,7 @@ class Text(BaseModel):
 
 
 class Edit(BaseModel):
-    """A new line, and its place in the revision that its author has read."""
+    """A line to insert, and its position in the revision that the author read."""
 
     revision: int
     at: int

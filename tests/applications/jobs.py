@@ -5,7 +5,7 @@ from typing import Any, ClassVar
 from callboard.host import Actor, PostgresStore, method, persistent
 
 TABLE = "CREATE TABLE result (job TEXT)"
-"""Deliberately has no unique key, which would hide duplicate runs."""
+"""The table deliberately has no unique key, which would hide duplicate runs."""
 
 
 class Job(Actor):

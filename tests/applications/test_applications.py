@@ -15,7 +15,7 @@ from tests.applications.documents import Document, Edit, Text
 from tests.applications.jobs import TABLE, Job
 
 
-async def test_an_answer_survives_reader_and_host_loss_until_stopped() -> None:
+async def test_chat_answer_survives_reader_and_host_loss() -> None:
     async with ActorTestCluster(actors=[Chat], hosts=2) as cluster:
         chat = cluster.client.actor(Chat, "alice", timeout_ms=60_000)
         number = await chat.ask("why?")
@@ -35,7 +35,7 @@ async def test_an_answer_survives_reader_and_host_loss_until_stopped() -> None:
         assert await chat.history() == [Exchange("why?", words, over=True), Exchange("how?", [first], over=True)]
 
 
-async def test_one_of_two_authors_of_a_revision_wins() -> None:
+async def test_only_one_concurrent_edit_succeeds() -> None:
     async with ActorTestCluster(actors=[Document], hosts=2) as cluster:
         document = cluster.client.actor(Document, "plan")
         assert await asyncio.gather(*(document.edit(Edit(revision=0, at=0, line=line)) for line in "ab")) == [1, None]
@@ -44,7 +44,7 @@ async def test_one_of_two_authors_of_a_revision_wins() -> None:
         assert await document.read() == Text(revision=2, lines=["b", "a"])
 
 
-async def test_a_job_that_is_submitted_again_has_one_result(database_server: PostgresServer) -> None:
+async def test_resubmitted_job_runs_once(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     async with (
         asyncpg.create_pool(dsn, min_size=0) as Job.pool,

@@ -37,7 +37,7 @@ class Show(Actor):
 
 
 @pytest.mark.slow
-async def test_holds_expire_one_after_the_other() -> None:
+async def test_seat_holds_expire_in_order() -> None:
     async with ActorTestCluster(actors=[Show], hosts=2) as cluster:
         show = cluster.client.actor(Show, "hamlet")
         await show.hold("A1")
@@ -98,7 +98,7 @@ class Player(Actor):
         return self.score
 
 
-async def test_two_players_ask_each_other() -> None:
+async def test_mutual_calls_do_not_deadlock() -> None:
     async with ActorTestCluster(actors=[Player], hosts=2) as cluster:
         alice, bob = cluster.client.actor(Player, "alice"), cluster.client.actor(Player, "bob")
         assert list(await asyncio.gather(alice.is_ahead_of("bob"), bob.is_ahead_of("alice"))) == [False, False]
@@ -126,26 +126,26 @@ class Room(Actor):
             known += 1
 
 
-async def listen(client: Client, room: str, heard: list[str]) -> None:
+async def listen(client: Client, room: str, received: list[str]) -> None:
     while True:
         try:
-            async for text in client.actor(Room, room, timeout_ms=3_600_000).follow(len(heard)):
-                heard.append(text)  # noqa: PERF401
+            async for text in client.actor(Room, room, timeout_ms=3_600_000).follow(len(received)):
+                received.append(text)  # noqa: PERF401
         except BadCallError:  # the same call would fail again
             raise
-        except CallError:  # the room moved to another host, or nobody spoke for an hour
+        except CallError:  # the room moved to another host, or was idle for an hour
             await asyncio.sleep(0.1)
 
 
-async def test_a_reader_misses_nothing() -> None:
+async def test_reader_misses_no_message_after_host_crash() -> None:
     async with ActorTestCluster(actors=[Room], hosts=2) as cluster:
-        heard: list[str] = []
-        reader = asyncio.create_task(listen(cluster.client, "lobby", heard))
+        received: list[str] = []
+        reader = asyncio.create_task(listen(cluster.client, "lobby", received))
         await cluster.client.actor(Room, "lobby").say("hello")
         await cluster.kill(cluster.owner(Room, "lobby"))
         await cluster.client.actor(Room, "lobby").say("anybody here?")
         await cluster.advance(1000)
-        assert heard == ["hello", "anybody here?"]
+        assert received == ["hello", "anybody here?"]
         reader.cancel()
 
 

@@ -27,36 +27,36 @@ from callboard.transport.identity import (
 from harness.cluster.processes import DEADLINE_S, Cluster, ServerProcess, run_command
 from tests.support.cart import Cart
 
-EVERYBODY = ("--replica", "replica-1", "--host", "shop/h1.example:7301", "--client", "shop/web", "--operator", "Ada L")
+ALL_ROLES = ("--replica", "replica-1", "--host", "shop/h1.example:7301", "--client", "shop/web", "--operator", "Ada L")
 
 
-def made(directory: Path, *options: str, code: int = 0) -> str:
-    """What the command prints."""
+def run_certificates(directory: Path, *options: str, code: int = 0) -> str:
+    """Run `callboard certificates`, check its exit code and return its output."""
     result = CliRunner().invoke(main, ["certificates", str(directory), *options])
     assert result.exit_code == code, result.output
     assert result.exception is None or code
     return result.output
 
 
-def use(output: str, owner: str) -> str:
-    """What is printed for an owner."""
+def find_usage(output: str, owner: str) -> str:
+    """Return the usage instructions printed for one certificate's owner."""
     (found,) = (each for each in output.split("\n\n") if each.startswith(f"{owner}, until 20"))
     return found.partition(":\n")[2]
 
 
-def words(output: str, owner: str) -> list[str]:
-    """The words of what is printed for an owner."""
-    return shlex.split(use(output, owner).replace("\\\n", ""))
+def split_usage(output: str, owner: str) -> list[str]:
+    """Split the usage instructions for `owner` into shell words."""
+    return shlex.split(find_usage(output, owner).replace("\\\n", ""))
 
 
 def read_exports(output: str, owner: str) -> dict[str, str]:
-    """The environment of a host, router or operator."""
-    return dict(each.split("=") for each in words(output, owner) if each != "export")
+    """Return the environment variables printed for a host, router or operator."""
+    return dict(each.split("=") for each in split_usage(output, owner) if each != "export")
 
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[ServerProcess]:
-    """A replica that the test starts."""
+    """Provide a replica process that has not been started."""
     cluster = Cluster(1, directory=tmp_path)
     yield cluster.servers[0]
     await cluster.close()
@@ -64,9 +64,9 @@ async def server(tmp_path: Path) -> AsyncIterator[ServerProcess]:
 
 @pytest.mark.slow
 @pytest.mark.process
-async def test_all_processes_accept_the_certificates_as_they_are_printed(server: ServerProcess, tmp_path: Path) -> None:
-    output = made(tmp_path / "our certificates", *EVERYBODY)
-    program, serve, *flags = words(output, "replica replica-1")
+async def test_printed_instructions_work_for_all_roles(server: ServerProcess, tmp_path: Path) -> None:
+    output = run_certificates(tmp_path / "our certificates", *ALL_ROLES)
+    program, serve, *flags = split_usage(output, "replica replica-1")
     assert (program, serve) == ("callboard", "serve")
     server.command += flags
     server.start()
@@ -84,7 +84,9 @@ async def test_all_processes_accept_the_certificates_as_they_are_printed(server:
 
 
 def test_each_certificate_identifies_its_owner_and_is_not_a_ca(tmp_path: Path) -> None:
-    made(tmp_path, *EVERYBODY, "--address", "replica-1=10.0.0.1", "--address", "replica-1=r1.example", "--days", "3")
+    run_certificates(
+        tmp_path, *ALL_ROLES, "--address", "replica-1=10.0.0.1", "--address", "replica-1=r1.example", "--days", "3"
+    )
     found: set[Identity] = set()
     for file in tmp_path.glob("*.pem"):
         certificate = x509.load_pem_x509_certificate(file.read_bytes())
@@ -108,21 +110,21 @@ def test_each_certificate_identifies_its_owner_and_is_not_a_ca(tmp_path: Path) -
 
 
 def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None:
-    made(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.1")
+    run_certificates(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.1")
     before = {file: file.read_bytes() for file in tmp_path.iterdir()}
-    output = made(tmp_path, "--replica", "r1", "--operator", "ops")
+    output = run_certificates(tmp_path, "--replica", "r1", "--operator", "ops")
     assert "replica r1, until" in output
     assert "--initial-cluster" in output  # without which `callboard serve --id r1` refuses to start
     assert len(list(tmp_path.iterdir())) == len(before) + 2
     text = "r1.replica.pem exists, but it names 10.0.0.1, "
-    assert text in made(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.2", code=1)
+    assert text in run_certificates(tmp_path, "--replica", "r1", "--address", "r1=10.0.0.2", code=1)
     assert {file: file.read_bytes() for file in before} == before
     (tmp_path / "ops.operator.pem").unlink()
-    assert "ops.operator.key exists without" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ops.operator.key exists without" in run_certificates(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").unlink()
-    assert "ca.key: No such file" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ca.key: No such file" in run_certificates(tmp_path, "--operator", "ops", code=1)
     (tmp_path / "ca.key").write_bytes((tmp_path / "r1.replica.key").read_bytes())
-    assert "are not a CA created by this command" in made(tmp_path, "--operator", "eve", code=1)
+    assert "are not a CA created by this command" in run_certificates(tmp_path, "--operator", "eve", code=1)
 
 
 @pytest.mark.parametrize(
@@ -143,11 +145,11 @@ def test_a_second_run_adds_certificates_and_changes_none(tmp_path: Path) -> None
     ],
 )
 def test_invalid_options_create_no_files(options: tuple[str, ...], text: str, tmp_path: Path) -> None:
-    assert text in " ".join(made(tmp_path / "new", *options, code=2).split())
+    assert text in " ".join(run_certificates(tmp_path / "new", *options, code=2).split())
     assert not (tmp_path / "new").exists()
 
 
-def test_a_certificate_whose_key_is_gone_is_not_reported_as_made(tmp_path: Path) -> None:
-    made(tmp_path, "--operator", "ops")
+def test_certificate_without_key_is_an_error(tmp_path: Path) -> None:
+    run_certificates(tmp_path, "--operator", "ops")
     next(tmp_path.rglob("ops.operator.key")).unlink()
-    assert "ops.operator.pem exists without" in made(tmp_path, "--operator", "ops", code=1)
+    assert "ops.operator.pem exists without" in run_certificates(tmp_path, "--operator", "ops", code=1)

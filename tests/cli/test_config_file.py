@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from callboard.cli.main import main
 from harness.cluster.certificates import DAY, CertificateAuthority
 
-WHOLE = """
+VALID_CONFIG = """
 id = "r1"
 lease = "5s"
 data-dir = "DATA"
@@ -30,8 +30,8 @@ def check(tmp_path: Path, text: str, **environment: str) -> Result:
     return CliRunner().invoke(main, ["config", "check", str(file)], env=environment)
 
 
-def test_a_config_file_sets_flags_and_the_environment_takes_precedence(tmp_path: Path) -> None:
-    result = check(tmp_path, WHOLE, CALLBOARD_SERVE_PORT="7001", CALLBOARD_SERVE_DATA_DIR="OTHER")
+def test_environment_overrides_config_file(tmp_path: Path) -> None:
+    result = check(tmp_path, VALID_CONFIG, CALLBOARD_SERVE_PORT="7001", CALLBOARD_SERVE_DATA_DIR="OTHER")
     assert result.exit_code == 0, result.output
     assert [line.split(maxsplit=1)[-1].strip() for line in result.stdout.splitlines()] == [
         "r1",
@@ -63,34 +63,34 @@ def test_certificates_from_sentry_count_as_tls(tmp_path: Path) -> None:
     ],
 )
 def test_config_errors_name_file_key_and_value(tmp_path: Path, line: str, text: str) -> None:
-    result = check(tmp_path, f"{line}\n{WHOLE}")
+    result = check(tmp_path, f"{line}\n{VALID_CONFIG}")
     assert (result.exit_code, result.stdout) == (2, "")
     assert text in result.stderr
     assert "Usage: callboard serve" not in result.stderr
 
 
 def test_a_flag_that_was_appended_below_a_table_is_reported(tmp_path: Path) -> None:
-    result = check(tmp_path, WHOLE + "await-restore = true")
+    result = check(tmp_path, VALID_CONFIG + "await-restore = true")
     assert result.exit_code == 2
     assert "r1.toml: move await-restore above the line [initial-cluster]" in result.stderr
 
 
 @pytest.mark.parametrize("line", ['metrics-listen-address = "127.0.0.2"', "enable-metrics = false"])
-def test_equal_ports_are_accepted_if_the_listeners_do_not_meet(tmp_path: Path, line: str) -> None:
-    result = check(tmp_path, f"metrics-port = 8080\n{line}\n{WHOLE}")
+def test_equal_ports_are_allowed_without_conflict(tmp_path: Path, line: str) -> None:
+    result = check(tmp_path, f"metrics-port = 8080\n{line}\n{VALID_CONFIG}")
     assert result.exit_code == 0, result.output
 
 
 def test_a_misspelled_environment_variable_is_reported(tmp_path: Path) -> None:
     with capture_logs() as logs:
-        result = check(tmp_path, "\ufeff" + WHOLE, CALLBOARD_SERVE_LEESE="9s")  # as Windows' editors begin a file
+        result = check(tmp_path, "\ufeff" + VALID_CONFIG, CALLBOARD_SERVE_LEESE="9s")  # Windows editors write a BOM
     assert result.exit_code == 0, result.output
     assert [(line["variable"], line["did_you_mean"]) for line in logs] == [
         ("CALLBOARD_SERVE_LEESE", "CALLBOARD_SERVE_LEASE")
     ]
 
 
-def test_two_replicas_on_etcd_and_their_certificate_for_etcd(tmp_path: Path) -> None:
+def test_config_check_validates_etcd_certificate(tmp_path: Path) -> None:
     files, config = CertificateAuthority().write(tmp_path, valid=DAY), tmp_path / "etcd.toml"
     config.write_text(
         f'id = "a"\nengine = "etcd"\ninitial-cluster = "a=a:1,b=b:1"\netcd-endpoints = "127.0.0.1:2379"\n'

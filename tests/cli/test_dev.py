@@ -31,15 +31,17 @@ from harness.cluster.processes import DEADLINE_S, REPOSITORY, PortLease
 from harness.demo.host import Echo
 from harness.tools.docs import extract_blocks
 from tests.support.cart import Cart
-from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
+from tests.support.replicas import LONG_TIMEOUTS, callboard, make_host, memory_settings, run_replica, until
 from tests.support.transports import Relay
 
 pytestmark = pytest.mark.process
 
 
 @contextmanager
-def running(directory: Path, *command: str, address: str = "", complains: str = "") -> Iterator[subprocess.Popen[str]]:
-    """A Python program in `directory` that is ended by Ctrl-C, and whose standard error then matches `complains`."""
+def run_in_background(
+    directory: Path, *command: str, address: str = "", expected_stderr: str = ""
+) -> Iterator[subprocess.Popen[str]]:
+    """Run a Python program in `directory`. On exit, send Ctrl-C and match its stderr against `expected_stderr`."""
     environment = _environment(directory) | {"CALLBOARD_ADDRESS": address}
     process = subprocess.Popen(
         wrap_command(sys.executable, *command),
@@ -52,7 +54,7 @@ def running(directory: Path, *command: str, address: str = "", complains: str = 
     try:
         yield process
         process.send_signal(signal.SIGINT)
-        assert re.fullmatch(complains, process.communicate(timeout=DEADLINE_S)[1])
+        assert re.fullmatch(expected_stderr, process.communicate(timeout=DEADLINE_S)[1])
         assert process.returncode == 0
     finally:
         process.kill()
@@ -62,7 +64,7 @@ def _environment(home: Path) -> dict[str, str]:
     return os.environ | {"PYTHONPATH": str(REPOSITORY / "impl"), "XDG_STATE_HOME": str(home)}
 
 
-def finished(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
+def run_to_completion(directory: Path, *command: str) -> subprocess.CompletedProcess[str]:
     """Run a command in an application's folder."""
     environment = _environment(directory.parent)
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
@@ -73,34 +75,37 @@ def new_application(directory: Path) -> Path:
     return directory
 
 
-def said(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
-    """The first line of its output that matches."""
+def wait_for_output(process: subprocess.Popen[str], pattern: str) -> re.Match[str]:
+    """Read the process's output until a line matches `pattern`, and return the match."""
     assert process.stdout is not None
     for line in process.stdout:
         found = re.search(pattern, line)
         if found is not None:
             return found
-    raise AssertionError(f"ended without {pattern}: {process.communicate()[1]}")
+    raise AssertionError(f"the process exited without printing {pattern}: {process.communicate()[1]}")
 
 
 @pytest.mark.slow
 async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) -> None:
     callboard = ("-m", "callboard.cli.main")
-    with running(tmp_path, *callboard, "dev", "--port=0", "--console-port=0") as server:
-        address = said(server, r"hosts and routers +(\S+)")[1]
-        console = said(server, r"console +(\S+)")[1]
+    with run_in_background(tmp_path, *callboard, "dev", "--port=0", "--console-port=0") as server:
+        address = wait_for_output(server, r"hosts and routers +(\S+)")[1]
+        console = wait_for_output(server, r"console +(\S+)")[1]
         async with aiohttp.ClientSession() as browser, browser.get(f"{console}readyz") as reply:
             assert reply.status == 200
 
-        with running(tmp_path, *callboard, "new", "shop") as writer:
-            assert said(writer, r"cd (\S+)")[1] == "shop"
+        with run_in_background(tmp_path, *callboard, "new", "shop") as writer:
+            assert wait_for_output(writer, r"cd (\S+)")[1] == "shop"
             writer.wait(DEADLINE_S)
         shop = tmp_path / "shop"
-        with running(shop, "app.py", address=address) as first, running(shop, "app.py", address=address) as second:
-            names = {said(host, r"(\S+) serves counters")[1] for host in (first, second)}
+        with (
+            run_in_background(shop, "app.py", address=address) as first,
+            run_in_background(shop, "app.py", address=address) as second,
+        ):
+            names = {wait_for_output(host, r"(\S+) serves counters")[1] for host in (first, second)}
             assert len(names) == 2
-            with running(shop, "call.py", address=address) as caller:
-                assert said(caller, r"alice has 2, served by (\S+)")[1] in names
+            with run_in_background(shop, "call.py", address=address) as caller:
+                assert wait_for_output(caller, r"alice has 2, served by (\S+)")[1] in names
 
 
 @pytest.mark.slow
@@ -109,7 +114,7 @@ async def test_router_outlives_a_restart_of_dev(tmp_path: Path) -> None:
     address = f"127.0.0.1:{lease.ports[0]}"
     async with Router(cluster=address) as router:
         for count in (1, 2):
-            with running(tmp_path, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--console-port=0"):
+            with run_in_background(tmp_path, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--console-port=0"):
                 async with Host(actors=[Cart], cluster=address, store=SqliteStore(tmp_path / "state.db")):
                     assert await router.client.actor(Cart, "a", timeout_ms=60_000).add() == count
     lease.release()
@@ -155,27 +160,30 @@ def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
         sys.executable,
         "cart.py",
     )
-    assert [finished(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
+    assert [run_to_completion(directory, *command).stdout for _ in range(2)] == ["2\n", "4\n"]
 
 
 @pytest.mark.slow
 def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With only its TLS files hidden, a host would listen on the network in plaintext."""
+    """If `dev` hid only the TLS variables, a host would listen on the network in plaintext."""
     monkeypatch.setenv("CALLBOARD_TLS_KEY_FILE", "production.key")
     monkeypatch.setenv("CALLBOARD_LISTEN", "0.0.0.0:7301")
     (directory := tmp_path / "shop").mkdir()
     dev = (sys.executable, "-m", "callboard", "dev", "--port=0", "--console-port=0", "--")
-    assert finished(directory, *dev, "sh", "-c", 'echo "[$CALLBOARD_TLS_KEY_FILE$CALLBOARD_LISTEN]"').stdout == "[]\n"
+    assert (
+        run_to_completion(directory, *dev, "sh", "-c", 'echo "[$CALLBOARD_TLS_KEY_FILE$CALLBOARD_LISTEN]"').stdout
+        == "[]\n"
+    )
 
 
 @pytest.mark.slow
 def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
-    """The program finds its actors again after it was killed, by itself or together with the server."""
+    """Actor state also survives when the program is killed, either alone or together with the server."""
     callboard, shop = (sys.executable, "-m", "callboard.cli.main"), new_application(tmp_path / "shop")
     (shop / "counts.py").write_text(COUNTS)
     command = (*callboard, "dev", "--port=0", "--console-port=0", "--", sys.executable, "-u", "counts.py")
-    assert finished(shop, *command).returncode == -signal.SIGKILL
-    killed = finished(shop, *command)
+    assert run_to_completion(shop, *command).returncode == -signal.SIGKILL
+    killed = run_to_completion(shop, *command)
     assert killed.returncode == 128 + signal.SIGKILL
     assert killed.stdout == ""
     assert "is dead; deregistered" in killed.stderr
@@ -189,7 +197,7 @@ def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
         text=True,
     )
     try:
-        assert said(terminal, "alice has (.)")[1] == "3"
+        assert wait_for_output(terminal, "alice has (.)")[1] == "3"
         output, _ = terminal.communicate("\x03", timeout=DEADLINE_S)
         assert output.strip() in {"", "^C"}
         assert terminal.returncode == 0
@@ -213,22 +221,26 @@ run(main())
 
 
 @pytest.mark.slow
-def test_no_host_waits_for_the_lease_of_another(tmp_path: Path) -> None:
-    """Leases are two minutes, and calls time out before that. A host is the next one after that of another application
-    with another store, and after one that was killed and had its address."""
+def test_new_host_does_not_wait_for_previous_lease(tmp_path: Path) -> None:
+    """A new host serves immediately, although the leases of `callboard dev` last two minutes.
+
+    The previous host either belonged to an application with another store, or was killed at the same address.
+    """
     one, two = new_application(tmp_path / "one"), new_application(tmp_path / "two")
     for shop in (one, two):
         (shop / "adds.py").write_text(ADDS)
     lease, killed = PortLease(1), r"(.* a host is no longer a member .*\n){2}"
-    with running(
-        tmp_path, "-m", "callboard.cli.main", "dev", "--port=0", "--console-port=0", complains=killed
+    with run_in_background(
+        tmp_path, "-m", "callboard.cli.main", "dev", "--port=0", "--console-port=0", expected_stderr=killed
     ) as server:
-        address = said(server, r"hosts and routers +(\S+)")[1]
+        address = wait_for_output(server, r"hosts and routers +(\S+)")[1]
         adds = [sys.executable, "adds.py", f"127.0.0.1:{lease.ports[0]}", address]
         for shop, count in ((one, 1), (two, 1), (one, 2), (one, 3), (one, 4), (one, 5)):
-            host = finished(shop, *adds)
+            host = run_to_completion(shop, *adds)
             assert host.stdout == f"alice has {count}\n", host.stderr
-        second = finished(one, sys.executable, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--", "true")
+        second = run_to_completion(
+            one, sys.executable, "-m", "callboard", "dev", f"--port={lease.ports[0]}", "--", "true"
+        )
         assert second.returncode == 1, "another port must not make another cluster, which would take the stores"
         assert "needs its own --data-dir" in second.stderr
     lease.release()
@@ -241,11 +253,11 @@ def has_ended(host: Host, streams: int) -> bool:
 async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
     """A leader rejects a deregistration on a connection that is older than the host's last one."""
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
-    async with serving(settings) as replica:
+    async with run_replica(settings) as replica:
         leader = await replica.wait_for_leader_epoch()
         relay = Relay(replica.grpc_port)
         cluster = f"127.0.0.1:{await relay.start()}"
-        async with host_of(replica, "h", Echo, cluster=cluster, store=MemoryStore()) as host:
+        async with make_host(replica, "h", Echo, cluster=cluster, store=MemoryStore()) as host:
             for ended in range(1, 4):
                 relay.reset()
                 await until(partial(has_ended, host, ended), "the stream has ended")
@@ -257,22 +269,22 @@ async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
         await relay.close()
 
 
-async def test_the_dead_host_check_may_run_before_the_leader_catches_up() -> None:
-    """A namespace is new, or its only host was removed."""
-    looks = list[str]()
+async def test_dead_host_check_tolerates_empty_namespace() -> None:
+    """The check must tolerate a namespace that was just created, or whose only host was just removed."""
+    observed = list[str]()
 
-    def look(before: ReplicatedState, after: ReplicatedState) -> None:
+    def observe(before: ReplicatedState, after: ReplicatedState) -> None:
         if after.host_namespaces and not any(each.members for each in after.host_namespaces.values()):
-            looks.append("removed" if before.host_namespaces else "new")
-            with pytest.raises(StopIteration):  # it ends, and waits for nothing
+            observed.append("removed" if before.host_namespaces else "new")
+            with pytest.raises(StopIteration):  # the coroutine returns without suspending
                 deregister_all(replica, "127.0.0.1:1", {}).send(None)
-            looks.append("fine")
+            observed.append("fine")
 
-    async with serving() as replica:
-        replica.state_machine._observers.insert(0, look)
-        async with host_of(replica, "h", Echo, store=MemoryStore()):
+    async with run_replica() as replica:
+        replica.state_machine._observers.insert(0, observe)
+        async with make_host(replica, "h", Echo, store=MemoryStore()):
             await callboard(replica, "remove", "h")
-    assert looks[:4] == ["new", "fine", "removed", "fine"]
+    assert observed[:4] == ["new", "fine", "removed", "fine"]
 
 
 async def test_a_paused_host_is_not_considered_dead() -> None:
@@ -283,7 +295,7 @@ async def test_a_paused_host_is_not_considered_dead() -> None:
     assert not await is_listening(address)
 
 
-async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dev_does_not_wait_for_busy_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another process may take a port after `callboard dev` has found it free."""
     monkeypatch.setattr("callboard.server.startup.RETRY_S", 0)
     settings = evolve(memory_settings(), host_service=HostServiceSettings(for_development=True))
@@ -297,6 +309,6 @@ async def test_the_development_server_waits_for_no_port(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_the_test_of_a_new_application_passes(tmp_path: Path) -> None:
+def test_generated_application_passes_its_test(tmp_path: Path) -> None:
     shop = new_application(tmp_path / "shop")
-    assert "1 passed" in finished(shop, sys.executable, "-m", "pytest", "-q", "--rootdir=.").stdout
+    assert "1 passed" in run_to_completion(shop, sys.executable, "-m", "pytest", "-q", "--rootdir=.").stdout

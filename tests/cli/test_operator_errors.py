@@ -36,9 +36,9 @@ from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
 from callboard.transport import OK, Code, Reason, ServerCall, Service, Status, StatusError
 from harness.cluster.processes import REPOSITORY
-from tests.support.log_driver import two_namespaces
-from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, serving
-from tests.support.transports import served
+from tests.support.log_driver import make_two_namespace_log
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, run_replica
+from tests.support.transports import run_server
 
 CARTS = "--namespace=carts"
 LONG_TIMEOUT_SETTINGS = evolve(memory_settings(), host_service=HostServiceSettings(handoff=LONG_TIMEOUTS))
@@ -85,33 +85,33 @@ WRONG_USAGE: list[tuple[tuple[str, ...], str]] = [
 ]
 
 
-async def serves_browsers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """As the port of the console does it."""
+async def respond_with_http_error(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Respond to gRPC with an HTTP/1.1 error, as the console's port does."""
     writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     await reader.read()
     writer.close()
 
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.CANCELLED])
-async def test_an_unanswered_change_can_be_retried_with_its_request_id(code: Code) -> None:
-    async def dies(_request: bytes, _call: ServerCall) -> bytes:
-        """As a replica that is killed after it has read the request."""
+async def test_unknown_outcome_prints_request_id(code: Code) -> None:
+    async def crash(_request: bytes, _call: ServerCall) -> bytes:
+        """Simulate a replica that is killed after reading the request."""
         raise StatusError(code, "Socket closed")
 
-    service = Service(SERVICE, unary={"MarkHost": dies, "DeleteNamespace": dies})
-    async with served(service) as server:
+    service = Service(SERVICE, unary={"MarkHost": crash, "DeleteNamespace": crash})
+    async with run_server(service) as server:
         address = f"--address=127.0.0.1:{server.port}"
         given = await asyncio.to_thread(
             CliRunner().invoke, main, ["cordon", "h1", "--before-start", address, "--request-id=one"]
         )
         generated = await asyncio.to_thread(CliRunner().invoke, main, ["namespace", "delete", "n", address])
-    console = await asyncio.start_server(serves_browsers, "127.0.0.1", 0)
+    console = await asyncio.start_server(respond_with_http_error, "127.0.0.1", 0)
     address = f"--address=127.0.0.1:{console.sockets[0].getsockname()[1]}"
     for_browsers = await asyncio.to_thread(CliRunner().invoke, main, ["status", address])
     console.close()
-    with socket.socket() as nobody:  # keeps other servers from this port
-        nobody.bind(("127.0.0.1", 0))
-        address = f"--address=127.0.0.1:{nobody.getsockname()[1]}"
+    with socket.socket() as reserved:  # keeps other servers from this port
+        reserved.bind(("127.0.0.1", 0))
+        address = f"--address=127.0.0.1:{reserved.getsockname()[1]}"
         rejected = await asyncio.to_thread(CliRunner().invoke, main, ["cordon", "h1", address])
         unanswered = await asyncio.to_thread(CliRunner().invoke, main, ["status", address])
     assert (given.exit_code, generated.exit_code, rejected.exit_code, unanswered.exit_code) == (3, 3, 3, 3)
@@ -123,14 +123,14 @@ async def test_an_unanswered_change_can_be_retried_with_its_request_id(code: Cod
     assert "may have been made" not in rejected.output, "there was no connection"
 
 
-async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> None:
+async def test_outcome_is_unknown_unless_all_replicas_reject() -> None:
     replies = list[Reason | None]()
 
-    async def fails(_request: bytes, _call: ServerCall) -> bytes:
+    async def fail(_request: bytes, _call: ServerCall) -> bytes:
         raise Status(Code.UNAVAILABLE, "any wording", replies.pop(0)).error()
 
-    service = Service(SERVICE, unary={"MarkHost": fails})
-    async with served(service) as first, served(service) as second:
+    service = Service(SERVICE, unary={"MarkHost": fail})
+    async with run_server(service) as first, run_server(service) as second:
         command = ["cordon", "h1", "--before-start", f"--address=127.0.0.1:{first.port},127.0.0.1:{second.port}"]
         for both in itertools.product((None, Reason.NOT_APPLIED, Reason.NOT_LEADER), repeat=2):
             replies[:] = both
@@ -139,17 +139,17 @@ async def test_a_change_may_have_been_made_if_any_replica_may_have_made_it() -> 
 
 
 async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> None:
-    """A cluster whose restore was broken off admits nobody."""
+    """A timeout would interrupt the restore, and leave a cluster that rejects all hosts."""
 
-    async def slowly(call: ServerCall) -> Status:
+    async def restore_slowly(call: ServerCall) -> Status:
         while await call.read() is not None:
             pass
         await asyncio.sleep(0.05)
         await call.write(admin_pb2.RestoreReply(generation=7).SerializeToString())
         return OK
 
-    write_durably(tmp_path / "backup", encode_state(two_namespaces().state))
-    async with served(Service(SERVICE, streams={"Restore": slowly})) as server:
+    write_durably(tmp_path / "backup", encode_state(make_two_namespace_log().state))
+    async with run_server(Service(SERVICE, streams={"Restore": restore_slowly})) as server:
         command = ["restore", str(tmp_path / "backup"), f"--address=127.0.0.1:{server.port}", "--timeout=10ms"]
         result = await asyncio.to_thread(CliRunner().invoke, main, command)
     assert result.exit_code == 0, result.output
@@ -176,9 +176,7 @@ def test_a_written_file_and_its_directory_are_synced(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.EIO])
-def test_a_directory_that_cannot_be_synced_is_an_error_only_if_its_disk_fails(
-    number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_directory_sync_fails_only_on_io_error(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def sync(descriptor: int) -> None:
         if os.fstat(descriptor).st_ino == tmp_path.stat().st_ino:
             raise OSError(number, os.strerror(number))
@@ -212,7 +210,7 @@ def test_a_full_output_disk_gives_a_one_line_error(words: str, tmp_path: Path) -
     assert (done.returncode, done.stderr) == (1, b"Error: cannot write the output: No space left on device\n")
 
 
-NOBODY = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"
+ALL_CORDONED = "All hosts of Cart, Lamp in namespace carts are cordoned or draining (h1, h2): they keep their actors"
 
 CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     # arguments, exit code, standard output, standard error
@@ -286,9 +284,9 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
     (("namespace", "create", "n" * 300), 1, "", "name has 300 characters; the limit is 255"),
     (("namespace", "create", "n", "--request-id", "x" * 65), 1, "", "request_id has 65 characters; the limit is 64"),
     (("drain", "h1", CARTS), 0, "h1 is draining\n", ""),
-    (("drain", "h2", CARTS), 0, "h2 is draining\n", f"Warning: {NOBODY}"),
-    (("handoff", CARTS), 0, NOBODY, ""),
-    (("doctor",), 1, NOBODY.partition(" (")[0], ""),
+    (("drain", "h2", CARTS), 0, "h2 is draining\n", f"Warning: {ALL_CORDONED}"),
+    (("handoff", CARTS), 0, ALL_CORDONED, ""),
+    (("doctor",), 1, ALL_CORDONED.partition(" (")[0], ""),
     (("namespace", "take-store", "carts"), 0, "carts will adopt the store of the next host", ""),
     (("members", CARTS), 0, "no hosts are registered\n", ""),
 ]
@@ -297,21 +295,21 @@ CASES: list[tuple[tuple[str, ...], int, str, str]] = [
 @pytest.mark.slow
 async def test_operator_mistakes_are_reported_as_failures() -> None:
     with capture_logs():
-        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
-            await two_hosts(replica)
+        async with run_replica(LONG_TIMEOUT_SETTINGS) as replica:
+            await add_two_hosts(replica)
             for arguments, code, output, errors in CASES:
                 result = await callboard(replica, *arguments)
-                shown = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
-                assert result.exit_code == code, shown
-                assert output in result.stdout, shown
-                assert bool(output) is bool(result.stdout), shown
-                assert errors in result.stderr, shown
-                assert bool(errors) is bool(result.stderr), shown
-                assert len(result.stderr.splitlines()) <= 1, shown
+                details = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
+                assert result.exit_code == code, details
+                assert output in result.stdout, details
+                assert bool(output) is bool(result.stdout), details
+                assert errors in result.stderr, details
+                assert bool(errors) is bool(result.stderr), details
+                assert len(result.stderr.splitlines()) <= 1, details
 
 
 COMMANDS_WITHOUT_QUORUM: list[tuple[tuple[str, ...], str]] = [
-    # arguments, and what standard output may show of what the replica knows by itself
+    # arguments, and the expected output from the replica's local state
     (("status",), "r1"),
     (("namespace", "list"), "carts"),
     (("members", "--namespace=carts"), "h1"),
@@ -332,20 +330,23 @@ async def test_no_command_reports_success_without_a_quorum(monkeypatch: pytest.M
         raise ReadFailed(f"no majority within {timeout_ms} ms")
 
     with capture_logs():
-        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
-            await two_hosts(replica)
+        async with run_replica(LONG_TIMEOUT_SETTINGS) as replica:
+            await add_two_hosts(replica)
             monkeypatch.setattr(replica.engine, "read_barrier", no_quorum)
             for arguments, output in COMMANDS_WITHOUT_QUORUM:
                 result = await callboard(replica, *arguments)
-                shown = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
-                assert result.exit_code == 3, shown
-                assert output in result.stdout, shown
-                assert bool(output) is bool(result.stdout), shown
-                assert len(result.stderr.splitlines()) == 1, shown
+                details = f"{' '.join(arguments)} -> {result.exit_code}\n{result.stdout}\n{result.stderr}"
+                assert result.exit_code == 3, details
+                assert output in result.stdout, details
+                assert bool(output) is bool(result.stdout), details
+                assert len(result.stderr.splitlines()) == 1, details
 
 
-async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -> None:
-    """As root, `callboard backup /dev/null` would leave a file there."""
+async def check_special_files_are_kept(replica: Replica, directory: Path) -> None:
+    """Check that a backup writes through links, pipes and devices.
+
+    Otherwise, `callboard backup /dev/null` run as root would replace the device with a file.
+    """
     link, kept, pipe = (directory / name for name in ("newest", "kept", "pipe"))
     link.symlink_to(kept)
     os.mkfifo(pipe)
@@ -370,7 +371,7 @@ async def no_device_and_no_link_is_replaced(replica: Replica, directory: Path) -
 async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Path) -> None:
     file = tmp_path / "state.backup"
     with capture_logs():
-        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+        async with run_replica(LONG_TIMEOUT_SETTINGS) as replica:
             empty = await callboard(replica, "backup", str(file))
             assert empty.exit_code == 1
             assert "there is nothing to back up" in empty.stderr
@@ -379,16 +380,16 @@ async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Pat
             nothing = await callboard(replica, "restore", str(tmp_path / "empty"))
             assert nothing.exit_code == 1
             assert "has no namespaces: there is nothing to restore" in nothing.stderr
-            await two_hosts(replica)
+            await add_two_hosts(replica)
             assert (await callboard(replica, "backup", str(tmp_path / "nowhere" / "file"))).exit_code == 1
-            assert replica.state.last_backup_ms == 0, "a backup that nobody has does not count"
+            assert replica.state.last_backup_ms == 0, "a backup that was not written must not be recorded"
             made = json.loads((await callboard(replica, "backup", str(file), "-o", "json")).stdout)
             made_ms = replica.state.last_backup_ms
             facts = {"made": format_timestamp(made_ms), "namespaces": 2, "members": 2, "python_hosts": 2}
             assert facts.items() <= made.items()
-            await no_device_and_no_link_is_replaced(replica, tmp_path)
+            await check_special_files_are_kept(replica, tmp_path)
         assert made.items() <= json.loads(CliRunner().invoke(main, ["inspect", str(file), "-o", "json"]).stdout).items()
-        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+        async with run_replica(LONG_TIMEOUT_SETTINGS) as replica:
             cut = file.read_bytes()[:-1]
             inspected = CliRunner().invoke(main, ["inspect", "-"], input=cut)
             for damaged in (inspected, await callboard(replica, "restore", "-", stdin=cut)):
@@ -407,10 +408,10 @@ async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> 
     """Each command that writes a file is tried with an earlier backup, and with a file of another kind."""
     file = tmp_path / "precious"
     async with (
-        serving(LONG_TIMEOUT_SETTINGS) as replica,
-        serving(evolve(LONG_TIMEOUT_SETTINGS, await_restore=True)) as new,
+        run_replica(LONG_TIMEOUT_SETTINGS) as replica,
+        run_replica(evolve(LONG_TIMEOUT_SETTINGS, await_restore=True)) as new,
     ):
-        await two_hosts(replica)
+        await add_two_hosts(replica)
         commands = {
             "backup": ("backup",),
             "resize": ("resize", "--yes", f"--to=127.0.0.1:{new.grpc_port}"),
@@ -428,15 +429,15 @@ async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> 
 
 async def test_long_names_are_not_truncated_in_a_pipe() -> None:
     with capture_logs():
-        async with serving(LONG_TIMEOUT_SETTINGS) as replica:
+        async with run_replica(LONG_TIMEOUT_SETTINGS) as replica:
             name = "a-very-long-name-of-a-namespace-that-is-wider-than-all-that-fits-into-[eighty]-columns"
             await callboard(replica, "namespace", "create", name)
             for command in (("status",), ("namespace", "list")):
                 assert name in (await callboard(replica, *command)).stdout
 
 
-async def two_hosts(replica: Replica) -> None:
-    """Namespace `carts` with hosts h1 and h2, which have no stream, and namespace `empty`."""
+async def add_two_hosts(replica: Replica) -> None:
+    """Create namespace `carts` with the disconnected hosts h1 and h2, and namespace `empty`."""
     for name in ("carts", "empty"):
         assert (await callboard(replica, "namespace", "create", name)).exit_code == 0
     await join(replica, "h1", "h2")

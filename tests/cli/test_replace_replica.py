@@ -24,11 +24,11 @@ from callboard.transport.identity import OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import DEADLINE_S
 from tests.support.doctor import diagnose
-from tests.support.replicas import LONG_TIMEOUTS, callboard, group, join, until
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, run_replica_group, until
 
 
-async def said(*arguments: str, code: int = 0) -> str:
-    """The output of `callboard replica`, or the one line with which it refuses."""
+async def run_replica_command(*arguments: str, code: int = 0) -> str:
+    """Run `callboard replica`, and return its output, or its one-line error if `code` is nonzero."""
     done = await asyncio.to_thread(CliRunner().invoke, main, ["replica", *arguments])
     assert done.exit_code == code, done.output
     assert len(done.stderr.splitlines()) == code
@@ -37,18 +37,18 @@ async def said(*arguments: str, code: int = 0) -> str:
 
 @pytest.mark.slow
 async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
-    """That the new directory counts then is shown by tests/consensus/pysyncobj_engine/test_replace.py."""
-    async with group(tmp_path, CertificateAuthority()):
+    """tests/consensus/pysyncobj_engine/test_replace.py checks that the replacement then counts toward a quorum."""
+    async with run_replica_group(tmp_path, CertificateAuthority()):
         pass
     first, second, lost = (f"--data-dir={tmp_path / name / 'data'}" for name in ("r1", "r2", "r3"))
     shutil.rmtree(tmp_path / "r3" / "data")
     ticket = tmp_path / "ticket"
-    ticket.write_text(await said("ticket", first, "--id=r3"))
+    ticket.write_text(await run_replica_command("ticket", first, "--id=r3"))
     for survivor in (first, second):
-        assert "accepted peer set 2" in await said("accept", survivor, str(ticket))
+        assert "accepted peer set 2" in await run_replica_command("accept", survivor, str(ticket))
     open_real_directory(tmp_path / "r3" / "data", "r3", ("r1", "r2"))[2]()  # a service manager has started r3 again
-    assert "is not empty" in await said("create", first, str(ticket), code=1)
-    assert "ready for replica r3 in peer set 2" in await said("create", lost, str(ticket))
+    assert "is not empty" in await run_replica_command("create", first, str(ticket), code=1)
+    assert "ready for replica r3 in peer set 2" in await run_replica_command("create", lost, str(ticket))
 
 
 @pytest.mark.parametrize(
@@ -60,9 +60,7 @@ async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
         ("5", "", "ticket.x", "replica create --data-dir data ticket"),
     ],
 )
-def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_that(
-    lost: str, down: str, directory: str, command: str
-) -> None:
+def test_replacement_advice_needs_all_other_replicas(lost: str, down: str, directory: str, command: str) -> None:
     reports = []
     for own in sorted(set("12345") - set(down)):
         reply = admin_pb2.StatusReply(replica_id=f"r{own}", commit_index=0 if own in lost else 9)
@@ -81,7 +79,7 @@ def test_doctor_advises_to_replace_a_disk_only_if_all_other_replicas_can_accept_
 
 
 @pytest.mark.parametrize("code", [LinkCode.DIRECTORY_CHANGED, LinkCode.CLUSTER_MISMATCH])
-def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start(code: LinkCode) -> None:
+def test_doctor_advises_reset_after_failed_bootstrap(code: LinkCode) -> None:
     reports = []
     for own, other in (("r1", "r2"), ("r2", "r1")):
         reply = admin_pb2.StatusReply(replica_id=own)
@@ -92,7 +90,7 @@ def test_doctor_advises_to_begin_again_if_a_directory_changed_at_the_first_start
     assert "replica replace" not in findings
 
 
-def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_is_lost() -> None:
+def test_doctor_excludes_non_voter_from_quorum() -> None:
     reports = []
     for own in ("r1", "r2", "r3"):
         reply = admin_pb2.StatusReply(replica_id=own, commit_index=9 * (own == "r2"), applied_index=9 * (own == "r2"))
@@ -115,7 +113,7 @@ def test_doctor_does_not_count_a_replacement_without_a_vote_when_a_second_disk_i
     assert "--data-dir r3" not in summarize(DiagnosticReport(reports[2:], "no quorum"))
 
 
-def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticket() -> None:
+def test_doctor_recognizes_stale_ticket() -> None:
     reports = []
     for own, linked in (("r1", ["r2"]), ("r2", ["r1"]), ("r3", [])):
         reply = admin_pb2.StatusReply(replica_id=own, peers_connected=linked)
@@ -137,7 +135,7 @@ def test_doctor_does_not_blame_the_network_for_a_directory_from_an_earlier_ticke
 
 @pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["r1", "r3"], ids=["it is dialled", "it dials"])
-async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_group(
+async def test_last_replica_is_salvaged_without_split_brain(
     survivor: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca, file, directory = CertificateAuthority(), tmp_path / "file", tmp_path / survivor / "data"
@@ -145,15 +143,15 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
     for kind, path in (("CA", files.ca), ("CERT", files.certificate), ("KEY", files.key)):
         monkeypatch.setenv(f"CALLBOARD_TLS_{kind}_FILE", str(path))
     salvage = ["backup", str(file), f"--data-dir={directory}"]
-    # No process renews the lease of h2: with the usual times the leader would remove it while the test goes on.
-    async with group(tmp_path, ca, host_service=HostServiceSettings(handoff=LONG_TIMEOUTS)) as replicas:
+    # No process renews h2's lease, so with default timeouts the leader would remove h2 during the test.
+    async with run_replica_group(tmp_path, ca, host_service=HostServiceSettings(handoff=LONG_TIMEOUTS)) as replicas:
         left = next(each for each in replicas if each.settings.replica_id == survivor)
         follower = next(each for each in replicas if not each.leads())
         await until(lambda: follower.state.leader_service is not None, "the follower knows where the leader serves")
         assert (await callboard(follower, "namespace", "create", "shop")).exit_code == 0, "the command finds the leader"
         assert isinstance(left.engine, PysyncobjEngine)
         left.engine.compact_now()
-        await until(lambda: any(directory.glob("snapshot-*")), "a snapshot is below the log")
+        await until(lambda: any(directory.glob("snapshot-*")), "a snapshot is written")
         await join(next(each for each in replicas if each.leads()), "h2", namespace="shop")
         assert ": only the leader knows" in (await callboard(follower, "members")).output
         assert (await callboard(follower, "cordon", "h1", "--before-start", "--namespace=shop")).exit_code == 0
@@ -180,10 +178,10 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
             await replica.start()
             stack.push_async_callback(replica.stop)
 
-        def rejected(replica: Replica) -> bool:
+        def is_rejected(replica: Replica) -> bool:
             return "disk was lost" in dict(replica.engine.status().problems).get(survivor, LinkFailure()).text
 
-        await until(lambda: all(map(rejected, lost)) or any(each.leads() for each in lost), "the survivor is met")
+        await until(lambda: all(map(is_rejected, lost)) or any(each.leads() for each in lost), "the survivor responds")
         assert all(survivor in each.engine.status().never_met for each in lost)
         request = admin_pb2.StatusRequest(health=True)
         found = DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in again], "no")
@@ -192,9 +190,11 @@ async def test_the_last_replica_gives_a_backup_and_empty_ones_form_no_second_gro
         )
         assert [each.remedy.endswith("or else your last backup.") for each in diagnose(found)].count(True) == 2
 
-        everybody = f"--address={','.join(f'127.0.0.1:{each.grpc_port}' for each in again)}"
+        all_addresses = f"--address={','.join(f'127.0.0.1:{each.grpc_port}' for each in again)}"
         first, second = (each.settings.replica_id for each in lost)
-        rejection = await said("replace", first, "ticket", everybody, f"--timeout={DEADLINE_S}s", code=1)
+        rejection = await run_replica_command(
+            "replace", first, "ticket", all_addresses, f"--timeout={DEADLINE_S}s", code=1
+        )
         assert f"{second} started with an empty directory" in rejection
-        early = await asyncio.to_thread(CliRunner().invoke, main, ["restore", str(file), everybody])
+        early = await asyncio.to_thread(CliRunner().invoke, main, ["restore", str(file), all_addresses])
         assert "run `callboard doctor`" in early.stderr, "the command has all addresses already"

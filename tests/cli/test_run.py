@@ -26,7 +26,7 @@ from callboard.server.settings import HostServiceSettings
 from harness.cluster.hosts import RUN, child, demo_host
 from harness.cluster.processes import DEADLINE_S, PortLease
 from harness.demo.host import NAMESPACE, Counter, Echo
-from tests.support.replicas import LONG_TIMEOUTS, host_of, memory_settings, serving, until
+from tests.support.replicas import LONG_TIMEOUTS, make_host, memory_settings, run_replica, until
 
 pytestmark = pytest.mark.process
 
@@ -36,35 +36,37 @@ def run(*command: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("goes_on", [False, True])
-async def test_actors_of_a_killed_host_do_not_wait_for_its_lease(tmp_path: Path, *, goes_on: bool) -> None:
-    """The lease is ten minutes: without deregistration the test would time out. `goes_on`: the command does, as a
-    web server whose worker was killed."""
+@pytest.mark.parametrize("command_survives", [False, True])
+async def test_killed_host_fails_over_before_lease_expiry(tmp_path: Path, *, command_survives: bool) -> None:
+    """The lease lasts ten minutes, so the test would time out without deregistration.
+
+    With `command_survives`, the wrapped command outlives the host, like a web server whose worker is killed.
+    """
     lease = PortLease(1)
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
-    async with serving(settings) as replica:
+    async with run_replica(settings) as replica:
         cluster = f"127.0.0.1:{replica.grpc_port}"
-        dies = demo_host("dies", lease.ports[0], cluster, tmp_path, has_parent=True)
-        if goes_on:
-            dies.command[len(RUN) : len(RUN)] = ["sh", "-c", '"$@"; sleep 900', "sh"]
+        victim = demo_host("dies", lease.ports[0], cluster, tmp_path, has_parent=True)
+        if command_survives:
+            victim.command[len(RUN) : len(RUN)] = ["sh", "-c", '"$@"; sleep 900', "sh"]
         store = SqliteStore(tmp_path / "state.db")
-        async with host_of(replica, "stays", Counter, Echo, store=store, namespace=NAMESPACE) as stays:
+        async with make_host(replica, "stays", Counter, Echo, store=store, namespace=NAMESPACE) as other:
             try:
-                dies.start()
-                await until(lambda: len(stays.view.hosts if stays.view else ()) == 2, "both are members")
-                owners = ((each, stays.client.owner("Echo", each)) for each in map(str, range(99)))
+                victim.start()
+                await until(lambda: len(other.view.hosts if other.view else ()) == 2, "both are members")
+                owners = ((each, other.client.owner("Echo", each)) for each in map(str, range(99)))
                 actor_id = next(each for each, owner in owners if owner is not None and owner.name == "dies")
-                actor = stays.client.actor(Echo, actor_id)
+                actor = other.client.actor(Echo, actor_id)
                 await actor.echo("before")
-                os.kill(child(child(dies.pid)) if goes_on else child(dies.pid), signal.SIGKILL)
-                await until(lambda: len(stays.view.hosts if stays.view else ()) == 1, "the dead host is no member")
+                os.kill(child(child(victim.pid)) if command_survives else child(victim.pid), signal.SIGKILL)
+                await until(lambda: len(other.view.hosts if other.view else ()) == 1, "the dead host is removed")
                 assert await actor.echo("after") == "after"
                 assert not replica.state.host_namespaces[NAMESPACE].tombstones
-                ended = await (dies.stop() if goes_on else dies.wait_exit())
-                assert ended == 128 + (signal.SIGTERM if goes_on else signal.SIGKILL)
-                assert "host dies of namespace shop is dead; deregistered" in dies.log_tail()
+                ended = await (victim.stop() if command_survives else victim.wait_exit())
+                assert ended == 128 + (signal.SIGTERM if command_survives else signal.SIGKILL)
+                assert "host dies of namespace shop is dead; deregistered" in victim.log_tail()
             finally:
-                dies.kill()
+                victim.kill()
                 lease.release()
 
 
@@ -75,17 +77,17 @@ to_parent.connect("\\0" + os.environ["CALLBOARD_PARENT"].partition(":")[2])
 to_parent.send(bytes.fromhex(sys.argv[1]))
 sys.stdin.buffer.raw.read(1)
 """
-"""Reports a host to `callboard run`, as `callboard.host.supervisor` does, and waits for a byte."""
+"""A script that reports a host to `callboard run`, as `callboard.host.supervisor` does, and waits for a byte."""
 SURVIVORS = (
     "print(os.getpid(), flush=True); os.execlp('sleep', 'sleep', '900')",
     "print(subprocess.Popen(['sleep', '900'], start_new_session=True).pid)",
 )
-"""How a host's connection to `callboard run` ends while something of the host goes on, whose process id is printed."""
+"""Script endings that close the connection to `callboard run`, but leave a process running and print its pid."""
 
 
 @pytest.mark.slow
-def test_deregistration_waits_until_host_processes_exit_and_requests_settle() -> None:
-    """A socket in the replica's place witnesses the moment at which `callboard run` dials."""
+def test_deregistration_waits_for_all_host_processes() -> None:
+    """A listening socket stands in for the replica, to observe when `callboard run` connects."""
     record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
     hello = convert.encode_hello(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
     replicas = [socket.create_server(("127.0.0.1", 0)) for _ in SURVIVORS]
@@ -101,7 +103,7 @@ def test_deregistration_waits_until_host_processes_exit_and_requests_settle() ->
             with replica:
                 running.stdin.write(b"x")
                 process = int(running.stdout.readline())
-                too_early = select.select([replica], [], [], 1)[0]  # time enough for a parent that would not wait
+                too_early = select.select([replica], [], [], 1)[0]  # long enough to catch an early connection
                 killed_s = time.monotonic()
                 os.kill(process, signal.SIGKILL)
                 assert not too_early
@@ -110,8 +112,8 @@ def test_deregistration_waits_until_host_processes_exit_and_requests_settle() ->
 
 
 @pytest.mark.slow
-def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_ends() -> None:
-    """Among them one in a session of its own, whose parent is dead: nobody else would find it."""
+def test_orphans_are_killed_before_exit() -> None:
+    """One orphan runs in its own session, so killing the process group would miss it."""
     running = run("sh", "-c", "sh -c 'setsid sleep 900 & echo $!; sleep 901 & echo $!'; exit 3")
     output, errors = running.communicate(timeout=DEADLINE_S)
     assert running.returncode == 3
@@ -124,9 +126,9 @@ def test_processes_that_a_command_leaves_behind_are_dead_before_callboard_run_en
 
 @pytest.mark.slow
 def test_processes_that_exit_on_their_own_are_not_reported() -> None:
-    """As the resource tracker of Python's multiprocessing does, which each web server with workers leaves behind."""
-    patient = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
-    command = [sys.executable, "-c", patient, "run", "--", "sh", "-c", "sleep 0.5 & exit 3"]
+    """Web servers with workers leave such a process behind: the resource tracker of `multiprocessing`."""
+    script = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
+    command = [sys.executable, "-c", script, "run", "--", "sh", "-c", "sleep 0.5 & exit 3"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, "left running" in result.stderr) == (3, False)
 
@@ -151,14 +153,14 @@ def test_the_command_exits_even_if_callboard_run_is_killed() -> None:
 
 
 async def test_a_host_does_not_start_after_callboard_run_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The signal may have come while a web server only noted it."""
+    """A web server that is still starting may defer the signal sent at its parent's death, so the host must check."""
     monkeypatch.setenv(supervisor.VARIABLE, f"{1 << 22}:nobody")  # above all process ids of Linux
     supervisor.connect.cache_clear()
     with pytest.raises(HostStoppedError, match="was killed"):
         await Host(listen="127.0.0.1:0", actors=[Counter], store=MemoryStore()).start()
 
 
-def test_a_program_does_not_begin_after_its_parent_has_died() -> None:
+def test_program_does_not_start_if_parent_is_dead() -> None:
     command = [sys.executable, "-I", "-S", dependent.__file__, "1", str(int(signal.SIGKILL)), "echo", "ran"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (1, "")

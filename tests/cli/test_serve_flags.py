@@ -18,7 +18,7 @@ from callboard.transport.tls import TlsFiles
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[ServerSettings]:
-    """Settings with which a server would have been started."""
+    """Stub out the server, and collect the settings that `callboard serve` passes to it."""
     settings: list[ServerSettings] = []
 
     def run(given: ServerSettings) -> int:
@@ -77,7 +77,7 @@ def test_every_upstream_flag_is_accepted_with_one_dash_or_two(
     assert started[0].engine.name == "pysyncobj"
 
 
-def test_values_may_follow_a_space_and_booleans_need_none(started: list[ServerSettings]) -> None:
+def test_space_separated_values_and_bare_booleans(started: list[ServerSettings]) -> None:
     result = invoke("-port", "6000", "-metadata-enabled", "--disseminate-timeout", "1m30s", "-log-as-json")
     assert result.exit_code == 0, result.output
     settings = started[0]
@@ -96,14 +96,14 @@ def test_environment_variables_set_flags(started: list[ServerSettings]) -> None:
     assert started[0].host_service.handoff.lease_ms == 5000
 
 
-def test_without_tls_everything_listens_on_loopback_unless_told(started: list[ServerSettings]) -> None:
+def test_plaintext_defaults_to_loopback(started: list[ServerSettings]) -> None:
     assert invoke().exit_code == 0
     assert invoke("--listen-address", "0.0.0.0").exit_code == 0
     assert [s.listen_address for s in started] == ["127.0.0.1", "0.0.0.0"]
     assert [s.healthz_address for s in started] == ["127.0.0.1", "0.0.0.0"]
 
 
-def test_tls_files_select_tls_and_all_addresses(started: list[ServerSettings]) -> None:
+def test_tls_defaults_to_all_interfaces(started: list[ServerSettings]) -> None:
     files = ("--tls-ca-file=ca", "--tls-cert-file=cert", "--tls-key-file=key")
     assert invoke("--tls-enabled", *files).exit_code == 0
     assert started[0].tls is not None
@@ -114,7 +114,7 @@ def test_tls_files_select_tls_and_all_addresses(started: list[ServerSettings]) -
     assert resolve_own_address(started[1], 50005) == "10.0.0.1:50005", "followers relay hosts to this address"
 
 
-def test_the_arguments_of_daprs_chart_ask_sentry_for_a_certificate(started: list[ServerSettings]) -> None:
+def test_dapr_chart_arguments_enable_sentry(started: list[ServerSettings]) -> None:
     anchors = "/var/run/secrets/dapr.io/tls/ca.crt"
     result = invoke(
         "--tls-enabled",
@@ -236,7 +236,7 @@ def test_misleading_flags_prevent_startup(flags: str, text: str, started: list[S
 
 
 @pytest.mark.usefixtures("started")
-def test_a_log_level_may_have_capitals_as_in_dapr(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_level_is_case_insensitive(monkeypatch: pytest.MonkeyPatch) -> None:
     levels: list[str] = []
     monkeypatch.setattr(serve_module, "configure_logging", lambda level, **_: levels.append(level))
     assert invoke("--log-level", "DEBUG").exit_code == 0

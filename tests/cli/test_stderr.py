@@ -68,7 +68,7 @@ assert stderr.measure_blocked_s() > 0
 
 @pytest.fixture
 async def piped(tmp_path: Path) -> AsyncIterator[tuple[ServerProcess, int]]:
-    """A replica that the test starts, and the pipe that is its standard error."""
+    """Provide a replica process that has not been started, and the pipe that receives its standard error."""
     cluster, path = Cluster(1, directory=tmp_path), tmp_path / "pipe"
     os.mkfifo(path)
     pipe, server = os.open(path, os.O_RDWR | os.O_NONBLOCK), cluster.servers[0]
@@ -83,7 +83,7 @@ async def test_a_replica_starts_and_stops_with_a_full_pipe(piped: tuple[ServerPr
     server, pipe = piped
     os.write(pipe, bytes(fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)))
     server.start()
-    await wait_until(server.ready, what="it is ready")
+    await wait_until(server.ready, what="the replica is ready")
     assert await server.stop() == 0
 
 
@@ -91,7 +91,7 @@ async def test_a_replica_starts_and_stops_with_a_full_pipe(piped: tuple[ServerPr
 async def test_the_last_line_is_written_after_a_second_signal(piped: tuple[ServerProcess, int]) -> None:
     server, pipe = piped
     server.start()
-    await wait_until(server.ready, what="it is ready")
+    await wait_until(server.ready, what="the replica is ready")
     await server.suspend()
     server.terminate(signal.SIGINT)
     server.terminate(signal.SIGTERM)
@@ -100,7 +100,7 @@ async def test_the_last_line_is_written_after_a_second_signal(piped: tuple[Serve
     assert b"second signal" in os.read(pipe, 1 << 20)
 
 
-def test_each_line_is_written_or_counted_before_the_exit() -> None:
+def test_each_line_is_written_or_counted_as_dropped() -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", FLOOD], stdin=pipe, stdout=pipe, stderr=pipe) as process:
         try:
@@ -148,13 +148,13 @@ def log_to_hung_file(path: Path, prelude: str = "") -> int:
         return subprocess.run(command, stderr=file, timeout=DEADLINE_S, check=False).returncode
 
 
-def test_a_log_file_on_a_hung_disk_blocks_nobody(tmp_path: Path) -> None:
+def test_hung_log_file_does_not_block_caller(tmp_path: Path) -> None:
     assert log_to_hung_file(tmp_path / "log") == 0
 
 
 @pytest.mark.slow
 @pytest.mark.catches("log_is_not_queued", in_subprocess=True)
-def test_the_bug_log_is_not_queued_is_caught(tmp_path: Path) -> None:
+def test_unqueued_logging_is_detected(tmp_path: Path) -> None:
     prelude = "import pytest, harness.seeded_bugs as s; s.BUGS['log_is_not_queued'].prepare(pytest.MonkeyPatch())"
     assert log_to_hung_file(tmp_path / "log", prelude) == 1
     assert "the caller wrote to the file itself" in (tmp_path / "log").read_text()

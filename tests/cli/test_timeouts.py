@@ -1,4 +1,4 @@
-"""Tests how commands handle unready replicas, streamed responses and unusable files."""
+"""Tests edge cases of the commands, such as unready replicas, streamed responses and unusable files."""
 
 from __future__ import annotations
 
@@ -38,27 +38,25 @@ def test_a_command_retries_until_the_group_responds(module: Any, wait: Any, monk
 
 
 @pytest.mark.parametrize(
-    ("first", "said"),
+    ("first", "reason"),
     [
         (query.UnknownError("no quorum"), "no quorum"),
         (admin_pb2.StatusReply(), "it has no leader yet"),
         (admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited="a restore goes on"), "a restore goes on"),
     ],
 )
-def test_resize_reports_its_wait_once_and_does_not_wait_for_a_retired_group(
-    first: object, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_resize_stops_waiting_for_retired_group(
+    first: object, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended = admin_pb2.StatusReply(leader="r1", epoch=1, admission=admin_pb2.ADMISSION_MOVED)
     monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
     monkeypatch.setattr(time, "sleep", Mock())
     with pytest.raises(query.RejectedError, match="the group at a:1 was retired"):
         resize._wait_for_successor({"timeout_ms": 1000, "addresses": ("a:1",)})
-    assert capsys.readouterr().out == f"Waiting for the new group at a:1: {said}\n"
+    assert capsys.readouterr().out == f"Waiting for the new group at a:1: {reason}\n"
 
 
-def test_resize_retires_nothing_until_every_new_address_responds(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_resize_rejects_addresses_of_two_groups(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
         return admin_pb2.StatusReply(successor_name="another" if options["addresses"] == ("c:1",) else "new")
 
@@ -111,7 +109,7 @@ def test_the_log_accepts_non_string_fields() -> None:
     assert logs._escape_control_characters(None, "info", {"event": "e", "count": 3}) == {"event": "e", "count": 3}
 
 
-def test_a_child_program_does_not_inherit_pythons_ignored_signals() -> None:
+def test_child_does_not_inherit_ignored_signals() -> None:
     ran = subprocess.run(wrap_command("sh", "-c", "kill -PIPE $$; exit 0"), check=False)
     assert ran.returncode == -signal.SIGPIPE
 

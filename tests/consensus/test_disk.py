@@ -1,4 +1,4 @@
-"""Tests the real disk."""
+"""Tests file operations of `RealDisk`."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.interface import EngineSettings, Leadership, flag, list_engine_flags
 
 
-def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_observer_is_logged_and_isolated(caplog: pytest.LogCaptureFixture) -> None:
     feed, observer = LeadershipFeed(), Mock()
     feed.observe(Mock(side_effect=KeyError))
     feed.observe(observer)

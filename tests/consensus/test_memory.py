@@ -16,46 +16,47 @@ from tests.support.consensus.state_machine import ListMachine
 pytestmark = pytest.mark.virtual_time
 
 
-class Stale(MemoryEngine):
-    """Confirms reads of an old state."""
+class StaleReadEngine(MemoryEngine):
+    """A broken engine whose read barrier allows stale reads."""
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
         return 0
 
 
-class Disorderly(MemoryEngine):
-    """Acknowledges all commands at one position."""
+class FixedIndexEngine(MemoryEngine):
+    """A broken engine that acknowledges every command at log index 1."""
 
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         return ApplyResult(1, (await super().propose(command, timeout_ms=timeout_ms)).result)
 
 
-class OneCluster(Cluster):
-    """One replica of a given class."""
+class SingleReplicaCluster(Cluster):
+    """A cluster with one replica, whose engine is an `engine_class`."""
 
     engine_class: type[MemoryEngine] = MemoryEngine
 
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
-        """A broken one."""
         return self.engine_class(state_machine, replica_id=replica_id, limits=LIMITS)
 
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
-    """A sound one."""
-    cluster = OneCluster(["m1"])
+    """Run one replica on the correct memory engine."""
+    cluster = SingleReplicaCluster(["m1"])
     await cluster.start_all()
     yield cluster
     await cluster.close()
 
 
 class TestMemory(EngineConformance):
-    """The memory engine keeps the contract, but for durability."""
+    """The memory engine meets the engine contract, except for durability."""
 
 
-@pytest.mark.parametrize(("broken", "what"), [(Stale, "a read misses"), (Disorderly, "comes before")])
+@pytest.mark.parametrize(
+    ("broken", "what"), [(StaleReadEngine, "a read missed"), (FixedIndexEngine, "a command got index")]
+)
 async def test_clients_detect_ordering_violations(broken: type[MemoryEngine], what: str) -> None:
-    cluster = OneCluster(["m1"])
+    cluster = SingleReplicaCluster(["m1"])
     cluster.engine_class = broken
     await cluster.start_all()
     clients = Clients(cluster)

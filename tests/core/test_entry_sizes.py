@@ -44,7 +44,7 @@ from tests.support.log_driver import python_host, sidecar
 
 ENTRY_BYTES = EngineLimits().command_bytes
 LONGEST = "\U0001f600" * 255
-"""No other name takes more bytes."""
+"""The valid name with the longest encoding."""
 
 numbers = st.sampled_from([0, 127, 128, 2**16, 2**32, 2**64 - 1])
 names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
@@ -68,7 +68,7 @@ names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
     ids=lambda each: each if isinstance(each, str) else type(each).__name__,
 )
 @given(data=st.data())
-def test_a_full_command_fits_and_has_room_for_no_further_item(
+def test_entry_budget_fills_entry_without_overflow(
     command: Any, filled: str, items: st.SearchStrategy[Any], data: st.DataObject
 ) -> None:
     some = data.draw(st.lists(items, min_size=1, max_size=5))
@@ -79,24 +79,24 @@ def test_a_full_command_fits_and_has_room_for_no_further_item(
     assert size <= ENTRY_BYTES < size + encoded_bytes(many[len(fitting)]) + 16
 
 
-def largest(kind: Any) -> Any:
-    """The value of a type that takes most bytes, with one item in each list and nothing in `bytes`."""
+def build_largest(kind: Any) -> Any:
+    """Return the value of type `kind` with the longest encoding, using one-item lists and empty `bytes`."""
     if has(kind):
         with validators.disabled():
-            return kind(**{name: largest(each) for name, each in get_type_hints(kind).items()})
+            return kind(**{name: build_largest(each) for name, each in get_type_hints(kind).items()})
     if get_origin(kind) is tuple:
-        return tuple(largest(each) for each in get_args(kind) if each is not ...)
+        return tuple(build_largest(each) for each in get_args(kind) if each is not ...)
     if isinstance(kind, UnionType):
-        return largest(get_args(kind)[0])
+        return build_largest(get_args(kind)[0])
     if issubclass(kind, Enum):
         return max(kind, key=encoded_bytes)
     return {int: 2**64 - 1, bool: True, str: LONGEST[0] * ADDRESS_LENGTH_MAX, bytes: b""}[kind]
 
 
-def largest_entries(kind: Any) -> list[int]:
-    """The sizes of the largest entries with a command: as leaders fill its lists, or at the bounds that these have."""
-    command, hints = largest(kind), get_type_hints(kind)
-    bounded = {"addresses": (largest(str),) * SUCCESSOR_ADDRESSES_MAX, "content": bytes(PART_BYTES)}
+def measure_largest_entries(kind: Any) -> list[int]:
+    """Return the entry sizes of a command when each of its lists is filled to its limit or to the entry budget."""
+    command, hints = build_largest(kind), get_type_hints(kind)
+    bounded = {"addresses": (build_largest(str),) * SUCCESSOR_ADDRESSES_MAX, "content": bytes(PART_BYTES)}
     lists = [name for name, each in hints.items() if get_origin(each) is tuple and name not in bounded]
     empty = evolve(command, **dict.fromkeys(lists, ()), **{name: bounded[name] for name in hints.keys() & bounded})
     filled = [
@@ -108,10 +108,10 @@ def largest_entries(kind: Any) -> list[int]:
 
 @pytest.mark.parametrize("kind", get_args(Command), ids=lambda kind: kind.__name__)
 def test_every_command_fits_an_entry(kind: type) -> None:
-    assert max(largest_entries(kind)) <= ENTRY_BYTES
+    assert max(measure_largest_entries(kind)) <= ENTRY_BYTES
 
 
-def test_an_entry_takes_the_largest_record_of_a_host() -> None:
+def test_largest_host_record_fits_entry() -> None:
     ownership = StoreOwnership(LONGEST, FENCE_MAX, LEASE_MS_MAX)
     full = python_host(
         name=LONGEST, address=LONGEST, process=LONGEST, store_id=LONGEST, store_floor=ownership, leaving=True
@@ -126,9 +126,11 @@ def test_an_entry_takes_the_largest_record_of_a_host() -> None:
     assert encoded_bytes(other) < EntryBudget.for_command(CommitBatch(2**64 - 1, LONGEST), ENTRY_BYTES).bytes_max
 
 
-def ask_for_every_other_slot(kinds: int) -> int:
-    """After a restore, a host whose lease ended requests new tokens for every other slot of `kinds` actor types.
-    Returns how many commands it takes until all have one; `LeaderDriver` compares the size of each with the limit."""
+def request_alternate_slots(kinds: int) -> int:
+    """Request new fencing tokens for every second slot of `kinds` actor types, at the highest generation.
+
+    Returns the number of commands needed. `LeaderDriver` checks each command against the size limit.
+    """
     driver = LeaderDriver(slot_bits=10)
     driver.add(RaiseGeneration(MAX_GENERATION))
     driver.new_leader()
@@ -136,7 +138,7 @@ def ask_for_every_other_slot(kinds: int) -> int:
     driver.at(driver.now_ms + SETTINGS.wait_ms())
     driver.commit_all()
 
-    def wanted() -> tuple[HeldSpan, ...]:
+    def list_requests() -> tuple[HeldSpan, ...]:
         tables, grants = driver.namespace.tables, driver.namespace.grants
         return tuple(
             HeldSpan(kind, slot, 1, tables[kind].since[slot], grants[kind].fences[slot])
@@ -144,22 +146,22 @@ def ask_for_every_other_slot(kinds: int) -> int:
             for slot in range(0, driver.namespace.slots, 2)
         )
 
-    before, commands = wanted(), 0
+    before, commands = list_requests(), 0
     driver.renew(1, incarnation, 1, requests=before)
     while driver.proposed(RaiseFences):
         driver.commit()
         commands += 1
-    assert all(now.fence > then.fence for now, then in zip(wanted(), before, strict=True))
+    assert all(now.fence > then.fence for now, then in zip(list_requests(), before, strict=True))
     return commands
 
 
-def test_after_a_restore_each_command_for_new_fences_fits() -> None:
-    assert ask_for_every_other_slot(kinds=4) > 2
+def test_fencing_token_commands_fit_entry_after_restore() -> None:
+    assert request_alternate_slots(kinds=4) > 2
 
 
 @pytest.mark.catches("sizes_are_estimated")
-def test_seeded_bug_sizes_are_estimated_is_found() -> None:
-    with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="a log entry takes 49152"):
-        ask_for_every_other_slot(kinds=4)
+def test_seeded_bug_sizes_are_estimated() -> None:
+    with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="the limit is 49152"):
+        request_alternate_slots(kinds=4)
     with inject_bug(BUGS["sizes_are_estimated"]):
-        assert max(largest_entries(RaiseFences)) > ENTRY_BYTES
+        assert max(measure_largest_entries(RaiseFences)) > ENTRY_BYTES

@@ -1,4 +1,4 @@
-"""The rules of leader fitness, without a replica."""
+"""Tests the rules that decide whether a replica is fit to lead, without running a replica."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def test_slow_leader_recovers_with_backoff(fitness: Fitness, seen: Observation, 
         assert run_until(fitness, seen, is_eligible=True) == wait_s
 
 
-def test_one_pause_deposes_nobody(fitness: Fitness) -> None:
+def test_single_pause_keeps_leader_eligible(fitness: Fitness) -> None:
     fitness.set_role(is_leader=True)
     fitness.commits.start()
     fitness.observe(LagSample(TICK_S, 60), Observation())
     assert fitness.is_eligible
 
 
-def test_lag_rules_out_only_followers(fitness: Fitness) -> None:
+def test_lag_makes_only_followers_ineligible(fitness: Fitness) -> None:
     assert run_until(fitness, Observation(), is_eligible=False, lag_s=0.1) == 1
     fitness.set_role(is_leader=True)
     assert run_until(fitness, Observation(), is_eligible=False, lag_s=0.1) == math.inf

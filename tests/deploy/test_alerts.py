@@ -24,8 +24,8 @@ from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
 from harness.cluster.alerts import HOSTS, RULES, Scrape, find_ever_firing, find_firing_after, scrape
 from tests.support.cart import Cart
-from tests.support.metrics import lasting, metrics
-from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, serving
+from tests.support.metrics import find_lasting_alerts, scrape_cluster
+from tests.support.replicas import LONG_TIMEOUTS, callboard, make_host, run_replica
 
 
 class Lamp(Actor):
@@ -49,7 +49,7 @@ async def restart(cluster: ActorTestCluster, replica: str) -> None:
 
 
 @pytest.mark.slow
-async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_restarted() -> None:
+async def test_lost_host_alerts_survive_replica_restarts() -> None:
     async with three_replicas() as cluster:
         with capture_logs() as lines:
             for _ in range(3):
@@ -64,85 +64,89 @@ async def test_lost_hosts_are_logged_and_alerted_even_after_all_replicas_have_re
         assert f'callboard_namespace_removals_total{{cause="replaced",namespace="{NAMESPACE}"}} 3.0' in counted
         for name in list(cluster.replicas):
             await restart(cluster, name)
-        assert lasting(metrics(cluster)) == {"CallboardHostVanished", "CallboardHostFlaps"}
+        assert find_lasting_alerts(scrape_cluster(cluster)) == {"CallboardHostVanished", "CallboardHostFlaps"}
         for replica in cluster.replicas.values():
             listed = await cluster.run(replica.admin.list_members(admin_pb2.ListMembersRequest(linearizable=True)))
             shown = [(each.name, len(each.departures), each.has_vanished) for each in listed.departed]
             assert (shown, listed.leading) == ([("host-1", 3, False), ("host-2", 1, True)], replica.leads())
         await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace=NAMESPACE, host="host-2"))
-        assert lasting(metrics(cluster)) == {"CallboardHostFlaps"}
+        assert find_lasting_alerts(scrape_cluster(cluster)) == {"CallboardHostFlaps"}
 
 
 @pytest.mark.slow
-async def test_a_missing_link_between_two_running_replicas_is_alerted() -> None:
+async def test_broken_replica_link_fires_alert() -> None:
     async with three_replicas() as cluster:
-        well, (replica, _, gone) = metrics(cluster), cluster.replicas
+        healthy, (replica, _, gone) = scrape_cluster(cluster), cluster.replicas
     links = scrape({replica: 'callboard_peer_connected{peer="a"} 1\ncallboard_peer_connected{peer="b"} 0\n'})
-    assert lasting(well | links) - lasting(well) == {"CallboardReplicaIsolated"}
-    two = {name: value for name, value in well.items() if f'"{gone}"' not in name}
-    assert "CallboardReplicaIsolated" not in lasting(two | links), "a pod is not a target while it is recreated"
+    assert find_lasting_alerts(healthy | links) - find_lasting_alerts(healthy) == {"CallboardReplicaIsolated"}
+    two = {name: value for name, value in healthy.items() if f'"{gone}"' not in name}
+    assert "CallboardReplicaIsolated" not in find_lasting_alerts(two | links), (
+        "a pod is not a target while it is recreated"
+    )
 
 
 @pytest.mark.slow
-async def test_the_leader_of_a_second_cluster_is_alerted() -> None:
+async def test_second_leader_fires_alert() -> None:
     async with three_replicas() as cluster:
-        well = metrics(cluster)
-    assert lasting(well | scrape({"other": "callboard_leading 1\n"})) - lasting(well) == {"CallboardSeveralLeaders"}
+        healthy = scrape_cluster(cluster)
+    assert find_lasting_alerts(healthy | scrape({"other": "callboard_leading 1\n"})) - find_lasting_alerts(healthy) == {
+        "CallboardSeveralLeaders"
+    }
 
 
 @pytest.mark.slow
 async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
     async with three_replicas() as cluster:
-        scrapes = [metrics(cluster)]
+        scrapes = [scrape_cluster(cluster)]
         for name in [*cluster.replicas] * 2:
             await restart(cluster, name)
-            scrapes.append(metrics(cluster))
+            scrapes.append(scrape_cluster(cluster))
         for name in [*cluster.hosts] * 3:
             await cluster.stop(name)
             await cluster.add_host(name)
-            scrapes.append(metrics(cluster))
+            scrapes.append(scrape_cluster(cluster))
         leader = next(each for each in cluster.replicas.values() if each.leads())
         ending = leader.admin.changes.end_group("next", ("elsewhere:1",))
         await cluster.run(ending)
         await cluster.advance(500)
-        ended = {name: value for name, value in metrics(cluster).items() if f'job="{HOSTS}"' not in name}
+        ended = {name: value for name, value in scrape_cluster(cluster).items() if f'job="{HOSTS}"' not in name}
     stopped = scrape(dict.fromkeys(("replica-1", "replica-2", "replica-3"), ""))
     assert find_ever_firing([*scrapes, ended, *[stopped] * 30]) == set()
-    assert lasting(ended, stopped, minutes=70) == {"CallboardFormerGroup"}
+    assert find_lasting_alerts(ended, stopped, minutes=70) == {"CallboardFormerGroup"}
     successor_lost = stopped | scrape({"new": ""})
-    assert lasting(ended, successor_lost) == {"CallboardNoLeader", "CallboardReplicaDown"}
+    assert find_lasting_alerts(ended, successor_lost) == {"CallboardNoLeader", "CallboardReplicaDown"}
 
 
 @pytest.mark.slow
-async def test_an_alert_fires_when_the_last_host_has_left_but_not_before_the_first_has_joined() -> None:
+async def test_no_hosts_alert_fires_only_after_hosts_leave() -> None:
     async with three_replicas() as cluster:
-        served = metrics(cluster)
+        served = scrape_cluster(cluster)
         for name in list(cluster.hosts):
             await cluster.stop(name)
         await cluster.advance(500)
-        empty = metrics(cluster)
-    assert lasting(served, empty) == {"CallboardNoHosts"}
-    assert lasting(empty) == set()
+        empty = scrape_cluster(cluster)
+    assert find_lasting_alerts(served, empty) == {"CallboardNoHosts"}
+    assert find_lasting_alerts(empty) == set()
     restored = {name: value for name, value in empty.items() if "type_served" not in name}
-    assert lasting(served, restored) == {"CallboardNoHosts"}
+    assert find_lasting_alerts(served, restored) == {"CallboardNoHosts"}
     deleted = {name: value for name, value in empty.items() if "namespace=" not in name}
-    assert lasting(served, deleted) == set()
+    assert find_lasting_alerts(served, deleted) == set()
 
 
 @pytest.mark.slow
-async def test_an_alert_and_doctor_name_an_actor_type_that_lost_its_last_host_while_others_stay() -> None:
+async def test_unserved_actor_type_is_reported() -> None:
     store = MemoryStore()
-    async with serving() as replica, host_of(replica, "stays", Cart, store=store):
+    async with run_replica() as replica, make_host(replica, "stays", Cart, store=store):
 
         def scraped() -> Scrape:
             return scrape({"r1": replica.metrics.exposition().decode()})
 
-        async with host_of(replica, "leaves", Lamp, store=store):
+        async with make_host(replica, "leaves", Lamp, store=store):
             served = scraped()
         unserved, status = scraped(), build_namespace_status("default", replica.state.host_namespaces["default"], None)
         for flags, is_reported in (([], True), (["--retired=default/Lamp"], False)):
             assert ("No host serves Lamp" in (await callboard(replica, "doctor", *flags)).stdout) is is_reported
-    assert lasting(served, unserved) - lasting(served) == {"CallboardNoHosts"}
+    assert find_lasting_alerts(served, unserved) - find_lasting_alerts(served) == {"CallboardNoHosts"}
     found = DiagnosticReport([ReplicaReport("h:1", admin_pb2.StatusReply(namespaces=[status]))])
     (finding,) = diagnose(evolve(found, retired=["other/Lamp", "default/Cart"]))
     assert finding.what == "No host serves Lamp in namespace default: calls to such actors fail."
@@ -168,7 +172,7 @@ async def test_unhealthy_host_alerts() -> None:
                 found.append(
                     {
                         name: it
-                        for name, it in metrics(cluster).items()
+                        for name, it in scrape_cluster(cluster).items()
                         if "_unfit" not in name and "_faulty" not in name
                     }
                 )
@@ -176,14 +180,14 @@ async def test_unhealthy_host_alerts() -> None:
         await cluster.until(lambda: not any(each.fitness.state.problems for each in cluster.replicas.values()))
         for name in cluster.hosts:
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host=name, cordoned=True))
-        cordoned = metrics(cluster)
+        cordoned = scrape_cluster(cluster)
         await cluster.isolate("host-1")
         await cluster.advance(10_000)
-        isolated = metrics(cluster)
+        isolated = scrape_cluster(cluster)
     assert find_firing_after(scrapes["raises"]) == {"CallboardCallsFail"}
     assert find_firing_after(scrapes["blocks"]) == {"CallboardHostStalls"}
-    assert lasting(cordoned) == {"CallboardAllHostsCordoned"}
-    assert lasting(isolated, minutes=2) == {"CallboardHostWithoutLease", "CallboardHostVanished"}
+    assert find_lasting_alerts(cordoned) == {"CallboardAllHostsCordoned"}
+    assert find_lasting_alerts(isolated, minutes=2) == {"CallboardHostWithoutLease", "CallboardHostVanished"}
     labels = f'{{instance="h",job="{HOSTS}"'
     others = [
         scrape({"down": ""}, HOSTS)
@@ -209,18 +213,18 @@ async def test_unhealthy_host_alerts() -> None:
 @pytest.mark.slow
 async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_replicas(handoff=LONG_TIMEOUTS) as cluster:
-        scrapes = [metrics(cluster)]
+        scrapes = [scrape_cluster(cluster)]
         for leader in ("replica-2", "replica-1", "replica-2", "replica-1"):
             cluster.log.elect(leader)
             await cluster.until(cluster.replicas[leader].leads, f"{leader} leads")
-            scrapes.append(metrics(cluster))
+            scrapes.append(scrape_cluster(cluster))
         cluster.processes["host-1"].freeze()
         del cluster.hosts["host-1"]
         await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="host-1", draining=True))
         await cluster.advance(40_000)
-        waits = metrics(cluster)
+        waits = scrape_cluster(cluster)
         monkeypatch.setattr(health, "VERSION", "99.0")
-        mixed = [metrics(cluster) | scrapes[0]] * 90
+        mixed = [scrape_cluster(cluster) | scrapes[0]] * 90
     assert find_firing_after(scrapes[:3]) == set()
     assert find_firing_after(scrapes) == {"CallboardLeaderFlaps"}
     assert find_firing_after([waits]) == {"CallboardSlotsWait"}
@@ -230,37 +234,39 @@ async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.slow
 async def test_alerts_of_slow_disks_and_failing_work() -> None:
     async with three_replicas() as cluster:
-        well = metrics(cluster)
+        healthy = scrape_cluster(cluster)
         for _ in range(2):
             await cluster.advance(10)
             cluster.replicas["replica-1"].failing.record_failure("work", "no", passing=False)
-        assert lasting(metrics(cluster), minutes=1) == {"CallboardFailingWork"}
-    syncs, seconds = (min(name for name in well if f"_log_{part}" in name) for part in ("syncs", "sync_seconds"))
+        assert find_lasting_alerts(scrape_cluster(cluster), minutes=1) == {"CallboardFailingWork"}
+    syncs, seconds = (min(name for name in healthy if f"_log_{part}" in name) for part in ("syncs", "sync_seconds"))
     for each_s, alerts in ((0.09, set()), (0.11, {"CallboardDiskSlow"})):
-        assert find_firing_after([well | {syncs: minute, seconds: each_s * minute} for minute in range(12)]) == alerts
+        assert (
+            find_firing_after([healthy | {syncs: minute, seconds: each_s * minute} for minute in range(12)]) == alerts
+        )
     for metric, alert in (
         ("disk_stalled", "DiskStalled"),
         ("stderr_blocked", "LogBlocked"),
         ("stderr_dropped", "LogBlocked"),
     ):
-        series = min(name for name in well if metric in name)
-        assert find_firing_after([well | {series: 60 * minute} for minute in range(4)]) == {f"Callboard{alert}"}
+        series = min(name for name in healthy if metric in name)
+        assert find_firing_after([healthy | {series: 60 * minute} for minute in range(4)]) == {f"Callboard{alert}"}
 
 
-async def test_rules_and_dashboard_ask_for_metrics_that_replicas_and_hosts_have() -> None:
+async def test_rules_and_dashboard_use_existing_metrics() -> None:
     text = RULES.read_text() + RULES.with_name("grafana-dashboard.json").read_text()
-    asked = set(re.findall(r"\b((?:callboard|dapr|process)_\w+)\b(?=\{| / | [<>=])", text))
-    assert len(asked) > 30
+    queried = set(re.findall(r"\b((?:callboard|dapr|process)_\w+)\b(?=\{| / | [<>=])", text))
+    assert len(queried) > 30
     async with three_replicas() as cluster:
         await cluster.client.actor(Lamp, "a").switch()
         families = [each for replica in cluster.replicas.values() for each in replica.metrics.registry.collect()]
         families += [each for host in cluster.hosts.values() for each in host.metrics.collect()]
     served = {family.name for family in families} | {sample.name for family in families for sample in family.samples}
-    assert asked - served == set()
+    assert queried - served == set()
 
 
 @pytest.mark.slow
-async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_after_26_hours() -> None:
+async def test_old_backup_alert_survives_restarts() -> None:
     async with three_replicas() as cluster:
         made_ms = cluster.replicas["replica-1"].system.clock.wall_ms() - 26 * 3_600_000
         await cluster.operate("RecordBackup", admin_pb2.RecordBackupRequest(made_ms=made_ms))
@@ -271,20 +277,22 @@ async def test_the_time_of_the_last_backup_outlasts_restarts_and_is_alerted_afte
         found = diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))
         assert any(each.what.startswith("The last backup was made at") for each in found)
         # promtool's clock begins at 0.
-        times = {name: it - reply.health.wall_ms / 1000 for name, it in metrics(cluster).items() if "backup" in name}
+        times = {
+            name: it - reply.health.wall_ms / 1000 for name, it in scrape_cluster(cluster).items() if "backup" in name
+        }
     assert len(times) == 3
     for age_h, fires in ((23, False), (24, True)):
         aged = {name: made_s + (26 - age_h) * 3600 for name, made_s in times.items()}
-        assert ("CallboardBackupOld" in lasting(aged, minutes=121)) is fires
+        assert ("CallboardBackupOld" in find_lasting_alerts(aged, minutes=121)) is fires
 
 
 @pytest.mark.parametrize("stays", ["h1", "h2"])
-async def test_slots_without_an_owner_are_reported_while_a_cordoned_host_serves_the_others(stays: str) -> None:
-    async with serving() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:
+async def test_unowned_slots_are_reported_with_cordoned_host(stays: str) -> None:
+    async with run_replica() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:
         hosts, store = {}, MemoryStore()
         for name in ("h1", "h2"):
             stack = staying if name == stays else leaving
-            hosts[name] = await stack.enter_async_context(host_of(replica, name, Lamp, store=store))
+            hosts[name] = await stack.enter_async_context(make_host(replica, name, Lamp, store=store))
         await callboard(replica, "cordon", stays)
         assert "no owner now" not in " ".join((await callboard(replica, "doctor")).stdout.split())
         await leaving.aclose()

@@ -40,33 +40,36 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_long_running_units_keep_sockets_safe_from_systemd_cleanup() -> None:
+def test_units_protect_sockets_from_tmp_cleanup() -> None:
     units = [text for unit in (DEPLOY / "systemd").glob("*.service") if "oneshot" not in (text := unit.read_text())]
     assert units
     for text in units:
         assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
 
 
-def test_the_postgresql_driver_can_access_the_host_home_directory() -> None:
+def test_postgresql_driver_can_access_home() -> None:
     assert "\nProtectHome=tmpfs\n" in (DEPLOY / "systemd" / "callboard-host@.service").read_text()
 
 
-def manifests() -> dict[tuple[str, str], Any]:
-    """By kind and name."""
+def load_manifests() -> dict[tuple[str, str], Any]:
+    """Return the Kubernetes manifests, keyed by kind and name."""
     found = (each for path in KUBERNETES.glob("*.yaml") for each in yaml.safe_load_all(path.read_text()))
     return {(each["kind"], each["metadata"]["name"]): each for each in found if "metadata" in each}
 
 
 @pytest.mark.slow
 def test_kubernetes_schemas_accept_the_manifests() -> None:
-    for manifest in manifests().values():
+    for manifest in load_manifests().values():
         if not manifest["apiVersion"].startswith(("cert-manager.io", "monitoring.coreos.com")):
             kubernetes_validate.validate(manifest, "1.37", strict=True)
 
 
-def test_unready_pods_are_not_restarted_evicted_or_unlisted_together() -> None:
-    """/readyz can fail in all replicas while they serve, and in all hosts while the application does."""
-    found = manifests()
+def test_readiness_failure_does_not_disrupt_pods() -> None:
+    """/readyz can fail on all replicas or hosts simultaneously, even though they are still useful.
+
+    Kubernetes must not react by restarting them, evicting them or removing them from their service.
+    """
+    found = load_manifests()
     (replica,) = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]["containers"]
     (host,) = found["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
     probes = (replica["livenessProbe"], host["livenessProbe"], host["readinessProbe"])
@@ -80,24 +83,24 @@ def test_the_prometheus_operator_gets_the_same_alerts() -> None:
     assert (rule["kind"], rule["spec"]) == ("PrometheusRule", yaml.safe_load(RULES.read_text()))
 
 
-def placed(text: str, places: Mapping[str, str]) -> str:
-    """The text of a manifest with the paths and addresses of this machine."""
+def localize(text: str, places: Mapping[str, str]) -> str:
+    """Replace a manifest's paths and addresses with the local equivalents in `places`."""
     return re.sub("|".join(map(re.escape, places)), lambda found: places[found[0]], text)
 
 
-def container(
+def build_container(
     name: str, command: Sequence[str], variables: Mapping[str, str], places: Mapping[str, str], directory: Path
 ) -> Process:
-    """A process with the command and variables of a container, at other places."""
-    environment = {key: placed(value, places) for key, value in variables.items()}
+    """Build a process that runs a container's command and environment with local paths and addresses."""
+    environment = {key: localize(value, places) for key, value in variables.items()}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}"
     return Process(
-        name, ["/usr/bin/env", *(placed(each, places) for each in command)], directory / f"{name}.txt", environment
+        name, ["/usr/bin/env", *(localize(each, places) for each in command)], directory / f"{name}.txt", environment
     )
 
 
-def pod(spec: Any, name: str, ca: CertificateAuthority, directory: Path) -> dict[str, str]:
-    """Make the volumes of a pod, with the certificate that cert-manager would give it. Returns their places."""
+def prepare_pod(spec: Any, name: str, ca: CertificateAuthority, directory: Path) -> dict[str, str]:
+    """Create a pod's volumes and the certificate that cert-manager would issue. Return the path substitutions."""
     (asked,) = (each["csi"]["volumeAttributes"] for each in spec["volumes"] if "csi" in each)
     names = asked["csi.cert-manager.io/dns-names"].replace("${POD_NAME}", name).split(",")
     files = ca.write(directory / name, *names)
@@ -111,8 +114,8 @@ def pod(spec: Any, name: str, ca: CertificateAuthority, directory: Path) -> dict
     }
 
 
-async def probed(port: int, path: str, tls: ssl.SSLContext | None, name: str | None = None) -> int:
-    """The status that a probe gets; 0 while nobody answers."""
+async def send_probe(port: int, path: str, tls: ssl.SSLContext | None, name: str | None = None) -> int:
+    """Return the HTTP status of a probe, or 0 if the request fails."""
     scheme = "http" if tls is None else "https"
     try:
         url = f"{scheme}://127.0.0.1:{port}{path}"
@@ -122,16 +125,16 @@ async def probed(port: int, path: str, tls: ssl.SSLContext | None, name: str | N
         return 0
 
 
-async def replies(port: int, path: str, tls: ssl.SSLContext | None) -> None:
+async def wait_for_probe(port: int, path: str, tls: ssl.SSLContext | None) -> None:
     async def succeeds() -> bool:
-        return await probed(port, path, tls) == 200
+        return await send_probe(port, path, tls) == 200
 
     await wait_until(succeeds, what=f"{path} at port {port} succeeds")
 
 
 @pytest.fixture
 def started() -> Iterator[tuple[list[int], list[Process]]]:
-    """Ports, and the processes that a test has started."""
+    """Provide free ports, and a list of processes to kill after the test."""
     lease, processes = PortLease(14), list[Process]()
     yield lease.ports, processes
     kill_all(processes)
@@ -144,8 +147,11 @@ async def start_replicas(
     directory: Path,
     tls: ssl.SSLContext | None = None,
 ) -> None:
-    """Check that replicas are healthy alone and ready together. `containers`: arguments, variables and places, by the
-    names under which replicas dial each other. They take the first twelve ports: consensus, gRPC, health, metrics."""
+    """Start the replicas, and check that each is healthy alone and that all become ready together.
+
+    `containers` maps each replica's DNS name to its arguments, environment and substitutions. The replicas use the
+    first twelve ports: three each for consensus, gRPC, health and metrics.
+    """
     ports, processes = started
     dialled = {f"{name}:8201": f"127.0.0.1:{ports[at]}" for at, name in enumerate(containers)}
     dialled |= {f"{name}:50005": f"127.0.0.1:{ports[3 + at]}" for at, name in enumerate(containers)}
@@ -154,13 +160,13 @@ async def start_replicas(
         flags = [f"--data-dir={directory}/data{at}", f"--advertise-address=127.0.0.1:{ports[3 + at]}"]
         flags += ["--listen-address=127.0.0.1", f"--port={ports[3 + at]}"]
         flags += [f"--healthz-port={ports[6 + at]}", f"--metrics-port={ports[9 + at]}"]
-        processes.append(container(name, ["callboard", *arguments, *flags], variables, here, directory))
+        processes.append(build_container(name, ["callboard", *arguments, *flags], variables, here, directory))
         processes[-1].start()
-        await replies(ports[6 + at], "/healthz", tls)
+        await wait_for_probe(ports[6 + at], "/healthz", tls)
         if at == 0:
-            assert await probed(ports[6], "/readyz", tls) == 503
+            assert await send_probe(ports[6], "/readyz", tls) == 503
     for port in ports[6:9]:
-        await replies(port, "/readyz", tls)
+        await wait_for_probe(port, "/readyz", tls)
 
 
 @pytest.mark.slow
@@ -173,15 +179,15 @@ async def test_the_replicas_of_compose_become_ready(started: tuple[list[int], li
 
 
 @pytest.mark.process
-async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up(
+async def test_kubernetes_pods_work_end_to_end(
     started: tuple[list[int], list[Process]], tmp_path: Path, database_server: PostgresServer
 ) -> None:
-    found, ca, (ports, processes) = manifests(), CertificateAuthority(), started
+    found, ca, (ports, processes) = load_manifests(), CertificateAuthority(), started
     kubelet = ssl.create_default_context()
     kubelet.check_hostname, kubelet.verify_mode = False, ssl.CERT_NONE
     spec = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]
     replicas: dict[str, Any] = {
-        f"{name}.callboard-a": (spec["containers"][0]["args"], {}, pod(spec, name, ca, tmp_path))
+        f"{name}.callboard-a": (spec["containers"][0]["args"], {}, prepare_pod(spec, name, ca, tmp_path))
         for name in ("callboard-a-0", "callboard-a-1", "callboard-a-2")
     }
     (generated,) = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["configMapGenerator"]
@@ -189,21 +195,23 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     addresses = {f"{name}:50005": f"127.0.0.1:{ports[3 + at]}" for at, name in enumerate(replicas)}
 
     spec, program = found["Deployment", "shop"]["spec"]["template"]["spec"], tmp_path / "host.py"
-    places = pod(spec, "shop-x7", ca, tmp_path) | addresses | {"/app/host.py": str(program)}
+    places = prepare_pod(spec, "shop-x7", ca, tmp_path) | addresses | {"/app/host.py": str(program)}
     places |= {"0.0.0.0": "127.0.0.1", ":7301": f":{ports[12]}", ":9464": f":{ports[13]}"}
-    program.write_text(placed((KUBERNETES / "host.py").read_text(), places))
+    program.write_text(localize((KUBERNETES / "host.py").read_text(), places))
     own = {each["name"]: each["value"] for each in spec["containers"][0]["env"]}
     own["DATABASE_URL"] = database_server.new_database()
-    processes.append(container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
+    processes.append(build_container("host", spec["containers"][0]["command"], variables | own, places, tmp_path))
     processes[-1].start()
-    await replies(ports[13], "/healthz", kubelet)
+    await wait_for_probe(ports[13], "/healthz", kubelet)
     startup, readiness, liveness = (
         spec["containers"][0][f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "readiness", "liveness")
     )
-    assert 503 in [await probed(ports[13], path, kubelet) for path in (startup, readiness)], "the host has not joined"
+    assert 503 in [await send_probe(ports[13], path, kubelet) for path in (startup, readiness)], (
+        "the host has not joined"
+    )
     await start_replicas(replicas, started, tmp_path, kubelet)
     for path in (startup, readiness):
-        await replies(ports[13], path, kubelet)
+        await wait_for_probe(ports[13], path, kubelet)
 
     files = ca.write(tmp_path / "prometheus", *found["Certificate", "callboard-prometheus"]["spec"]["dnsNames"])
     prometheus = ssl.create_default_context(cafile=files.ca)
@@ -212,8 +220,8 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
         (ports[9], found["ServiceMonitor", "callboard"]["spec"]["endpoints"]),
         (ports[13], found["PodMonitor", "callboard-hosts"]["spec"]["podMetricsEndpoints"]),
     ):
-        assert await probed(port, "/metrics", prometheus, endpoint["tlsConfig"]["serverName"]) == 200
-        assert await probed(port, "/metrics", kubelet) == 403
+        assert await send_probe(port, "/metrics", prometheus, endpoint["tlsConfig"]["serverName"]) == 200
+        assert await send_probe(port, "/metrics", kubelet) == 403
 
     spec, old = (
         found["CronJob", "callboard-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"],
@@ -221,8 +229,8 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     )
     old.touch()
     os.utime(old, (0, 0))
-    places = pod(spec, "backup", ca, tmp_path) | addresses
-    processes.append(job := container("job", spec["containers"][0]["command"], variables, places, tmp_path))
+    places = prepare_pod(spec, "backup", ca, tmp_path) | addresses
+    processes.append(job := build_container("job", spec["containers"][0]["command"], variables, places, tmp_path))
     job.start()
     assert await job.wait_exit() == 0, job.log_tail()
     (backup,) = tmp_path.glob("*.backup")  # noqa: ASYNC240
@@ -230,9 +238,9 @@ async def test_the_pods_of_kubernetes_become_ready_and_are_scraped_and_backed_up
     assert member.startswith("shop-x7/")
 
     async def has_no_lease() -> bool:
-        return await probed(ports[13], "/readyz", kubelet) == 503
+        return await send_probe(ports[13], "/readyz", kubelet) == 503
 
     kill_all([each for each in processes if each.name in replicas][:2])
     await wait_until(has_no_lease, what="the host's lease expires without a quorum")
     for path in (readiness, liveness):
-        assert await probed(ports[13], path, kubelet) == 200, "the pod stays in service"
+        assert await send_probe(ports[13], path, kubelet) == 200, "the pod stays in service"

@@ -30,7 +30,7 @@ EXAMPLES = {"MODULE_Variant"}
 LINK = re.compile(r"\]\(([^)# ]+)[^)]*\)")
 CODE = re.compile(r"`([^`\n]+)`")
 NAME = re.compile(r"(?<![\w*])(?:[a-z]+_\w*[a-z0-9]|[A-Z]\w*[a-z]\w*)(?![\w*])")
-"""Names with an underscore, and those that begin with a capital letter. Other words may be none of the code's."""
+"""Matches words that look like identifiers, because they contain an underscore or start with a capital letter."""
 
 
 def test_a_section_is_replaced_and_the_rest_kept(tmp_path: Path) -> None:
@@ -48,8 +48,8 @@ def test_a_section_is_replaced_and_the_rest_kept(tmp_path: Path) -> None:
 
 
 @cache
-def names_of_the_code() -> frozenset[str]:
-    """All words in source files, and the names of these files."""
+def collect_source_words() -> frozenset[str]:
+    """Return every word in the source files, and the names of those files."""
     files = [
         path for directory in DIRECTORIES for path in (REPOSITORY / directory).rglob("*") if path.suffix in SOURCES
     ]
@@ -57,8 +57,8 @@ def names_of_the_code() -> frozenset[str]:
     return frozenset(word for text in texts for word in re.findall(r"\w+", text)) | {path.stem for path in files}
 
 
-def unknown(text: str, directory: Path) -> list[str]:
-    """What a document names although it does not exist: files, modules, targets of make, names in the code."""
+def find_dangling(text: str, directory: Path) -> list[str]:
+    """Return the files, modules, make targets and identifiers that `text` mentions but that do not exist."""
     targets = re.findall(r"^([a-z-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
     code = CODE.findall(text) + re.findall(r"^(?: {4}|\$ )(make [a-z-]+)", text, re.MULTILINE)
     modules = [REPOSITORY / name.replace(".", "/") for name in re.findall(r"python -m ((?:harness|spec)[\w.]*)", text)]
@@ -66,19 +66,19 @@ def unknown(text: str, directory: Path) -> list[str]:
         *(link for link in LINK.findall(text) if "://" not in link and not (directory / link).exists()),
         *(str(path) for path in modules if not path.is_dir() and not path.with_suffix(".py").exists()),
         *(name for each in code for name in re.findall(r"^make ([a-z-]+)", each) if name not in targets),
-        *(name for each in code for name in NAME.findall(each) if name not in names_of_the_code() | EXAMPLES),
+        *(name for each in code for name in NAME.findall(each) if name not in collect_source_words() | EXAMPLES),
     ]
 
 
 def test_developer_documents_have_no_dangling_references() -> None:
     documents = [path for pattern in DOCUMENTS for path in REPOSITORY.glob(pattern)]
     assert len(documents) > 10
-    found = {path: unknown(path.read_text(encoding="utf-8"), path.parent) for path in documents}
+    found = {path: find_dangling(path.read_text(encoding="utf-8"), path.parent) for path in documents}
     assert {path: names for path, names in found.items() if names} == {}
 
 
-def test_only_existing_targets_are_named() -> None:
-    """Covers the guide, the workflows, comments and messages too."""
+def test_mentioned_make_targets_exist() -> None:
+    """The search also covers the guide, CI workflows, comments and messages."""
     command = re.compile(r"(?:`|\$ |run: |^#? {3,}|^(?=make \S+(?:$|  | [A-Z]+=)))(make [a-z-]+)", re.MULTILINE)
     files = [path for directory in (*DIRECTORIES, ".github") for path in (REPOSITORY / directory).rglob("*")]
     named = {
@@ -88,7 +88,7 @@ def test_only_existing_targets_are_named() -> None:
         for each in command.findall(path.read_text(encoding="utf-8"))
     }
     assert "make test-slow" in named
-    assert {each: path for each, path in named.items() if unknown(f"`{each}`", REPOSITORY)} == {}
+    assert {each: path for each, path in named.items() if find_dangling(f"`{each}`", REPOSITORY)} == {}
 
 
 @pytest.mark.parametrize("document", ["README.md", "spec/guide/model-checking.md"])
@@ -103,7 +103,7 @@ def test_the_output_in_the_readme_is_current() -> None:
     assert re.findall(r"^  valid +(\w+): (.*)", readme, re.MULTILINE) == [(name, MEANING[name]) for name in HEADLINE]
 
 
-def rows(document: str, headings: str) -> list[list[str]]:
+def read_rows(document: str, headings: str) -> list[list[str]]:
     """Return the rows of all tables that have these headings."""
     sections = (REPOSITORY / document).read_text(encoding="utf-8").split(f"\n| {headings} |")[1:]
     lines = [line for section in sections for line in section.partition("\n\n")[0].splitlines()[2:]]
@@ -111,7 +111,7 @@ def rows(document: str, headings: str) -> list[list[str]]:
 
 
 def names_tests(cell: str) -> bool:
-    """Whether a cell names tests as pytest takes them, and all of them exist."""
+    """Return whether a table cell contains pytest node ids, and all of those tests exist."""
     named = re.findall(r"(tests/[\w/]+\.py)::(test_\w+)", cell)
     return bool(named) and all(
         (REPOSITORY / file).is_file()
@@ -124,13 +124,13 @@ def names_tests(cell: str) -> bool:
 
 def test_each_limit_names_the_tests_that_reach_it() -> None:
     """The tests are in an HTML comment after the value, so that the site does not show them."""
-    bounds = rows("spec/guide/limits.md", "Limit | Value")
+    bounds = read_rows("spec/guide/limits.md", "Limit | Value")
     assert len(bounds) > 50
     assert [what for what, value in bounds if not names_tests(value.partition("<!--")[2])] == []
 
 
 def test_each_invariant_names_its_check_and_its_seeded_bug() -> None:
-    invariants = rows("spec/README.md", "invariant | check | seeded bug")
+    invariants = read_rows("spec/README.md", "invariant | check | seeded bug")
     assert len(invariants) == 8
     for invariant, check, bugs in invariants:
         assert names_tests(check), invariant
@@ -138,17 +138,17 @@ def test_each_invariant_names_its_check_and_its_seeded_bug() -> None:
 
 
 @pytest.mark.parametrize("cell", ["", "`host/host.py`", "`tests/gone.py::test_a`", "`tests/support/cart.py::test_a`"])
-def test_a_cell_without_an_existing_test_is_found(cell: str) -> None:
+def test_table_cell_must_name_existing_test(cell: str) -> None:
     assert not names_tests(cell)
 
 
 def test_dangling_references_are_found() -> None:
-    nobody = "Nobody" + "Knows"  # in two parts, since all names in this file exist
-    text = f"[a](gone.md), `python -m harness.gone`, `make nothing`, `{nobody}`, `make test`, `HandoffSettings`"
-    assert [Path(each).name for each in unknown(text, REPOSITORY)] == ["gone.md", "gone", "nothing", nobody]
+    undefined = "Nobody" + "Knows"  # split, because every word in this file counts as an existing name
+    text = f"[a](gone.md), `python -m harness.gone`, `make nothing`, `{undefined}`, `make test`, `HandoffSettings`"
+    assert [Path(each).name for each in find_dangling(text, REPOSITORY)] == ["gone.md", "gone", "nothing", undefined]
 
 
-def test_documents_and_server_support_the_versions_of_dapr_that_the_trial_runs() -> None:
+def test_supported_dapr_versions_match_tested_ones() -> None:
     page = REPOSITORY / "spec/guide/dapr.md"
     tried = re.findall(r"daprd-(1\.\d+)\.", page.read_text(encoding="utf-8"))
     for path in (page, REPOSITORY / "README.md", REPOSITORY / "impl/callboard/core/dapr/checks.py"):

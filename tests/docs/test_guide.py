@@ -31,7 +31,7 @@ from callboard.host import Host
 from harness.cluster.processes import REPOSITORY, Cluster
 from harness.tools.docs import NAME, build_navigation, copy_pages, extract_blocks, make
 from harness.tools.public_api import LIST, public_names
-from tests.support.browser import PHONE, hard_to_read, page_of
+from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
@@ -98,7 +98,7 @@ def needs_postgres(page: Path) -> bool:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
-    """The address of a server, which runs as a process."""
+    """Start a server process, and provide its address."""
 
     @asynccontextmanager
     async def replica() -> AsyncIterator[str]:
@@ -117,7 +117,7 @@ def server() -> Iterator[str]:
     [pytest.param(page, marks=[pytest.mark.slow] * needs_postgres(page)) for page in PAGES if extract_blocks(page)],
     ids=lambda page: page.stem,
 )
-def test_the_python_of_a_page_runs(
+def test_python_examples_run(
     page: Path, server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     async def ctrl_c_immediately(_host: Host) -> None: ...
@@ -193,7 +193,7 @@ def test_the_site_includes_images_from_outside_the_guide(tmp_path: Path) -> None
     assert (tmp_path / "pages" / "sources" / "plot.svg").read_text() == "<svg/>"
 
 
-def test_the_site_names_other_outside_files_by_their_repository_path(tmp_path: Path) -> None:
+def test_site_replaces_outside_links_with_paths(tmp_path: Path) -> None:
     (tmp_path / "guide").mkdir()
     (tmp_path / "guide" / "a.md").write_text("[a](../README.md) [b](../../README.md)")
     copy_pages(tmp_path / "guide", tmp_path / "pages")
@@ -207,7 +207,7 @@ def test_the_reference_has_every_public_name() -> None:
             assert f"{module.__name__}.{name}" in described, name
 
 
-def test_no_public_name_changes_unnoticed() -> None:
+def test_public_api_matches_snapshot() -> None:
     advice = "if stability.md allows this change, run `python -m harness.tools.public_api`"
     assert public_names().splitlines() == LIST.read_text(encoding="utf-8").splitlines(), advice
 
@@ -224,9 +224,9 @@ def test_every_page_is_in_the_navigation_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_dark(tmp_path: Path) -> None:
+async def test_site_works_offline_and_on_phones(tmp_path: Path) -> None:
     site = make(GUIDE, tmp_path / "guide")
-    async with page_of(site.as_uri()) as page:
+    async with open_page(site.as_uri()) as page:
         requests: list[str] = []
         page.on("request", lambda request: requests.append(request.url))
         await page.get_by_role("link", name="How callboard works").first.click()
@@ -234,12 +234,12 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
         await page.get_by_placeholder("Search").fill("fence")
         await page.get_by_text(re.compile(r"\d+ results")).wait_for()
         assert [url for url in requests if not url.startswith(("file:", "data:", "blob:"))] == []
-    async with page_of(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
+    async with open_page(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
         for name in sorted(path.stem for path in GUIDE.glob("*.md")):
             await page.goto(site.with_name(f"{name}.html").as_uri())
             for scheme in ("default", "slate"):  # the theme's names of light and dark
                 await page.evaluate("(scheme) => (document.body.dataset.mdColorScheme = scheme)", scheme)
-                assert (name, scheme, await hard_to_read(page)) == (name, scheme, [])
+                assert (name, scheme, await find_readability_problems(page)) == (name, scheme, [])
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ from harness.cluster.processes import REPOSITORY
 EXAMPLES = REPOSITORY / "impl" / "examples"
 
 
-def example(path: str) -> ModuleType:
-    """The module at this path below `impl/examples`, imported once."""
+def load_example(path: str) -> ModuleType:
+    """Import and cache the module at `path`, which is relative to `impl/examples`."""
     name = Path(path).stem
     if name not in sys.modules:
         specification = importlib.util.spec_from_file_location(name, EXAMPLES / path)

@@ -18,16 +18,16 @@ from attrs import frozen
 from callboard.cli.dependent import wrap_command
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, Cluster, PortLease, wait_until
-from tests.examples.loading import example
+from tests.examples.loading import load_example
 
 LONG_TIMEOUTS = ("--lease=3m", "--drain=1m", "--margin=10s", "--failure-timeout=10m")
-"""No host is removed, and no turn cancelled, because the machine is slow."""
+"""These timeouts keep a slow machine from causing host removals or cancelled turns."""
 ANSWER = "You want to know: why? "
 
 
 @frozen
 class Service:
-    """The web service, by the addresses of its processes."""
+    """The URLs of the web service's processes, and an HTTP client."""
 
     urls: list[str]
     browser: aiohttp.ClientSession
@@ -45,14 +45,14 @@ async def service(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Ser
             command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, f"--port={port}")
             processes.append(subprocess.Popen(command, cwd=state, env=environment))  # noqa: ASYNC220
 
-        async def answers() -> bool:
+        async def is_responding() -> bool:
             try:
                 return all([(await browser.get(f"{url}/nobody")).status == 200 for url in service.urls])
             except aiohttp.ClientError:
                 return False
 
         try:
-            await wait_until(answers, what="both processes answer")
+            await wait_until(is_responding, what="both processes respond")
             yield service
         finally:
             for process in processes:
@@ -72,10 +72,10 @@ async def test_requests_reach_the_owner_of_a_conversation(service: Service) -> N
         assert await (await service.browser.get(f"{other}/{name}")).json() == ["why?", ANSWER]
     async with service.browser.ws_connect(f"{other}/0/talk") as socket:
         await socket.send_str("why?")
-        assert "".join([word async for word in until_empty(socket)]) == ANSWER
+        assert "".join([word async for word in read_until_empty(socket)]) == ANSWER
 
 
-async def until_empty(socket: aiohttp.ClientWebSocketResponse) -> AsyncIterator[str]:
+async def read_until_empty(socket: aiohttp.ClientWebSocketResponse) -> AsyncIterator[str]:
     while word := await socket.receive_str():
         yield word
 
@@ -83,7 +83,7 @@ async def until_empty(socket: aiohttp.ClientWebSocketResponse) -> AsyncIterator[
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.asyncio(loop_scope="module")
-async def test_an_answer_ends_when_somebody_stops_it_or_the_browser_leaves(service: Service) -> None:
+async def test_answer_ends_on_stop_or_disconnect(service: Service) -> None:
     one, other = service.urls
     question = "why? " * 10_000
     answer = await service.browser.post(f"{one}/a", data=question)
@@ -108,8 +108,8 @@ async def test_a_request_that_can_never_succeed_gets_status_400(service: Service
         assert response.status == 400
 
 
-async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypatch: pytest.MonkeyPatch) -> None:
-    web = example("conversations/web.py")
+async def test_answer_stopped_early_is_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    web = load_example("conversations/web.py")
     monkeypatch.setattr(web, "WORD_SECONDS", 2)
     async with ActorTestCluster(actors=[web.Conversation]) as cluster:
         conversation = cluster.client.actor(web.Conversation, "a")
@@ -123,7 +123,7 @@ async def test_an_answer_that_is_stopped_before_its_first_word_is_empty(monkeypa
 
 @pytest.mark.slow
 async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch) -> None:
-    web = example("conversations/web.py")
+    web = load_example("conversations/web.py")
     monkeypatch.setattr(web, "WORD_SECONDS", 2)
     question = "why? " * 90
     async with ActorTestCluster(actors=[web.Conversation], hosts=2, leave_timeout_ms=web.ANSWER_MS) as cluster:
@@ -147,7 +147,7 @@ async def test_long_answers_survive_two_deploys(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_web_server_ends_by_a_signal_even_while_its_host_waits_for_a_replica(tmp_path: Path) -> None:
+def test_sigterm_stops_web_server_during_join(tmp_path: Path) -> None:
     directory = str(REPOSITORY / "impl" / "examples" / "conversations")
     environment = {**os.environ, "CALLBOARD_ADDRESS": "127.0.0.1:1", "PYTHONPATH": str(REPOSITORY / "impl")}
     command = wrap_command(sys.executable, "-m", "uvicorn", "web:app", "--app-dir", directory, "--port=0")

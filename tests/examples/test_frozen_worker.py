@@ -13,9 +13,7 @@ from harness.tools.docs import GUIDE
 @pytest.mark.process
 @pytest.mark.parametrize(("application", "kept"), [("lock", "book"), ("actors", "pen")])
 @pytest.mark.slow
-async def test_a_frozen_worker_overwrites_a_cart_under_a_lock_and_not_an_actor(
-    application: str, kept: str, tmp_path: Path
-) -> None:
+async def test_frozen_worker_loses_update_only_with_lock(application: str, kept: str, tmp_path: Path) -> None:
     seen = await freeze(application, tmp_path)
     assert seen.endswith(f"{{'{kept}': 1, 'cup': 1}}")
     assert f"harness.demo.frozen_worker {application}\n{seen}" in (GUIDE / "from-a-lock.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The Go router shares no code with callboard, so it shows whether spec/protocol.md still describes the servers."""
+"""Tests the Go router, which shares no code with callboard and so verifies spec/protocol.md independently."""
 
 from __future__ import annotations
 

@@ -16,8 +16,8 @@ from callboard.cli.dependent import wrap_command
 from callboard.host import ReminderQuery
 from callboard.testing import ActorTestCluster
 from harness.cluster.processes import REPOSITORY, PortLease
-from tests.examples.loading import EXAMPLES, example
-from tests.support.replicas import memory_settings, serving
+from tests.examples.loading import EXAMPLES, load_example
+from tests.support.replicas import memory_settings, run_replica
 
 PROGRAM = EXAMPLES / "scheduler" / "jobs.py"
 MINUTE_MS = 60_000
@@ -25,17 +25,17 @@ MINUTE_MS = 60_000
 
 @pytest.fixture(scope="module")
 def jobs() -> ModuleType:
-    return example("scheduler/jobs.py")
+    return load_example("scheduler/jobs.py")
 
 
 class Hook:
-    """A web hook that notes the keys of its calls. `broken`: it answers 500."""
+    """A webhook that records each call's idempotency key, and responds with status 500 while `broken` is set."""
 
     def __init__(self) -> None:
         self.keys: list[str] = []
         self.broken = False
 
-    async def answer(self, request: web.Request) -> web.Response:
+    async def respond(self, request: web.Request) -> web.Response:
         self.keys.append(request.headers["Idempotency-Key"])
         return web.Response(status=500 if self.broken else 200)
 
@@ -50,7 +50,7 @@ async def test_a_job_keeps_running_through_failures(
     monkeypatch.chdir(tmp_path)
     await jobs.rows(jobs.TABLE)
     hook, application = Hook(), web.Application()
-    application.router.add_post("/", hook.answer)
+    application.router.add_post("/", hook.respond)
     async with (
         ActorTestCluster(actors=[jobs.Job], hosts=2, store=jobs.store()) as cluster,
         TestServer(application) as server,
@@ -80,7 +80,7 @@ async def test_a_job_keeps_running_through_failures(
 @pytest.mark.slow
 async def test_scheduler_commands_work(tmp_path: Path) -> None:
     ports = PortLease(1)
-    async with serving(memory_settings()) as replica:
+    async with run_replica(memory_settings()) as replica:
         environment = {
             "CALLBOARD_ADDRESS": f"127.0.0.1:{replica.grpc_port}",
             "PYTHONPATH": str(REPOSITORY / "impl"),

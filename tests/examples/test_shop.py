@@ -16,23 +16,23 @@ from click.testing import CliRunner
 
 from callboard.host import Actor, ActorFailedError, Host, OutcomeUnknownError, SqliteStore, SyncRouter
 from callboard.testing import ActorTestCluster
-from tests.examples.loading import example
-from tests.support.replicas import memory_settings, serving
+from tests.examples.loading import load_example
+from tests.support.replicas import memory_settings, run_replica
 
 
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """The example, in a directory of its own."""
+    """Load the shop example, with an empty database in a temporary directory."""
     monkeypatch.chdir(tmp_path)
-    module = example("shop/shop.py")
+    module = load_example("shop/shop.py")
     with closing(sqlite3.connect(module.DATABASE)) as database:
         database.execute(module.BOOKINGS)
     return module
 
 
 @pytest.mark.slow
-async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    reached, going_on = asyncio.Event(), asyncio.Event()
+async def test_order_completes_after_crash_at_any_step(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+    reached, resume = asyncio.Event(), asyncio.Event()
     held: set[str] = set()
 
     def with_pause(actor: type[Actor], name: str) -> None:
@@ -43,7 +43,7 @@ async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, mon
             result = await work(*arguments, **keywords)
             if name in held:
                 reached.set()
-                await going_on.wait()
+                await resume.wait()
             return result
 
         monkeypatch.setattr(actor, name, method)
@@ -64,24 +64,24 @@ async def test_an_order_is_finished_whenever_its_host_dies(shop: ModuleType, mon
             await reached.wait()
             await cluster.kill(cluster.owner(shop.Order, name))
             held.clear()
-            going_on.set()
+            resume.set()
             with pytest.raises(OutcomeUnknownError):
                 await order
             await cluster.add_host()
-            await cluster.advance(5 * shop.RESUME_MS)  # nobody calls the order again, and its reminder finishes it
+            await cluster.advance(5 * shop.RESUME_MS)  # the reminder must finish the order without a new call
             assert await stock.deliver(0, 250) == 10 - 2 * number
             assert await cluster.client.actor(shop.Order, name).place("alice", "tea", 2) == "paid"
             reached.clear()
-            going_on.clear()
+            resume.clear()
         assert await cluster.client.actor(shop.Order, "last").place("alice", "tea", 3) == "refused"
-        assert await cluster.client.actor(shop.Order, "receipt").place("alice", "tea", 3) == "refused"  # as the deposit
+        assert await cluster.client.actor(shop.Order, "receipt").place("alice", "tea", 3) == "refused"  # a deposit's id
         assert await stock.deliver(0, 250) == 4
     with closing(sqlite3.connect(shop.DATABASE)) as database:
         assert database.execute("SELECT sum(cents) FROM booking").fetchone() == (500,)
 
 
 async def test_shop_commands_work_without_an_event_loop(shop: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with serving(memory_settings()) as replica:
+    async with run_replica(memory_settings()) as replica:
         cluster, actors = f"127.0.0.1:{replica.grpc_port}", [shop.Account, shop.Stock, shop.Order]
         with SyncRouter(cluster=cluster) as router:
             monkeypatch.setattr(shop, "router", router)

@@ -26,8 +26,8 @@ def campaign(pytestconfig: pytest.Config) -> Path:
     return Path(pytestconfig.option.fault_dir)
 
 
-def unused(directory: Path) -> Path:
-    """Return the folder of a run. Fail if it exists: the run would start on the data and logs of an earlier one."""
+def require_unused(directory: Path) -> Path:
+    """Return `directory`, or fail if it exists, because the run would reuse an earlier run's data and logs."""
     if directory.exists():
         pytest.fail(f"{directory} has an earlier run: remove it, or choose another --fault-dir", pytrace=False)
     return directory
@@ -38,7 +38,7 @@ def unused(directory: Path) -> Path:
 async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
     if is_out_of_time(schedule, campaign, pytestconfig.option):
         pytest.skip("the campaign's time is over")
-    report = await run(unused(campaign / schedule.name), schedule, print)
+    report = await run(require_unused(campaign / schedule.name), schedule, print)
     if not report.passed:
         pytest.fail(explain_failure(report.directory, report.write()), pytrace=False)
     if report.expected_failure:
@@ -48,15 +48,15 @@ async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest
 @pytest.mark.control
 @pytest.mark.parametrize("control", CONTROLS, ids=lambda control: control.name)
 async def test_control_is_caught(control: Schedule, campaign: Path) -> None:
-    reports = await find(control, unused(campaign / "controls" / control.name), print)
+    reports = await find(control, require_unused(campaign / "controls" / control.name), print)
     assert reports[-1].passed, reports[-1].problems
 
 
 @pytest.mark.control
 @pytest.mark.parametrize("control", [each for each in CONTROLS if each.bug], ids=lambda control: control.name)
 async def test_control_passes_without_its_bug(control: Schedule, campaign: Path) -> None:
-    """The faults that show a bug judge this checkout too."""
+    """A schedule that exposes a seeded bug is also a good test of the unmodified code."""
     schedule = without_bug(control)
-    report = await run(unused(campaign / schedule.name), schedule, print)
+    report = await run(require_unused(campaign / schedule.name), schedule, print)
     if not report.passed:
         pytest.fail(explain_failure(report.directory, report.write()), pytrace=False)

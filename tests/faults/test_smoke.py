@@ -24,7 +24,7 @@ FAULTS = (
 async def test_a_run_with_four_faults(tmp_path: Path) -> None:
     report = await run(tmp_path, Schedule("smoke", 1, 9, FAULTS, require=HEADLINE), lambda _: None)
     assert report.problems == []
-    optional = {"failover", "porcupine"}  # they need a long fault, and Go; an invalid verdict is among the problems
+    optional = {"failover", "porcupine"}  # these need a long fault and Go; `problems` covers their failures
     assert {result.verdict for result in report.results if result.checker not in optional} == {Verdict.VALID}
     assert len([fault for fault in report.history.faults if fault.effect]) == len(FAULTS)
-    assert RunReport.from_directory(tmp_path) == report, "what a run has left can be checked again"
+    assert RunReport.from_directory(tmp_path) == report, "rechecking the saved run gave a different report"

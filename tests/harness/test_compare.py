@@ -1,4 +1,4 @@
-"""`make compare` measures what hosts report, and the README shows what it measured."""
+"""Tests the measurements of `make compare`, and that the README matches the published results."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def measure_takeover(first_host: list[Note]) -> Result:
     return measure(FAULT, samples, agreement[0] if agreement else None, "")
 
 
-def test_a_host_that_keeps_serving_is_a_duplicate_and_needs_a_counterexample() -> None:
+def test_duplicate_owner_needs_known_counterexample() -> None:
     result = measure_takeover(serve("h1", FEW, 0, 14))
     assert (result.duplicated_ids, result.duplicated_s, result.unserved_s, result.converged_s) == (5, 4, 0, 1)
     assert result.problem == "5 actor ids had two owners"

@@ -20,7 +20,7 @@ TOKENS = {"a": ["t1", "t3"], "b": ["t4"]}
 
 
 def turn(host: str, fence: int, begun_ms: int, ended_ms: int) -> dict[str, Any]:
-    """A turn of one actor, as a host writes it down."""
+    """Return the trace record that a host writes for one turn."""
     return {"kind": "turn", **histories.turn(host, begun_ms, ended_ms, fence=fence).fields}
 
 

@@ -15,7 +15,7 @@ from harness.machines.history import CheckError, History
 
 
 def parse(*outcomes: tuple[float, int | str]) -> History:
-    """Return a history in which actor 0 has these outcomes, and all others answer each second."""
+    """Return a history in which actor 0 has these outcomes, and all others respond every second."""
     calls = [(at, actor, at) for at in range(1, 31) for actor in range(1, ACTORS)]
     lines = map(json.dumps, [*calls, *((at, 0, outcome) for at, outcome in outcomes)])
     return History.parse("\n".join(["a log line", *lines, "[31, 0"]))
@@ -39,7 +39,7 @@ def test_violation_is_caught(outcomes: list[tuple[float, int | str]], problem: s
         parse(*outcomes).check(0, 30)
 
 
-def test_current_context_is_never_used() -> None:
+def test_kubernetes_context_must_be_explicit() -> None:
     result = CliRunner().invoke(kubernetes.main, env={kubernetes.CONTEXT_VARIABLE: None})
     assert (result.exit_code, "name a context" in result.output) == (2, True)
 

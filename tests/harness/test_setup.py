@@ -39,7 +39,7 @@ esac
 
 
 class Checkout:
-    """A directory with what the script reads."""
+    """A minimal checkout with the files and fake programs that setup.sh needs."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -47,11 +47,11 @@ class Checkout:
         shutil.copy(REPOSITORY / "harness" / "setup.sh", path / "harness")
         for name in ("constraints.txt", "pyproject.toml"):
             (path / name).write_text("")
-        self.program("python", PYTHON)
-        self.program("apt-get", "#!/bin/bash\nexit 1\n")
-        self.program("java", "#!/bin/bash\necho 'version \"17\"'\n")
+        self.add_program("python", PYTHON)
+        self.add_program("apt-get", "#!/bin/bash\nexit 1\n")
+        self.add_program("java", "#!/bin/bash\necho 'version \"17\"'\n")
 
-    def program(self, name: str, text: str) -> None:
+    def add_program(self, name: str, text: str) -> None:
         """Put a program into PATH."""
         directory = self.path / "programs"
         directory.mkdir(exist_ok=True)
@@ -59,7 +59,7 @@ class Checkout:
         (directory / name).chmod(0o755)
 
     def start(self, *needs: str) -> subprocess.Popen[str]:
-        """Run the script."""
+        """Start setup.sh in the background."""
         programs = self.path / "programs"
         environment = {
             "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
@@ -70,12 +70,12 @@ class Checkout:
         return subprocess.Popen(command, env=environment, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
     def run(self, *needs: str) -> tuple[int, str]:
-        """Exit code and output."""
+        """Run setup.sh, and return its exit code and output."""
         running = self.start(*needs)
         output, _ = running.communicate(timeout=DEADLINE_S)
         return running.returncode, output
 
-    def installed(self) -> list[str]:
+    def pop_installed(self) -> list[str]:
         """Return what pip was asked to install since the last call."""
         log = self.path / "log"
         lines = log.read_text().splitlines() if log.exists() else []
@@ -92,11 +92,11 @@ def test_each_dependency_group_is_installed_once(checkout: Checkout) -> None:
     code, output = checkout.run("model")
     assert code == 0, output
     assert "creating .venv" in output
-    assert checkout.installed() == ["--ignore-installed pip", "--group model"]
+    assert checkout.pop_installed() == ["--ignore-installed pip", "--group model"]
     assert checkout.run("model") == (0, "")
-    assert checkout.installed() == []
+    assert checkout.pop_installed() == []
     assert checkout.run("product", "model")[0] == 0
-    assert checkout.installed() == ["-e ."]
+    assert checkout.pop_installed() == ["-e ."]
 
 
 def test_an_unknown_dependency_group_is_an_error(checkout: Checkout) -> None:
@@ -116,7 +116,7 @@ def test_a_failed_install_is_retried(checkout: Checkout) -> None:
     code, output = checkout.run("product")
     assert code == 0, output
     assert output.count("retrying") == 2
-    assert len(checkout.installed()) == 4
+    assert len(checkout.pop_installed()) == 4
 
 
 def test_an_interrupted_setup_starts_over(checkout: Checkout) -> None:
@@ -124,21 +124,21 @@ def test_an_interrupted_setup_starts_over(checkout: Checkout) -> None:
     code, output = checkout.run("product")
     assert code == 1
     assert "pip could not install: callboard" in output
-    checkout.installed()
+    checkout.pop_installed()
     left_over = checkout.path / ".venv" / "half-installed"
     left_over.touch()
     code, output = checkout.run("product")
     assert code == 0, output
     assert "an earlier setup was interrupted" in output
     assert not left_over.exists()
-    assert len(checkout.installed()) == 2
+    assert len(checkout.pop_installed()) == 2
 
 
 def test_concurrent_setups_install_once(checkout: Checkout) -> None:
     running = [checkout.start("product") for _ in range(4)]
     outputs = [each.communicate(timeout=DEADLINE_S)[0] for each in running]
     assert [each.returncode for each in running] == [0] * 4, outputs
-    assert len(checkout.installed()) == 2
+    assert len(checkout.pop_installed()) == 2
 
 
 @pytest.mark.parametrize(
@@ -148,8 +148,8 @@ def test_setup_and_the_package_accept_the_same_pythons(checkout: Checkout, versi
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
     assert (version in SpecifierSet(project["requires-python"])) == supported
     run = f'exec "{sys.executable}" -Sc "import sys; sys.version_info = {version.replace(".", ",")}; $2"'
-    checkout.program("python", PYTHON.replace("    *) echo", f"    *version_info*) {run} ;;\n    *) echo"))
-    checkout.program("python3", PYTHON.replace("Python 3.11", "another Python"))
+    checkout.add_program("python", PYTHON.replace("    *) echo", f"    *version_info*) {run} ;;\n    *) echo"))
+    checkout.add_program("python3", PYTHON.replace("Python 3.11", "another Python"))
     script = checkout.path / "harness" / "setup.sh"
     script.write_text(script.read_text().replace("/usr/bin/python3", "false"))  # never install for real
     code, output = checkout.run("model")

@@ -1,4 +1,4 @@
-"""Automatic drains with real hosts and replicas, on virtual time. The fault matrix covers further kinds of faults."""
+"""Tests automatic drains with real hosts and replicas, on virtual time. The fault matrix covers more faults."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from callboard.transport.identity import HostIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.matrix.workload import Application, keep_busy
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.support.metrics import lasting, metrics
-from tests.support.replicas import group, host_of, until
+from tests.support.metrics import find_lasting_alerts, scrape_cluster
+from tests.support.replicas import make_host, run_replica_group, until
 
 
 class Worker(Actor):
@@ -45,7 +45,7 @@ class Worker(Actor):
 
 @pytest.fixture
 def without_store(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The hosts whose pings of the store fail."""
+    """Return a set of host names. Store pings fail on each host that a test adds to it."""
     hosts: set[str] = set()
 
     async def ping(_store: MemoryStore, _namespace: str) -> None:
@@ -86,7 +86,7 @@ def count_by_fault(cluster: ActorTestCluster, metric: str) -> dict[str, float]:
 
 
 @pytest.mark.parametrize(("hosts", "policy"), [(2, Policy.EXCLUSIVE), (4, Policy.EVENTUAL)])
-async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, policy: Policy) -> None:
+async def test_unreachable_host_is_drained_unless_it_is_last(hosts: int, policy: Policy) -> None:
     async with ActorTestCluster([Worker], hosts=hosts, policy=policy) as cluster:
         name = cluster.owner(Worker, "a")
         await close_port(cluster, name)
@@ -111,15 +111,15 @@ async def test_an_alert_fires_until_faulty_hosts_recover(
         without_store.update(list(cluster.hosts)[:faulty])
         await cluster.advance(12_000)
         assert caplog.text.count("this host is drained automatically") == len(list_drained(cluster))
-        during = metrics(cluster)
+        during = scrape_cluster(cluster)
         without_store.clear()
         await cluster.advance(30_000)
-        assert lasting(during, minutes=2) == {alert}
-        assert lasting(during, metrics(cluster), minutes=2) == set()
+        assert find_lasting_alerts(during, minutes=2) == {alert}
+        assert find_lasting_alerts(during, scrape_cluster(cluster), minutes=2) == set()
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
-async def test_one_witness_drains_nobody(hosts: int) -> None:
+async def test_partition_between_two_hosts_causes_no_drain(hosts: int) -> None:
     async with ActorTestCluster([Worker], hosts=hosts) as cluster:
         cluster.network.cut("host-1", "host-2")
         await cluster.advance(20_000)
@@ -155,7 +155,7 @@ async def test_a_drain_ends_a_turn_that_resists_cancellation(without_store: set[
 
 
 @pytest.mark.parametrize(("how", "cleanup_s"), [("drain", 3), ("drain", 60), ("remove", 2)])
-async def test_an_owned_function_keeps_its_time_to_clean_up(without_store: set[str], how: str, cleanup_s: int) -> None:
+async def test_owned_function_gets_cleanup_time_on_drain(without_store: set[str], how: str, cleanup_s: int) -> None:
     events = []
 
     @owned("Work", keys=["only"])
@@ -181,7 +181,8 @@ async def test_an_owned_function_keeps_its_time_to_clean_up(without_store: set[s
 
 
 @pytest.mark.slow
-async def test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store: set[str]) -> None:
+async def test_readmission_backs_off_across_elections(without_store: set[str]) -> None:
+    """Readmission also keeps an operator's cordon in place."""
     async with ActorTestCluster([Worker], hosts=2, replicas=3) as cluster:
         for leader, wait_ms in (("replica-2", 15_000), ("replica-3", 30_000)):
             without_store.add("host-1")
@@ -198,7 +199,7 @@ async def test_readmission_backs_off_across_elections_and_keeps_the_operators_ma
             assert set(get_namespace(cluster).tables["Worker"].owners) == {cluster.hosts["host-2"].incarnation}
 
 
-async def test_turning_it_off_readmits_and_still_reports(without_store: set[str]) -> None:
+async def test_disabling_auto_drain_readmits_but_reports_fault(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         without_store.add("host-1")
         await cluster.until(lambda: bool(list_drained(cluster)))
@@ -212,7 +213,7 @@ async def test_turning_it_off_readmits_and_still_reports(without_store: set[str]
 
 
 @pytest.mark.parametrize("pause_ms", [3000, 5500, 12_000])
-async def test_a_single_pause_drains_nobody(pause_ms: int) -> None:
+async def test_single_pause_causes_no_drain(pause_ms: int) -> None:
     async with ActorTestCluster([Worker], hosts=3) as cluster:
         cluster.processes["host-1"].freeze()
         await cluster.advance(pause_ms)
@@ -222,7 +223,7 @@ async def test_a_single_pause_drains_nobody(pause_ms: int) -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0.01, 1, 4])
-async def test_blocking_calls_drain_nobody(pause_s: float, caplog: pytest.LogCaptureFixture) -> None:
+async def test_blocking_calls_cause_no_drain(pause_s: float, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Application], hosts=3) as cluster:
         random = Random(1)
         for name in cluster.hosts:
@@ -234,7 +235,7 @@ async def test_blocking_calls_drain_nobody(pause_s: float, caplog: pytest.LogCap
     assert "a turn held the event loop" in caplog.text
 
 
-async def test_loop_of_blocking_calls_drains_nobody() -> None:
+async def test_loop_of_blocking_calls_causes_no_drain() -> None:
     class Mailer(Actor):
         @method
         async def send_all(self) -> None:
@@ -249,7 +250,7 @@ async def test_loop_of_blocking_calls_drains_nobody() -> None:
 
 
 @pytest.mark.parametrize("hosts", [2, 3])
-async def test_busy_host_cannot_hide_a_blocked_port(hosts: int) -> None:
+async def test_blocked_port_is_detected_on_busy_host(hosts: int) -> None:
     async with ActorTestCluster([Worker], hosts=hosts) as cluster:
         work = [keep_busy(cluster.processes[name], Random(name)) for name in cluster.hosts]
         await cluster.advance(10_000)
@@ -260,7 +261,7 @@ async def test_busy_host_cannot_hide_a_blocked_port(hosts: int) -> None:
             each.cancel()
 
 
-async def test_a_new_host_does_not_make_a_shared_fault_look_local(without_store: set[str]) -> None:
+async def test_join_during_shared_fault_causes_no_drain(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=1) as cluster:
         without_store.update(["host-1", "host-2"])
         await cluster.advance(10_000)
@@ -269,7 +270,7 @@ async def test_a_new_host_does_not_make_a_shared_fault_look_local(without_store:
         assert not get_namespace(cluster).drains
 
 
-async def test_a_recovered_host_does_not_sit_out_its_backoff_while_the_other_fails(without_store: set[str]) -> None:
+async def test_recovered_host_skips_backoff_when_other_fails(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         for _ in range(3):
             await cluster.until(lambda: not list_drained(cluster))
@@ -282,10 +283,8 @@ async def test_a_recovered_host_does_not_sit_out_its_backoff_while_the_other_fai
         assert list_drained(cluster) == {"host-2": "store"}
 
 
-async def test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Its slots move within one lease, but not before that lease has ended."""
+async def test_unresponsive_drained_host_is_not_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A host that is drained for late renewals and does not release its slots loses them when its lease expires."""
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         name = cluster.owner(Worker, "a")
         protocol, on_renewal = cluster.hosts[name].runner.protocol, LeaderProtocol._on_renewal
@@ -308,30 +307,30 @@ async def test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(
 @pytest.mark.slow
 async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
     ca, store = CertificateAuthority(), MemoryStore()
-    async with group(tmp_path, ca) as (replica, *_), AsyncExitStack() as stack:
+    async with run_replica_group(tmp_path, ca) as (replica, *_), AsyncExitStack() as stack:
         tls = ca.write(tmp_path / "web", HostIdentity(NAMESPACE, "web"))
-        hosts = [host_of(replica, f"web/{n}", Worker, namespace=NAMESPACE, tls=tls, store=store) for n in (1, 2)]
+        hosts = [make_host(replica, f"web/{n}", Worker, namespace=NAMESPACE, tls=tls, store=store) for n in (1, 2)]
         for host in hosts:
             await stack.enter_async_context(host)
         await until(lambda: all(host.runner.protocol.health.reached for host in hosts), "the hosts reach each other")
         await hosts[0]._service.stop(0)
-        await until(lambda: hosts[0].runner.protocol.drained_for == "port", "the leader is the second witness")
+        await until(lambda: hosts[0].runner.protocol.drained_for == "port", "the leader confirms the fault")
 
 
 @pytest.mark.catches("one_witness_drains_a_host")
 async def test_the_bug_one_witness_drains_a_host_is_caught() -> None:
     with inject_bug(BUGS["one_witness_drains_a_host"]), pytest.raises(AssertionError):
-        await test_one_witness_drains_nobody(3)
+        await test_partition_between_two_hosts_causes_no_drain(3)
 
 
 @pytest.mark.slow
 @pytest.mark.catches("readmissions_do_not_back_off")
 async def test_the_bug_readmissions_do_not_back_off_is_caught(without_store: set[str]) -> None:
     with inject_bug(BUGS["readmissions_do_not_back_off"]), pytest.raises(AssertionError):
-        await test_readmission_backs_off_across_elections_and_keeps_the_operators_mark(without_store)
+        await test_readmission_backs_off_across_elections(without_store)
 
 
 @pytest.mark.catches("unresponsive_hosts_keep_their_lease")
 async def test_the_bug_unresponsive_hosts_keep_their_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):
-        await test_a_host_drained_for_late_renewals_gets_no_lease_until_it_releases(monkeypatch)
+        await test_unresponsive_drained_host_is_not_renewed(monkeypatch)

@@ -1,4 +1,4 @@
-"""Balancing and `callboard move` with real hosts and replicas, on virtual time."""
+"""Tests balancing and `callboard move` with real hosts and replicas, on virtual time."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class Callers:
 
 
 @asynccontextmanager
-async def balancing_cpu(hosts: int) -> AsyncIterator[ActorTestCluster]:
+async def start_cpu_balanced_cluster(hosts: int) -> AsyncIterator[ActorTestCluster]:
     async with ActorTestCluster([Worker], hosts=hosts, slot_bits=SLOT_BITS) as cluster:
         for name in cluster.hosts:
             cluster.processes[name].processor = Processor(0)  # a core of its own
@@ -156,7 +156,7 @@ async def test_keys_are_balanced(number: int, hosts: int) -> None:
 
 
 @pytest.mark.slow
-async def test_waits_while_hosts_change() -> None:
+async def test_balancer_waits_for_stable_membership() -> None:
     async with ActorTestCluster([Keys().define("Partition", 12)], hosts=4, slot_bits=SLOT_BITS) as cluster:
         for _ in range(2):
             await cluster.advance(25_000)
@@ -168,7 +168,7 @@ async def test_waits_while_hosts_change() -> None:
 
 
 @pytest.mark.slow
-async def test_mode_changes_while_serving() -> None:
+async def test_balance_mode_can_change_while_serving() -> None:
     keys = Keys()
     async with ActorTestCluster([keys.define("Partition", 12)], hosts=4, replicas=3, slot_bits=SLOT_BITS) as cluster:
         await configure(cluster, "off")
@@ -185,7 +185,7 @@ async def test_mode_changes_while_serving() -> None:
     "weights", [[1.0] * 16, [1 / rank**0.9 for rank in range(1, 1001)]], ids=["16 busy actors", "Zipf"]
 )
 async def test_skewed_load_is_balanced(weights: list[float]) -> None:
-    async with balancing_cpu(8) as cluster:
+    async with start_cpu_balanced_cluster(8) as cluster:
         callers = Callers(cluster, {f"0-{number}": each for number, each in enumerate(weights)}, 8 * 0.4)
         assert await callers.run(30) > 1.8
         await callers.run(270)
@@ -196,7 +196,7 @@ async def test_skewed_load_is_balanced(weights: list[float]) -> None:
 
 @pytest.mark.slow
 async def test_even_load_moves_nothing() -> None:
-    async with balancing_cpu(4) as cluster:
+    async with start_cpu_balanced_cluster(4) as cluster:
         actor_ids = [each for host in cluster.hosts for each in find_actors(cluster, host, 5)]
         await Callers(cluster, dict.fromkeys(actor_ids, 1.0), 4 * 0.5, turn_ms=400).run(600)
         assert not list_moves(cluster)
@@ -204,7 +204,7 @@ async def test_even_load_moves_nothing() -> None:
 
 @pytest.mark.slow
 async def test_burst_moves_nothing() -> None:
-    async with balancing_cpu(2) as cluster:
+    async with start_cpu_balanced_cluster(2) as cluster:
         await cluster.advance(30_000)
         await Callers(cluster, dict.fromkeys(find_actors(cluster, "host-1", 4), 1.0), 0.9, turn_ms=400).run(120)
         await cluster.advance(30_000)
@@ -212,7 +212,7 @@ async def test_burst_moves_nothing() -> None:
 
 
 @pytest.mark.slow
-async def test_repeated_bursts_are_not_chased() -> None:
+async def test_repeated_bursts_cause_few_moves() -> None:
     """For half an hour, twelve actors each use 0.3 cores for one minute, every three to seven minutes."""
     random = Random(1)
 
@@ -226,14 +226,14 @@ async def test_repeated_bursts_are_not_chased() -> None:
                 await asyncio.gather(call, asyncio.sleep(1), return_exceptions=True)  # bursts can overload a host
             pause_s = random.uniform(120, 360)
 
-    async with balancing_cpu(3) as cluster:
+    async with start_cpu_balanced_cluster(3) as cluster:
         await asyncio.gather(*(burst(str(number)) for number in range(12)))
         moves = Counter(slot for each in list_moves(cluster) for slot in (each.swap.slot, each.swap.other))
         assert max(moves[slot_of("Worker", str(number), SLOT_BITS)] for number in range(12)) <= 2
 
 
 @pytest.mark.slow
-async def test_only_lasting_keys_are_balanced() -> None:
+async def test_only_long_lived_keys_are_balanced() -> None:
     keys, names = Keys(), list[str]()
 
     async def query() -> list[str]:
@@ -253,8 +253,8 @@ async def test_only_lasting_keys_are_balanced() -> None:
 
 
 @pytest.mark.slow
-async def test_too_hot_actor_stays_and_is_named() -> None:
-    async with balancing_cpu(3) as cluster:
+async def test_overloaded_actor_is_reported_but_not_moved() -> None:
+    async with start_cpu_balanced_cluster(3) as cluster:
         (hot,) = find_actors(cluster, "host-1")
         await Callers(cluster, {hot: 1}, 0.8).run(50)
         channel = cluster.network.transport("operator").dial(f"replica-1:{REPLICA_PORT}", message_bytes=1 << 20)
@@ -314,7 +314,7 @@ async def test_swap_never_cancels_a_turn() -> None:
 
 
 @pytest.mark.slow
-async def test_retain_ms_applies_after_other_moves() -> None:
+async def test_retain_timeout_applies_after_reverted_drain() -> None:
     async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=10_000)) as cluster:
         (actor_id,) = find_actors(cluster, "host-2")
         actor = cluster.client.actor(Worker, actor_id, timeout_ms=60_000)
@@ -328,7 +328,7 @@ async def test_retain_ms_applies_after_other_moves() -> None:
 
 
 @pytest.mark.slow
-async def test_drain_ends_a_swapped_slots_turn() -> None:
+async def test_drain_times_out_turn_retained_after_swap() -> None:
     async with ActorTestCluster([Worker], hosts=2, limits=RuntimeLimits(retain_ms=10_000)) as cluster:
         (actor_id,) = find_actors(cluster, "host-1")
         call = asyncio.ensure_future(cluster.client.actor(Worker, actor_id, timeout_ms=60_000).sleep(50))
@@ -360,7 +360,7 @@ async def test_failing_key_query_stops_balancing() -> None:
 
     partition = keys.define("Partition", query)
     async with ActorTestCluster([partition], hosts=2, slot_bits=SLOT_BITS) as cluster:
-        failing.add("host-2")  # it looks idle, but would not run the keys that it got
+        failing.add("host-2")  # this host looks idle, but could not run keys that moved to it
         names += [each for each in map(str, range(9)) if cluster.owner(partition, each) == "host-1"][:2]
         await cluster.advance(45_000)
         assert list(keys.running.values()) == ["host-1", "host-1"]

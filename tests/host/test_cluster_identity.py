@@ -1,4 +1,4 @@
-"""CallsStayInCluster and StoreHasOneCluster: several real clusters on one network, which exchange addresses."""
+"""Tests CallsStayInCluster and StoreHasOneCluster with several clusters that reuse each other's addresses."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def assert_not_served(client: Client) -> None:
     ("cluster", "options"),
     [("s", {}), ("s", {"name": "other"}), ("p", {"namespace": "other"}), ("p", {"name": "other"})],
 )
-async def test_another_host_gets_the_address_of_a_dead_one(
+async def test_calls_avoid_wrong_host_at_reused_address(
     cluster: str, options: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with open_datacenter() as center:
@@ -79,11 +79,11 @@ async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
         monkeypatch.setattr(web.pool, "send", redirect_once)
         assert await web.actor(Cart, "0").add() == 2
-        assert web.stats.healed == 1, "the client followed the hint"
+        assert web.stats.healed == 1, "the client did not follow the hint exactly once"
 
 
-async def test_another_cluster_gets_the_address_of_a_dead_replica(caplog: pytest.LogCaptureFixture) -> None:
-    """Under `eventual` no store ownership stands in the way, and only the stranger answers at all."""
+async def test_foreign_replica_at_reused_address_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
+    """Under `eventual` the store has no owner check, so only the cluster id keeps the host out of the other cluster."""
     async with open_datacenter(Policy.EVENTUAL) as center:
         await center.start_cluster("p1 p2 p3")
         await center.start_host("h1", "p1 p2 p3", MemoryStore())
@@ -95,11 +95,11 @@ async def test_another_cluster_gets_the_address_of_a_dead_replica(caplog: pytest
         await asyncio.sleep(70)
         assert list(stranger.state.host_namespaces["default"].members) == ["s1"]
         assert await add_to_all(web) == {2}
-    assert caplog.text.count(MISMATCH) == 2, "by the host and by the router"
+    assert caplog.text.count(MISMATCH) == 2, "expected one warning from the host and one from the router"
 
 
 @pytest.mark.parametrize("has_met_cluster", [True, False])
-async def test_a_redirect_leads_to_another_cluster(has_met_cluster: bool) -> None:
+async def test_redirect_to_foreign_cluster_is_rejected(has_met_cluster: bool) -> None:
     async with open_datacenter() as center:
         former, stranger = await center.start_cluster("p"), await center.start_cluster("s")
         await center.start_host("s1", "s", MemoryStore())
@@ -115,12 +115,12 @@ async def test_a_redirect_leads_to_another_cluster(has_met_cluster: bool) -> Non
         assert list(stranger.state.host_namespaces) == ["default"]
 
 
-async def test_a_follower_finds_another_cluster_at_its_leaders_address() -> None:
+async def test_follower_does_not_relay_to_foreign_cluster() -> None:
     async with open_datacenter() as center:
         stranger = await center.start_cluster("s")
         leader = await center.start_cluster("p1 p2 p3", dial=(("p1", f"s:{PORT}"),))
         await center.start_host("h1", "p2", MemoryStore())
-        assert leader.fitness.state.step_downs == 1, "the host joins only under a leader that followers reach"
+        assert leader.fitness.state.step_downs == 1, "the unreachable leader must step down exactly once"
         assert not stranger.state.host_namespaces
         channel = center.network.transport("p3").dial(f"s:{PORT}", message_bytes=1 << 20)
         for method, request in (
@@ -159,7 +159,7 @@ async def test_running_hosts_and_routers_follow_a_restore(take_store: bool) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("given", ["lb", "lb lb2", "lb lb lb"])
 @pytest.mark.parametrize("is_copy", [False, True], ids=["staging", "restored copy"])
-async def test_stale_backend_moves_nobody(given: str, is_copy: bool) -> None:
+async def test_stale_load_balancer_does_not_switch_cluster(given: str, is_copy: bool) -> None:
     async with open_datacenter() as center:
         production = await center.start_cluster("p")
         center.balancers = dict.fromkeys(given.split(), cycle("p"))
@@ -179,7 +179,7 @@ async def test_stale_backend_moves_nobody(given: str, is_copy: bool) -> None:
         assert await add_to_all(web) == {2}
 
 
-async def test_one_address_needs_a_restart_after_a_restore(caplog: pytest.LogCaptureFixture) -> None:
+async def test_single_address_clients_need_restart_after_restore(caplog: pytest.LogCaptureFixture) -> None:
     async with open_datacenter() as center:
         lost, store = await center.start_cluster("p"), MemoryStore()
         await center.start_host("h1", "p", store)
@@ -196,7 +196,7 @@ async def test_one_address_needs_a_restart_after_a_restore(caplog: pytest.LogCap
         assert await add_to_all(await center.start_router("p")) == {2}
 
 
-async def test_one_address_follows_a_resize() -> None:
+async def test_single_address_clients_follow_resize() -> None:
     async with open_datacenter() as center:
         former, successor = await center.start_cluster("p"), await center.start_cluster("q", await_restore=True)
         host, web = await center.start_host("h1", "p", MemoryStore()), await center.start_router("p")
@@ -209,7 +209,7 @@ async def test_one_address_follows_a_resize() -> None:
         assert (await add_to_all(web), host.incarnation) == ({2}, 1)
 
 
-async def test_a_call_that_waits_for_a_grant_is_rejected_when_its_host_changes_cluster() -> None:
+async def test_early_call_is_rejected_when_host_changes_cluster() -> None:
     async with open_datacenter() as center:
         lost = await center.start_cluster("p1 p2 p3")
         settings = HostSettings(limits=RuntimeLimits(early_wait_ms=60_000))
@@ -228,7 +228,7 @@ async def test_a_call_that_waits_for_a_grant_is_rejected_when_its_host_changes_c
             await waiting
 
 
-async def test_three_servers_that_are_three_clusters_do_not_share_a_store() -> None:
+async def test_accidental_separate_clusters_do_not_share_store() -> None:
     async with open_datacenter() as center:
         store, clusters = MemoryStore(), [await center.start_cluster(node) for node in ("a", "b", "c")]
         for number in range(6):
@@ -239,7 +239,7 @@ async def test_three_servers_that_are_three_clusters_do_not_share_a_store() -> N
             await center.start_host("late", min(sizes, key=sizes.__getitem__), store)
 
 
-async def test_hosts_stop_serving_before_the_new_owner_of_their_store_begins() -> None:
+async def test_old_hosts_stop_before_store_takeover_completes() -> None:
     async with open_datacenter() as center:
         store, blue, green = MemoryStore(), await center.start_cluster("blue"), await center.start_cluster("green")
         old, web = await center.start_host("h1", "blue", store), await center.start_router("blue")
@@ -249,20 +249,20 @@ async def test_hosts_stop_serving_before_the_new_owner_of_their_store_begins() -
         await epoch.proposer.propose(TakeStore("default"))
         new = await center.start_host("h2", "green", store)
         assert await center.processes["h2"].start(add_to_all(new.client)) == {2}
-        assert len(old.runtime.table) == 0, "an active actor would answer reads from memory"
+        assert len(old.runtime.table) == 0, "the old host still has active actors, which could serve stale reads"
         await assert_not_served(web)
-        assert old.membership.get_contact()[1] == 0, "/readyz fails without a lease"
+        assert old.membership.get_contact()[1] == 0, "the old host still reports a lease, so /readyz would pass"
         await (await blue.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         assert await add_to_all(web) == {3}
 
 
 @pytest.mark.catches("hosts_ignore_the_store_owner")
 async def test_seeded_bug_hosts_ignore_the_store_owner() -> None:
-    with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="answer reads"):
-        await test_hosts_stop_serving_before_the_new_owner_of_their_store_begins()
+    with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="serve stale reads"):
+        await test_old_hosts_stop_before_store_takeover_completes()
 
 
 @pytest.mark.catches("any_replica_replaces_the_cluster")
 async def test_seeded_bug_any_replica_replaces_the_cluster(caplog: pytest.LogCaptureFixture) -> None:
     with inject_bug(BUGS["any_replica_replaces_the_cluster"]), pytest.raises(AssertionError, match="h1"):
-        await test_another_cluster_gets_the_address_of_a_dead_replica(caplog)
+        await test_foreign_replica_at_reused_address_is_rejected(caplog)

@@ -34,8 +34,8 @@ pytestmark = pytest.mark.virtual_time
 TIMES = HandoffSettings()
 
 
-class FailsEachSecondTime(MemoryStore):
-    """A database that is being started again, behind a store of an application: its errors may be of any type."""
+class FlakyStore(MemoryStore):
+    """Fails every second ownership access. Like a custom store, it may raise any type of error."""
 
     asked = 0
 
@@ -53,16 +53,16 @@ class FailsEachSecondTime(MemoryStore):
         return await super().set_ownership(namespace, ownership, replaces=replaces)
 
 
-async def test_a_host_joins_when_its_store_answers(caplog: pytest.LogCaptureFixture) -> None:
-    store = FailsEachSecondTime()
+async def test_host_retries_store_errors_while_joining(caplog: pytest.LogCaptureFixture) -> None:
+    store = FlakyStore()
     async with ActorTestCluster([Cart], store=store):
-        assert store.asked == 5, "the cluster asks once, the host for the floor and to set it, both twice"
+        assert store.asked == 5, "expected one read by the cluster, and two reads and two writes by the host"
     (warning,) = [each.getMessage() for each in caplog.records if "cannot join without its state store" in each.message]
     assert "no connection" in warning
 
 
-async def test_a_newcomer_whose_store_is_slow_does_not_blame_the_replica() -> None:
-    """Between its welcome and the first floor in its store a host reads nothing more."""
+async def test_slow_store_does_not_make_joining_host_reconnect() -> None:
+    """A host reads no messages while it claims its store. That silence must not count as a failure of the replica."""
 
     class SlowStore(MemoryStore):
         async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
@@ -73,7 +73,7 @@ async def test_a_newcomer_whose_store_is_slow_does_not_blame_the_replica() -> No
         assert cluster.hosts["host-1"].runner.connection.streams_ended == 0
 
 
-async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
+async def test_internal_error_stops_host_and_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def faulty(_host: Host) -> None:
@@ -89,8 +89,8 @@ async def test_a_fault_in_callboard_ends_the_host_and_is_logged(
 
 
 @pytest.mark.slow
-async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The runtime answers `StopAdmitting` while the host still has other effects of the same event to carry out."""
+async def test_renewals_stay_ordered_during_slow_deactivation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The runtime can trigger a renewal from `StopAdmitting` while an earlier renewal is still waiting to be sent."""
     renewals: dict[int, list[int]] = defaultdict(list)
     encode, begin_drain = convert.encode_host_message, Handoff.begin_drain
 
@@ -111,14 +111,14 @@ async def test_renewals_leave_in_their_order_even_if_deactivations_take_long(mon
     assert {incarnation: sorted(numbers) for incarnation, numbers in renewals.items()} == renewals
 
 
-# -- replicas that answer as a test says -----------------------------------------------------------------------------
+# -- scripted replicas -----------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def host_at(
+async def open_scripted_host(
     replies: Callable[[host_pb2.HostMessage], list[host_pb2.ServerMessage]], store: MemoryStore
 ) -> AsyncIterator[Host]:
-    """A host whose only replica gives these answers."""
+    """Yield a host whose only replica responds to each message with the result of `replies`."""
 
     async def talk(call: ServerCall) -> Status:
         while (message := await call.read()) is not None:
@@ -135,7 +135,7 @@ async def host_at(
     await server.stop(0)
 
 
-async def test_a_member_with_one_address_redials_it_and_waits_longer() -> None:
+async def test_host_redials_only_replica_with_longer_timeout() -> None:
     hellos: list[int] = []
     dialled_thrice = asyncio.Event()
 
@@ -146,14 +146,16 @@ async def test_a_member_with_one_address_redials_it_and_waits_longer() -> None:
         welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
         return [welcome] if len(hellos) == 1 else []
 
-    async with host_at(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
+    async with open_scripted_host(welcomes_once, MemoryStore()) as host, asyncio.timeout(60), host:
         await dialled_thrice.wait()
-        assert hellos.count(2) == 3, "one each second, for twice the timeout of a hello"
+        assert hellos.count(2) == 3, "expected one hello per second, for twice the hello timeout"
 
 
-async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() -> None:
-    """A deposed leader that still knows the host's former incarnation welcomes it, and names a former floor. The store
-    does not answer: the deregistration of the former incarnation must not wait for that."""
+async def test_shutdown_during_rejoin_does_not_use_store() -> None:
+    """A deposed leader welcomes the host's former incarnation with a stale ownership record, while the store hangs.
+
+    The host must deregister without waiting for the store or writing the stale record.
+    """
     asked = asyncio.Event()
     former, newest = StoreOwnership("us/1", 0, 1), StoreOwnership("us/2", 2 << 32, 1)
 
@@ -180,7 +182,7 @@ async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() ->
         return replies
 
     store = SlowStore()
-    async with host_at(deposed, store) as host:
+    async with open_scripted_host(deposed, store) as host:
         await host.start()
         await asked.wait()
         store._ownerships["default"] = newest
@@ -202,25 +204,25 @@ async def test_a_host_that_leaves_while_it_rejoins_does_not_touch_its_store() ->
         (StoreOwnership("u" * 256), "the store's owner token has 256 characters"),
     ],
 )
-async def test_a_host_never_writes_an_impossible_ownership_record(
+async def test_host_never_writes_invalid_ownership_record(
     ownership: StoreOwnership, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    comes_again, hellos = asyncio.Event(), list[int]()
+    has_retried, hellos = asyncio.Event(), list[int]()
 
     def impostor(message: host_pb2.HostMessage) -> list[host_pb2.ServerMessage]:
         if not message.HasField("hello"):
             return []
         hellos.append(message.hello.incarnation)
         if len(hellos) == 10:
-            comes_again.set()
+            has_retried.set()
         return [
             convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES, ownership)), "r1")
         ]
 
     store = MemoryStore()
-    async with host_at(impostor, store) as host:
+    async with open_scripted_host(impostor, store) as host:
         starting = asyncio.ensure_future(host.start())
-        await comes_again.wait()
+        await has_retried.wait()
         starting.cancel()
         await host.kill()
     assert store._ownerships == {}
@@ -228,24 +230,24 @@ async def test_a_host_never_writes_an_impossible_ownership_record(
     assert any(text in each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
 
 
-async def test_a_host_does_not_blame_the_replica_for_a_fault_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_is_not_attributed_to_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     def faulty(*_: object) -> None:
         raise ValueError("its own")
 
     monkeypatch.setattr("callboard.host.driver.HostRunner._take_ownership", faulty)
     welcome = convert.encode_server_message(SendWelcome(1, Welcome(7, 1, Policy.EXCLUSIVE, 4, TIMES)), "r1")
-    async with host_at(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
+    async with open_scripted_host(lambda _hello: [welcome], MemoryStore()) as host, asyncio.timeout(60):
         with pytest.raises(HostRefusedError, match=r"internal error in callboard: ValueError\('its own'\)"):
             await host.start()
 
 
-async def test_a_host_whose_name_another_took_before_it_was_welcomed_does_not_start() -> None:
-    """It comes again after a message that no replica sends."""
+async def test_start_fails_if_name_is_taken_before_welcome() -> None:
+    """The host reconnects after an invalid welcome, and then learns that another process has taken its name."""
     nonsense = host_pb2.ServerMessage(welcome=host_pb2.Welcome(incarnation=1, policy="exclusive", slot_bits=99))
     gone = host_pb2.Gone(incarnation=NO_INCARNATION, text="this process of h1 was removed", replaced=True)
     replies = iter((nonsense, host_pb2.ServerMessage(gone=gone)))
     text = r"another process took the name h1 \(each host needs its own\): this process of h1 was removed"
-    async with host_at(lambda _hello: [next(replies)], MemoryStore()) as host:
+    async with open_scripted_host(lambda _hello: [next(replies)], MemoryStore()) as host:
         with pytest.raises(HostRefusedError, match=text):
             await host.start()
 

@@ -16,7 +16,7 @@ from callboard.transport.identity import HostIdentity
 from callboard.util.addresses import TLS_VARIABLES
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.cart import Cart
-from tests.support.replicas import callboard, memory_settings, serving
+from tests.support.replicas import callboard, memory_settings, run_replica
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
 
@@ -34,7 +34,9 @@ LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
         ("127.0.0.1:9", "proxy:80", REMOTE, False, "127.0.0.1:9", "proxy:80"),
     ],
 )
-def test_address(*, listen: str, advertise: str, route: str, has_tls: bool, listens: str, advertises: str) -> None:
+def test_listen_and_advertised_addresses_are_derived(
+    *, listen: str, advertise: str, route: str, has_tls: bool, listens: str, advertises: str
+) -> None:
     for endpoint in (
         Endpoint(listen, advertise, None, "", {}),
         Endpoint(None, advertise, None, "", {"CALLBOARD_LISTEN": listen}),
@@ -59,7 +61,7 @@ def test_address_is_rejected_with_remote_replicas(listen: str | None, advertise:
         Endpoint(listen, advertise, None, "", {}).set_route(REMOTE, has_tls=False)
 
 
-async def test_route_waits_for_a_name_and_prefers_remote(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_find_route_retries_dns_and_prefers_remote(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([None, None, None, LOCAL, None, REMOTE])
 
     async def find_local_address(_host: str, _port: int) -> str:
@@ -95,7 +97,7 @@ def test_namespace_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_workers_share_one_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca, store, quick = CertificateAuthority(), MemoryStore(), HostSettings(linger_ms=0)
     own = ca.write(tmp_path / "cart", HostIdentity("shop", "cart"))
-    async with serving(evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))) as replica:
+    async with run_replica(evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))) as replica:
         monkeypatch.setenv("CALLBOARD_ADDRESS", f"localhost:{replica.grpc_port}")
         for name, file in zip(TLS_VARIABLES, (own.ca, own.certificate, own.key), strict=True):
             monkeypatch.setenv(name, str(file))

@@ -16,7 +16,7 @@ import pytest
 
 from callboard.host import Actor, Host, MemoryStore, Router, SyncRouter, method
 from callboard.util.signals import on_signal
-from tests.support.replicas import host_of, serving
+from tests.support.replicas import make_host, run_replica
 
 FORK = multiprocessing.get_context("fork")
 
@@ -31,7 +31,7 @@ class Pooled(Actor):
 class Forking(Actor):
     @method
     async def fork(self, end: str) -> int:
-        """The exit code of a process that leaves this method."""
+        """Fork a child that leaves this method as `end` specifies, and return its exit code."""
         child = os.fork()
         if child == 0:
             if end == "no output":
@@ -44,19 +44,19 @@ class Forking(Actor):
 
 @pytest.fixture
 async def host() -> AsyncIterator[Host]:
-    async with serving() as replica, host_of(replica, "h", Pooled, store=MemoryStore()) as host:
+    async with run_replica() as replica, make_host(replica, "h", Pooled, store=MemoryStore()) as host:
         yield host
 
 
-async def test_a_process_that_a_method_forks_ends_with_the_method() -> None:
-    """It would go on as a second host with the same connections, and cut off the first one."""
-    async with serving() as replica, host_of(replica, "h", Forking, store=MemoryStore()) as host:
+async def test_forked_child_exits_when_method_ends() -> None:
+    """Otherwise the child would run as a second host, and break the connections that it shares with its parent."""
+    async with run_replica() as replica, make_host(replica, "h", Forking, store=MemoryStore()) as host:
         actor = host.client.actor(Forking, "a")
         assert [await actor.fork(end) for end in ("return", "no output", "exit", "raise")] == [0, 0, 5, 1]
 
 
-async def exit_code(work: Callable[[], object]) -> int | None:
-    """Run something in a forked process."""
+async def run_in_fork(work: Callable[[], object]) -> int | None:
+    """Run `work` in a forked process, and return its exit code."""
     child = FORK.Process(target=work)
     child.start()
     await asyncio.to_thread(child.join)
@@ -68,11 +68,11 @@ async def test_forked_processes_and_pools_work_alongside_a_host(host: Host) -> N
     async with Router(cluster=",".join(host.runner.connection.replicas.addresses)) as router:
         for number in range(10):
             assert await router.client.actor(Pooled, "a").heavy(-number) == number
-            assert [await exit_code(int) for _ in range(2)] == [0, 0]
+            assert [await run_in_fork(int) for _ in range(2)] == [0, 0]
 
 
 @pytest.mark.slow
-async def test_a_forked_process_that_uses_what_it_has_inherited_gets_one_clear_error(host: Host) -> None:
+async def test_using_callboard_after_fork_raises_clear_error(host: Host) -> None:
     cluster = ",".join(host.runner.connection.replicas.addresses)
 
     async def enter() -> None:
@@ -90,18 +90,18 @@ async def test_a_forked_process_that_uses_what_it_has_inherited_gets_one_clear_e
 
     for what, use in uses.items():
 
-        def rejected(use: Callable[[], Awaitable[object]] = use) -> None:
+        def expect_rejection(use: Callable[[], Awaitable[object]] = use) -> None:
             async def main() -> None:
                 await use()
 
             with pytest.raises(RuntimeError, match="was forked from one that runs a host or router"):
                 asyncio.run(main())
 
-        assert await exit_code(rejected) == 0, what
+        assert await run_in_fork(expect_rejection) == 0, what
 
 
 @pytest.mark.slow
-async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() -> None:
+async def test_signal_to_forked_child_does_not_reach_host() -> None:
     arrived: asyncio.Queue[str] = asyncio.Queue()
     on_signal(signal.SIGTERM, lambda: arrived.put_nowait("SIGTERM"))
     try:
@@ -120,7 +120,7 @@ async def test_a_signal_for_a_forked_process_ends_that_one_and_not_the_host() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("imports", "warned"), [("grpc, callboard", True), ("callboard, grpc", False)])
-def test_a_program_that_imports_grpc_before_callboard_is_warned_when_it_forks(imports: str, warned: bool) -> None:
+def test_fork_warns_if_grpc_was_imported_first(imports: str, warned: bool) -> None:
     program = f"""
 import {imports}, asyncio, os
 from callboard.transport.grpc_transport import GrpcTransport
@@ -139,8 +139,8 @@ asyncio.run(main())
     assert done.stderr.count("the program imported grpc before callboard") == warned, done.stderr
 
 
-def test_a_forked_process_leaves_the_parents_garbage_alone() -> None:
-    """To destroy the last channel of gRPC, it would wait for a thread that only its parent has."""
+def test_forked_child_does_not_collect_parent_garbage() -> None:
+    """A child that destroyed the last gRPC channel would hang, waiting for a thread that exists only in its parent."""
     program = """
 import asyncio, gc, os, signal
 from callboard.transport.grpc_transport import GrpcTransport

@@ -1,4 +1,4 @@
-"""Runs the hosts' meters and the balancer on random calls. Without a cluster, an hour of them takes seconds."""
+"""Tests the hosts' CPU meters and the balancer on random calls. Without a cluster, a simulated hour takes seconds."""
 
 from __future__ import annotations
 

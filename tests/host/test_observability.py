@@ -21,8 +21,8 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, compute
 from harness.cluster.processes import HOST, PortLease
 from tests.support.cart import Cart
-from tests.support.replicas import memory_settings, serving
-from tests.support.single_host import LoneHost
+from tests.support.replicas import memory_settings, run_replica
+from tests.support.single_host import SingleHost
 
 
 class Stock(Actor):
@@ -44,7 +44,7 @@ class Order(Actor):
 
     @method
     async def resist(self) -> None:
-        """Take no notice of the end of the call."""
+        """Run for 100 s, ignoring cancellation."""
         ends = asyncio.get_running_loop().time() + 100
         while (left := ends - asyncio.get_running_loop().time()) > 0:
             try:
@@ -65,7 +65,7 @@ async def test_a_host_serves_prometheus_metrics() -> None:
     registry = CollectorRegistry()
     registry.register(host.metrics)
     assert registry.get_sample_value("callboard_host_connected") == 0
-    async with serving(evolve(memory_settings(), port=ports.ports[0])), host, aiohttp.ClientSession() as browser:
+    async with run_replica(evolve(memory_settings(), port=ports.ports[0])), host, aiohttp.ClientSession() as browser:
         assert await host.client.actor(Order, "a").place() == 1
         with pytest.raises(ActorFailedError):
             await host.client.actor(Order, "a").place(fail=True)
@@ -144,15 +144,15 @@ async def test_a_chain_of_calls_is_one_trace(spans: InMemorySpanExporter) -> Non
         with pytest.raises(CallError):
             await order.place(fail=True)
         errors = [(span.attributes or {})["error.type"] for span in spans.get_finished_spans()]
-        assert errors == ["LookupError", "LookupError", "ActorFailedError", "ActorFailedError"], "innermost first"
+        assert errors == ["LookupError", "LookupError", "ActorFailedError", "ActorFailedError"], "wrong error types"
         spans.clear()
         await order.later()
         await cluster.advance(2000)
         named = {span.name: span for span in spans.get_finished_spans() if span.kind.name == "SERVER"}
-        assert named["Order/timer"].parent is None, "what a turn has started is no part of its trace"
+        assert named["Order/timer"].parent is None, "the timer joined the trace of the turn that started it"
 
 
-async def test_a_turn_that_ignores_the_end_of_its_call_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+async def test_turn_that_ignores_deadline_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         with pytest.raises(CallError):
             await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
@@ -162,7 +162,7 @@ async def test_a_turn_that_ignores_the_end_of_its_call_is_reported(caplog: pytes
         await cluster.advance(100_000)
 
 
-async def test_a_stalled_host_reports_whether_it_was_busy_or_frozen(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stall_warning_distinguishes_busy_from_frozen(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Order, Stock]) as cluster:
         process = cluster.processes["host-1"]
         await cluster.advance(3_000)
@@ -178,7 +178,7 @@ async def test_a_stalled_host_reports_whether_it_was_busy_or_frozen(caplog: pyte
     assert "cpu_seconds=0.0 times_in_10_minutes=2 cause='the process was frozen" in frozen
 
 
-def test_a_histogram_has_the_sum_of_its_times() -> None:
+def test_histogram_tracks_sum_and_count() -> None:
     durations = Histogram()
     for seconds in (0.25, 2):
         durations.add(seconds)
@@ -187,7 +187,7 @@ def test_a_histogram_has_the_sum_of_its_times() -> None:
 
 @pytest.mark.virtual_time
 async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
-    host, renewal_ms = LoneHost(Cart), 2000
+    host, renewal_ms = SingleHost(Cart), 2000
     host.give()
     for _ in range(3 * RECENT_MS // renewal_ms):
         await advance(renewal_ms)

@@ -21,12 +21,12 @@ from callboard.testing.borrowed_loop import virtual_time
 from callboard.util.switch_interval import SWITCH_INTERVAL_S, SwitchInterval
 from harness.cluster.processes import ENVIRONMENT
 from tests.support.cart import Cart
-from tests.support.replicas import host_of, serving
+from tests.support.replicas import make_host, run_replica
 
 
 @pytest.fixture
 def interval_s(monkeypatch: pytest.MonkeyPatch) -> Iterator[float]:
-    """The application's own switch interval, in a process without hosts."""
+    """Set and yield an application's own thread switch interval, as in a process that has no hosts yet."""
     monkeypatch.setattr("callboard.host.host.switch_interval", SwitchInterval())
     before_s = sys.getswitchinterval()
     sys.setswitchinterval(0.004)
@@ -36,8 +36,8 @@ def interval_s(monkeypatch: pytest.MonkeyPatch) -> Iterator[float]:
 
 async def test_last_host_restores_switch_interval(interval_s: float) -> None:
     store = MemoryStore()
-    async with serving() as replica:
-        first, second = (host_of(replica, name, Cart, store=store) for name in ("h1", "h2"))
+    async with run_replica() as replica:
+        first, second = (make_host(replica, name, Cart, store=store) for name in ("h1", "h2"))
         assert sys.getswitchinterval() == interval_s
         async with first, second:
             await first.leave()
@@ -46,7 +46,7 @@ async def test_last_host_restores_switch_interval(interval_s: float) -> None:
 
 
 async def test_newer_switch_interval_is_kept(interval_s: float) -> None:
-    async with serving() as replica, host_of(replica, "h1", Cart, store=MemoryStore()):
+    async with run_replica() as replica, make_host(replica, "h1", Cart, store=MemoryStore()):
         sys.setswitchinterval(2 * interval_s)
     assert sys.getswitchinterval() == 2 * interval_s
 
@@ -71,7 +71,7 @@ def test_only_commands_silence_grpc(code: str, verbosity: str) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], env=ENVIRONMENT, text=True).split()[-1] == verbosity
 
 
-async def test_unknown_event_loop_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_virtual_time_rejects_unsupported_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         patched.delattr(asyncio.get_running_loop(), "_scheduled")
         with pytest.raises(TypeError, match="lacks _scheduled"):

@@ -1,4 +1,4 @@
-"""Hosts inside programs with threads, signals, forks, greenlets, reloaders, debuggers and notebooks of their own."""
+"""Tests hosts in programs that use threads, signals, forks, greenlets, reloaders, debuggers or notebooks."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from callboard.server.settings import HostServiceSettings
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import compute
 from harness.cluster.processes import DEADLINE_S
-from tests.support.replicas import host_of, serving
+from tests.support.replicas import make_host, run_replica
 
-BEGINNING = """
+PREAMBLE = """
 import asyncio, ctypes, os, signal, sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from callboard.host import *
@@ -162,9 +162,9 @@ except RuntimeError as error:
         r"[^\n]*the event loop ended before this host left[^\n]*\n1\nthe event loop of this host[^\n]*\nexit 0",
     ),
 }
-"""Programs, and all that each one prints, with its exit status."""
+"""Maps each case to its program, and to a pattern for the program's complete output and exit status."""
 STALL = re.compile(r"the event loop stalled|held the event loop")
-"""What hosts log on a busy machine."""
+"""Matches the warnings that hosts log on a busy machine, which the test ignores."""
 
 
 @pytest.mark.slow
@@ -172,8 +172,8 @@ STALL = re.compile(r"the event loop stalled|held the event loop")
 @pytest.mark.parametrize("what", PROGRAMS)
 async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) -> None:
     program, expected = PROGRAMS[what]
-    (tmp_path / "program.py").write_text(BEGINNING + program)
-    async with serving() as replica:
+    (tmp_path / "program.py").write_text(PREAMBLE + program)
+    async with run_replica() as replica:
         done = await asyncio.to_thread(
             subprocess.run,
             [sys.executable, "-u", "-W", "ignore:This process", "program.py"],
@@ -213,7 +213,7 @@ sys.exit(run(main()))
 
 
 FROM_ANY_THREAD = {"actor", "now", "lease_remaining_ms"}
-"""Methods of a context that only read, or that applications do not call."""
+"""Read-only methods of `ActorContext`, which any thread may call."""
 
 
 class Threaded(Actor):
@@ -221,7 +221,7 @@ class Threaded(Actor):
 
     @method
     async def use(self, name: str) -> str:
-        """Use a method of the context, or else another actor, in a thread with an event loop of its own."""
+        """Call the context method `name` from another thread, and return the error. Other names call another actor."""
         used: Any = getattr(self.context, name, self.context.actor(Threaded, "other").use)
         needed = [each for each in inspect.signature(used).parameters.values() if each.default is each.empty]
 
@@ -239,9 +239,9 @@ class Threaded(Actor):
         return str(raised.value)
 
 
-async def test_nothing_that_changes_a_host_runs_in_another_thread() -> None:
+async def test_mutating_calls_from_other_threads_are_rejected() -> None:
     methods = {name for name, _ in inspect.getmembers(ActorContext, inspect.isfunction) if not name.startswith("_")}
-    async with serving() as replica, host_of(replica, "h", Threaded, store=MemoryStore()) as host:
+    async with run_replica() as replica, make_host(replica, "h", Threaded, store=MemoryStore()) as host:
         for name in (*sorted(methods - FROM_ANY_THREAD), "a call"):
             assert "runs in another thread or event loop" in await host.client.actor(Threaded, "a").use(name), name
         for stop in (host.leave, host.kill):
@@ -279,7 +279,7 @@ class Debugged(Actor):
 
 @pytest.mark.parametrize("stopped_ms", [9_900, 10_000, 60_000])
 @pytest.mark.parametrize("place", ["activation", "before a call", "call"])
-async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
+async def test_breakpoint_does_not_time_out_call_in_dev_mode(
     place: str, stopped_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -293,19 +293,19 @@ async def test_under_callboard_dev_the_time_at_a_breakpoint_ends_no_call(
             await cluster.run(cluster.processes["host-1"].start(actor.hang()))
 
 
-async def test_elsewhere_the_time_at_a_breakpoint_counts_also_with_the_same_lease() -> None:
+async def test_breakpoint_times_out_call_outside_dev_mode() -> None:
     async with ActorTestCluster([Debugged], handoff=DEV_HANDOFF) as cluster:
         actor = cluster.hosts["host-1"].client.actor(Debugged, "call 60000")
         with pytest.raises(OutcomeUnknownError, match="was still running at the call's deadline"):
             await cluster.run(cluster.processes["host-1"].start(actor.outer()))
 
 
-async def test_a_cell_of_a_notebook_that_runs_again_replaces_its_host(
+async def test_rerunning_notebook_cell_replaces_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(sys.modules, "ipykernel.kernelapp", ModuleType("kernelapp"))
     store, hosts = MemoryStore(), []
-    async with serving() as replica, AsyncExitStack() as notebook:
+    async with run_replica() as replica, AsyncExitStack() as notebook:
         for run in (1, 2):
 
             class Cell(Actor):
@@ -315,7 +315,7 @@ async def test_a_cell_of_a_notebook_that_runs_again_replaces_its_host(
                 async def which(self) -> int:
                     return self.defined_in
 
-            hosts.append(host_of(replica, f"h{run}", Cell, store=store))
+            hosts.append(make_host(replica, f"h{run}", Cell, store=store))
             notebook.push_async_callback(hosts[-1].kill)
             await hosts[-1].start()
             assert {await hosts[-1].client.actor(Cell, str(number)).which() for number in range(20)} == {run}

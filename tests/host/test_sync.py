@@ -21,7 +21,7 @@ from callboard.host import (
     SyncRouter,
     method,
 )
-from tests.support.replicas import host_of, serving
+from tests.support.replicas import make_host, run_replica
 
 CALLS = CallSettings(timeout_ms=120_000)
 
@@ -39,8 +39,8 @@ class Counter(Actor):
         return 2 * number
 
 
-def script(cluster: str) -> int:
-    """Call actors as a program does that has no event loop."""
+def run_script(cluster: str) -> int:
+    """Call actors like a program that has no event loop."""
     with SyncRouter(cluster=cluster, calls=CALLS) as router:
         counter = router.actor(Counter, "a")
         assert list(router.stream(counter.count(3))) == [0, 1, 2]
@@ -53,16 +53,16 @@ def script(cluster: str) -> int:
 
 
 async def test_a_script_calls_actors() -> None:
-    async with serving() as replica, host_of(replica, "h", Counter, store=MemoryStore()):
+    async with run_replica() as replica, make_host(replica, "h", Counter, store=MemoryStore()):
         cluster = f"127.0.0.1:{replica.grpc_port}"
-        assert await asyncio.to_thread(script, cluster) == 42
+        assert await asyncio.to_thread(run_script, cluster) == 42
         router = SyncRouter(cluster=cluster)
         with closing(router), pytest.raises(RuntimeError, match="would block the event loop"):
             router.run(router.actor(Counter, "a").double(1))
 
 
-async def test_a_router_reports_readiness_or_the_reason_for_waiting() -> None:
-    async with serving() as replica, host_of(replica, "h", Counter, store=MemoryStore()):
+async def test_router_ready_succeeds_or_reports_reason() -> None:
+    async with run_replica() as replica, make_host(replica, "h", Counter, store=MemoryStore()):
         async with Router(cluster=f"127.0.0.1:{replica.grpc_port}") as router:
             await router.ready(timeout_ms=120_000)
             assert router.client.owner("Counter", "a") is not None

@@ -17,7 +17,7 @@ from callboard.transport.identity import ClientIdentity, HostIdentity
 from callboard.transport.tls import TlsFileError
 from harness.cluster.certificates import CertificateAuthority, Name, replica_identity
 from tests.support.cart import Cart
-from tests.support.replicas import memory_settings, serving
+from tests.support.replicas import memory_settings, run_replica
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +25,7 @@ def ca() -> CertificateAuthority:
     return CertificateAuthority()
 
 
-def test_a_program_without_its_certificate_exits_with_a_one_line_error() -> None:
+def test_missing_certificate_exits_with_one_line_error() -> None:
     async def main() -> None:
         tls = HostTls("ca.pem", "h1.pem", "h1.key")
         async with Host(listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Cart], tls=tls):
@@ -54,9 +54,7 @@ async def test_a_host_starts_only_with_its_own_certificate(
         ).start()
 
 
-async def test_a_name_that_no_certificate_can_have_is_an_error_at_the_start(
-    ca: CertificateAuthority, tmp_path: Path
-) -> None:
+async def test_name_too_long_for_certificate_is_rejected(ca: CertificateAuthority, tmp_path: Path) -> None:
     tls, name = ca.write(tmp_path, HostIdentity("default", "h1")), "é" * 100
     with pytest.raises(SettingError, match="would have 623 bytes, and 255 is the limit"):
         await Host(
@@ -70,12 +68,12 @@ def test_a_router_needs_a_certificate_of_its_namespace(ca: CertificateAuthority,
 
 
 @pytest.mark.slow
-async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
+async def test_workers_share_one_workload_certificate(
     ca: CertificateAuthority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
     tls, store = ca.write(tmp_path / "web", HostIdentity("default", "web")), MemoryStore()
-    async with serving(settings) as replica:
+    async with run_replica(settings) as replica:
         cluster, quick = f"127.0.0.1:{replica.grpc_port}", HostSettings(linger_ms=0)
         worker = partial(
             Host, listen="127.0.0.1:0", cluster=cluster, actors=[Cart], store=store, tls=tls, settings=quick
@@ -95,7 +93,7 @@ async def test_all_workers_of_a_workload_are_hosts_with_one_certificate(
 
 
 @pytest.mark.parametrize(("valid", "warnings"), [(timedelta(days=100), 0), (timedelta(minutes=1), 1)])
-def test_routers_and_commands_warn_before_their_certificate_expires(
+def test_routers_and_commands_warn_of_certificate_expiry(
     ca: CertificateAuthority, tmp_path: Path, caplog: pytest.LogCaptureFixture, valid: timedelta, warnings: int
 ) -> None:
     tls = ca.write(tmp_path, ClientIdentity("default", "web"), valid=valid)

@@ -1,4 +1,4 @@
-"""The leak check that follows each async test can fail."""
+"""Tests the leak check that runs after each async test."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import pytest
 from callboard.util.permits import Permits
 from tests.support import leaks
 from tests.support.cart import Cart
-from tests.support.single_host import LoneHost
+from tests.support.single_host import SingleHost
 
 
 @pytest.mark.virtual_time
 async def test_resources_leaked_by_a_test_are_found() -> None:
-    """The seeded bug is a host that nobody has stopped."""
-    host = LoneHost(Cart)
+    """The test leaks a timer and a task by leaving a host running."""
+    host = SingleHost(Cart)
     host.give()
     waiting = asyncio.ensure_future(host.stopped())
-    assert re.search(r"TickTimer\._fire.*Host\.stopped", str(await leaks.left()))
+    assert re.search(r"TickTimer\._fire.*Host\.stopped", str(await leaks.find_leaks()))
     waiting.cancel()
 
 

@@ -1,4 +1,7 @@
-"""The log filter of conftest.py keeps a failed task of an earlier test from breaking the parser of Python 3.11.2."""
+"""Tests the log filter in conftest.py.
+
+Without the filter, `ast.parse` fails on Python 3.11.2 if garbage collection logs a failed task during the parse.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import pytest
 
 
 @pytest.mark.slow
-def test_asyncio_may_log_the_exception_of_a_task_while_python_parses(caplog: pytest.LogCaptureFixture) -> None:
+def test_task_error_logged_during_parse_is_harmless(caplog: pytest.LogCaptureFixture) -> None:
     async def fail() -> None:
         task = asyncio.current_task()  # a cycle, so that only the garbage collector frees the task
         raise LookupError("left behind", task)

@@ -1,4 +1,4 @@
-"""The contents of the wheel."""
+"""Tests the contents of the built wheel."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from harness.cluster.processes import REPOSITORY
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")
-def test_the_wheel_has_the_package_with_its_commit_and_nothing_else(tmp_path: Path) -> None:
+def test_wheel_contains_only_package_and_commit(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
     subprocess.run(build, cwd=REPOSITORY, check=True, capture_output=True)
     (wheel,) = tmp_path.iterdir()

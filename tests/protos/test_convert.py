@@ -26,7 +26,7 @@ LABELS = st.dictionaries(NAMES, NAMES, max_size=3).map(lambda labels: tuple(sort
 
 @st.composite
 def spans(draw: st.DrawFn) -> tuple[SlotRun, ...]:
-    """Ascending by type and slot, without overlaps."""
+    """Generate slot runs that are sorted by actor type and slot, and do not overlap."""
     found = []
     for kind in sorted(draw(st.sets(NAMES, max_size=3))):
         end = 0
@@ -37,7 +37,7 @@ def spans(draw: st.DrawFn) -> tuple[SlotRun, ...]:
 
 
 def held() -> st.SearchStrategy[tuple[HeldSpan, ...]]:
-    """Spans with `since` and fence."""
+    """Generate held spans with arbitrary versions and fencing tokens."""
     return st.tuples(spans(), NUMBERS, NUMBERS).map(
         lambda generated: tuple(
             HeldSpan(run.actor_type, run.first, run.count, generated[1], generated[2]) for run in generated[0]
@@ -50,14 +50,14 @@ def test_renewals_replies_and_grants_round_trip(
     held: tuple[HeldSpan, ...], runs: tuple[SlotRun, ...], number: int, flag: bool
 ) -> None:
     renewal = Renewal(number, 2, 3, 4, 5, 6, held, runs, held[:1], flag)
-    assert convert.decode_renewal(_over(convert.encode_renewal(renewal))) == renewal
+    assert convert.decode_renewal(_round_trip(convert.encode_renewal(renewal))) == renewal
     reply = RenewalReply(number, 2, 3, 4, flag, held, leaves=not flag)
-    assert convert.decode_reply(_over(convert.encode_reply(reply))) == reply
+    assert convert.decode_reply(_round_trip(convert.encode_reply(reply))) == reply
     grants = Grants(1, number, held)
-    assert convert.decode_grants(_over(convert.encode_grants(grants))) == grants
+    assert convert.decode_grants(_round_trip(convert.encode_grants(grants))) == grants
 
 
-def _over(message: Any) -> Any:
+def _round_trip(message: Any) -> Any:
     return type(message).FromString(message.SerializeToString())
 
 
@@ -68,15 +68,16 @@ def test_hello_and_welcome_round_trip(
     carried = host_pb2.HostDescription(callboard_version="1.0").SerializeToString()
     host = HostRecord(name, "host:1", tuple(sorted(types)), "token", labels, 7, "store", carried=carried)
     hello = Hello("carts", policy, host, number, 3, number, b"digest")
-    assert convert.decode_hello(_over(convert.encode_hello(hello))) == hello
+    assert convert.decode_hello(_round_trip(convert.encode_hello(hello))) == hello
     welcome = Welcome(number, 2, policy, 12, HandoffSettings(lease_ms=9000))
     assert (
-        convert.decode_welcome(_over(convert.encode_server_message(SendWelcome(1, welcome), "r1").welcome)) == welcome
+        convert.decode_welcome(_round_trip(convert.encode_server_message(SendWelcome(1, welcome), "r1").welcome))
+        == welcome
     )
     gone = Gone(number, name, replaced=True)
-    assert convert.decode_host_event(1, _over(convert.encode_server_message(SendGone(1, gone), "r1"))) == GoneReceived(
-        1, gone
-    )
+    assert convert.decode_host_event(
+        1, _round_trip(convert.encode_server_message(SendGone(1, gone), "r1"))
+    ) == GoneReceived(1, gone)
 
 
 @st.composite
@@ -100,11 +101,11 @@ def deltas(draw: st.DrawFn) -> TableDelta:
 @pytest.mark.slow
 @given(deltas())
 def test_table_deltas_round_trip(delta: TableDelta) -> None:
-    assert convert.decode_delta(_over(convert.encode_delta(delta))) == delta
+    assert convert.decode_delta(_round_trip(convert.encode_delta(delta))) == delta
 
 
-def test_a_join_costs_few_bytes_even_if_no_two_types_share_a_table() -> None:
-    """32 scattered slots of each of ten types, at 1,000 hosts: one gap of two bytes for each slot."""
+def test_join_delta_is_small_without_shared_tables() -> None:
+    """Host 1,001 receives 32 scattered slots of each of ten actor types. Each slot should cost about two bytes."""
     groups = tuple(
         TypeChanges(
             (f"ActorTypeNumber{kind}",), tuple(SlotRange(first * 1000 + kind, 1, 1001, 5000) for first in range(32))
@@ -115,20 +116,20 @@ def test_a_join_costs_few_bytes_even_if_no_two_types_share_a_table() -> None:
     assert len(convert.encode_delta(delta).SerializeToString()) < 1200
 
 
-def hello(**fields: Any) -> host_pb2.Hello:
+def make_hello(**fields: Any) -> host_pb2.Hello:
     return host_pb2.Hello(**{"protocol_version": 2, "connection": 1, "host": {"address": "h:1"}, **fields})
 
 
-def grants(**columns: Any) -> host_pb2.Grants:
+def make_grants(**columns: Any) -> host_pb2.Grants:
     return host_pb2.Grants(grants=host_pb2.Spans(**columns))
 
 
-def delta(*kinds: str, times: int = 1, **columns: Any) -> host_pb2.TableDelta:
-    """Of 16 slots, with the same change so many times."""
+def make_delta(*kinds: str, times: int = 1, **columns: Any) -> host_pb2.TableDelta:
+    """Return a delta for a table of 16 slots that repeats one change `times` times."""
     return host_pb2.TableDelta(slot_bits=4, changes=[host_pb2.TypeChanges(actor_types=kinds, **columns)] * times)
 
 
-READ: dict[type, Callable[[Any], object]] = {
+DECODERS: dict[type, Callable[[Any], object]] = {
     host_pb2.Hello: convert.decode_hello,
     host_pb2.Welcome: convert.decode_welcome,
     host_pb2.Grants: convert.decode_grants,
@@ -139,30 +140,30 @@ READ: dict[type, Callable[[Any], object]] = {
 @pytest.mark.parametrize(
     ("message", "complaint"),
     [
-        (hello(protocol_version=9), "protocol_version 9 is not supported"),
-        (hello(connection=0), "connection 0"),
-        (hello(policy="barrier"), "policy 'barrier' is neither eventual nor exclusive"),
-        (hello(name="h" * 256), "name has 256 characters; the limit is 255"),
+        (make_hello(protocol_version=9), "protocol_version 9 is not supported"),
+        (make_hello(connection=0), "connection 0"),
+        (make_hello(policy="barrier"), "policy 'barrier' is neither eventual nor exclusive"),
+        (make_hello(name="h" * 256), "name has 256 characters; the limit is 255"),
         (host_pb2.Welcome(policy="eventual", slot_bits=40), "slot_bits 40"),
-        (grants(types=[0]), "grants: columns differ"),
-        (grants(types=[1], first=[0], count=[1]), "grants: type 1 of 0 actor types"),
-        (grants(actor_types=["a"], types=[0], first=[0], count=[0]), "grants: slots 0 to -1"),
-        (grants(actor_types=["a"], types=[0], first=[0], count=[1]), "grants: 1 spans, but 0 since and 0 fence"),
+        (make_grants(types=[0]), "grants: columns differ"),
+        (make_grants(types=[1], first=[0], count=[1]), "grants: type 1 of 0 actor types"),
+        (make_grants(actor_types=["a"], types=[0], first=[0], count=[0]), "grants: slots 0 to -1"),
+        (make_grants(actor_types=["a"], types=[0], first=[0], count=[1]), "grants: 1 spans, but 0 since and 0 fence"),
         (
-            grants(actor_types=["a", "a"], types=[0, 1], first=[0, 0], count=[1, 1], since=[1, 1]),
+            make_grants(actor_types=["a", "a"], types=[0, 1], first=[0, 0], count=[1, 1], since=[1, 1]),
             "grants: one of 2 actor types is named twice",
         ),
-        (hello(name="h", host={"labels": {"a": "b\nc"}}), r"labels: 'b\\nc' has control characters"),
-        (delta("a", times=2), "changes: actor type a is named twice"),
-        (delta(gap=[16], count=[1], owner=[1], age=[0]), "changes: slots 16 to 16 are not within 0 to 15"),
-        (delta(gap=[0], count=[1], owner=[1], age=[1]), "changes: age 1 is above to_version 0"),
-        (delta("a", gap=[0], count=[1], age=[0]), "changes of a: owner has 0 entries for 1 ranges"),
-        (delta(gap=[0], count=[1], owner=[1], age=[0, 0]), "age has 2 entries for 1 ranges"),
+        (make_hello(name="h", host={"labels": {"a": "b\nc"}}), r"labels: 'b\\nc' has control characters"),
+        (make_delta("a", times=2), "changes: actor type a is named twice"),
+        (make_delta(gap=[16], count=[1], owner=[1], age=[0]), "changes: slots 16 to 16 are not within 0 to 15"),
+        (make_delta(gap=[0], count=[1], owner=[1], age=[1]), "changes: age 1 is above to_version 0"),
+        (make_delta("a", gap=[0], count=[1], age=[0]), "changes of a: owner has 0 entries for 1 ranges"),
+        (make_delta(gap=[0], count=[1], owner=[1], age=[0, 0]), "age has 2 entries for 1 ranges"),
     ],
 )
 def test_malformed_input_is_rejected(message: Any, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
-        READ[type(message)](message)
+        DECODERS[type(message)](message)
 
 
 @pytest.mark.parametrize("field", ["taken", "dropped", "requests"])
@@ -175,8 +176,10 @@ def test_malformed_input_is_rejected(message: Any, complaint: str) -> None:
         ([1, 0], [0, 0], [1, 1]),
     ],
 )
-def test_a_renewal_names_no_slot_twice(field: str, types: list[int], first: list[int], count: list[int]) -> None:
-    """A leader goes through all slots of all spans: a message of some kilobytes could name billions."""
+def test_renewal_with_overlapping_spans_is_rejected(
+    field: str, types: list[int], first: list[int], count: list[int]
+) -> None:
+    """The leader iterates over every slot of every span, so overlaps would let a small message cause huge work."""
     spans = host_pb2.Spans(actor_types=["a", "b"], types=types, first=first, count=count, since=[1, 1], fence=[1, 1])
     renewal = host_pb2.Renewal()
     getattr(renewal, field).CopyFrom(spans)

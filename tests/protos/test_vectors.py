@@ -33,19 +33,19 @@ def parse_view(view: dict[str, Any]) -> TableView:
 
 
 @pytest.mark.parametrize("vector", VECTORS["slots"])
-def test_slot(vector: dict[str, Any]) -> None:
+def test_slot_matches_vector(vector: dict[str, Any]) -> None:
     assert slot_of(vector["actor_type"], vector["actor_id"], vector["slot_bits"]) == vector["slot"]
     assert slot_of(vector["actor_type"], vector["actor_id"], 64) == int(vector["hash"], 16)
 
 
 @pytest.mark.parametrize("vector", VECTORS["digests"], ids=itemgetter("name"))
-def test_digest(vector: dict[str, Any]) -> None:
+def test_digest_matches_vector(vector: dict[str, Any]) -> None:
     assert parse_view(vector["view"]).digest.hex() == vector["digest"]
     assert hashlib.blake2b(bytes.fromhex(vector["msgpack"]), digest_size=16).hexdigest() == vector["digest"]
 
 
 @pytest.mark.parametrize("vector", VECTORS["deltas"], ids=itemgetter("name"))
-def test_delta(vector: dict[str, Any]) -> None:
+def test_delta_matches_vector(vector: dict[str, Any]) -> None:
     before, message = parse_view(vector["before"]), ParseDict(vector["delta"], host_pb2.TableDelta())
     if vector["after"] is None:
         with pytest.raises(ValueError, match=r"delta|digest|changes"):

@@ -19,7 +19,7 @@ import click
 
 from callboard.cli.dependent import exit_with_parent
 from harness.seeded_bugs import BUGS
-from tests.seeded_bugs.detectors import DETECTORS, Limits, missed, run_detectors
+from tests.seeded_bugs.detectors import DETECTORS, Limits, list_misses, run_detectors
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"]})
@@ -48,7 +48,7 @@ def main(*, names: Sequence[str], detectors: Sequence[str], examples: int, seeds
             for detector, result in row.items():
                 if result != "-":
                     click.echo(f"{name}: {detector}: {result}")
-            wrong += missed(name, row)
+            wrong += list_misses(name, row)
     for line in wrong:
         click.echo(line, err=True)
     sys.exit(bool(wrong))

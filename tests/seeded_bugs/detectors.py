@@ -34,7 +34,7 @@ from tests.properties.cluster.machine import ClusterMachine
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
 from tests.properties.search import run_batch
 from tests.seeded_bugs.claims import collect_claims
-from tests.support.models import NotFoundError, search, steps_of
+from tests.support.models import NotFoundError, get_step_count, search
 
 ROOT = Path(__file__).resolve().parents[2]
 TRACED = {
@@ -44,29 +44,32 @@ TRACED = {
     "engine": ("RaftMembership",),
     "tables": ("EventualDissemination",),
 }
-"""The specifications whose traces may show a bug of a part."""
+"""For each component, the specifications whose trace validation can detect its bugs."""
 LIVENESS = {"EventuallyServed", "Convergence"}
-"""What never happens shows in no finite trace."""
+"""No finite trace can violate these properties."""
 TRACES_PER_RUN = 4
 FIRST_RUNS = 2
 SEED_CPU_S = 30.0
-"""A simulated run that takes longer is one that a bug keeps busy for ever."""
+"""A simulated run that takes more CPU time is assumed to be in an infinite loop."""
 
 
 @frozen
 class Limits:
-    """The limits within which detectors look for one bug."""
+    """The search budget for one bug."""
 
     examples: int = 2000
-    """Of a machine. Most bugs show within ten, the rarest one took 200."""
+    """The maximum number of examples per machine. Most bugs need fewer than ten, and the rarest took 200."""
     seeds: int = 20
-    """Simulated runs."""
+    """The maximum number of simulated runs."""
 
 
 @frozen
 class Finding:
-    """`found`: None if the detector does not look at this part. `effort`: in the detector's own units. `named`: the
-    property that broke, or the checker that saw it."""
+    """The result of one detector for one bug.
+
+    `found` is None if the detector does not apply. `effort` is in the detector's own units. `named` is the violated
+    property, or the checker that reported the violation.
+    """
 
     found: bool | None
     effort: str = ""
@@ -81,16 +84,16 @@ class Finding:
 
 
 Detector = Callable[[Bug, Limits], Finding]
-NOT_ITS_BUSINESS = Finding(None)
+NOT_APPLICABLE = Finding(None)
 
 
 def machines(bug: Bug, limits: Limits) -> Finding:
-    """Hypothesis machines that run code and model side by side."""
+    """Search with the Hypothesis machine that compares the bug's component with its model."""
     if (machine := find_machine(bug)) is None:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     with inject_bug(bug):
         try:
-            steps = steps_of(machine)
+            steps = get_step_count(machine)
             effort, named = search(machine, examples=limits.examples, steps=steps, properties=bug.properties)
         except NotFoundError:
             return Finding(False, f"{limits.examples} examples")
@@ -98,18 +101,18 @@ def machines(bug: Bug, limits: Limits) -> Finding:
 
 
 def walks(bug: Bug, limits: Limits) -> Finding:
-    """Seeded random walks that run a protocol and its model side by side."""
+    """Search with seeded random walks that compare a protocol with its model."""
     if find_walk(bug) is None:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     if found := search_walks(bug, range(limits.examples)):
         return Finding(True, f"seed {found[0]}", found[1])
     return Finding(False, f"{limits.examples} seeds")
 
 
 def cluster(bug: Bug, limits: Limits) -> Finding:
-    """The Hypothesis machine that drives a whole cluster."""
+    """Search with the Hypothesis machine that drives a whole cluster."""
     if bug.name not in REQUIRED_DETECTORS["cluster"]:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     with inject_bug(bug):
         for seed in range(1, limits.seeds + 1):
             if failure := run_batch(ClusterMachine, seed, lambda _: None).failure:
@@ -118,17 +121,17 @@ def cluster(bug: Bug, limits: Limits) -> Finding:
 
 
 def traces(bug: Bug, limits: Limits) -> Finding:
-    """Traces of small simulated clusters, judged by TLC against the trace specifications."""
+    """Record traces of small simulated clusters, and validate them with TLC."""
     if bug.part not in TRACED or set(bug.properties) <= LIVENESS or bug.policy is not Policy.EXCLUSIVE:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     count = 0
-    # Most bugs that traces find show in the first runs.
+    # Try a few seeds for every specification first, because they find most bugs.
     for seeds, name in product((range(limits.seeds)[:FIRST_RUNS], range(limits.seeds)[FIRST_RUNS:]), TRACED[bug.part]):
         subject, found = SUBJECTS[name], TraceSet()
         for seed in seeds:
             with inject_bug(bug):
                 records = subject.run(seed).records
-            with suppress(KeyError, ValueError):  # what broken code did may make no sense at all
+            with suppress(KeyError, ValueError):  # a bug can produce records that cannot be converted
                 subject.project(records, f"seed {seed}", TRACES_PER_RUN, found)
         count += len(found.traces)
         if found.traces and (rejected := len(found.traces) - len(validate_traces(subject.spec, found.traces).accepted)):
@@ -137,9 +140,9 @@ def traces(bug: Bug, limits: Limits) -> Finding:
 
 
 def marked_tests(bug: Bug, _limits: Limits) -> Finding:
-    """The tests that claim the bug with the `catches` marker. All must pass."""
+    """Run the tests that claim the bug with the `catches` marker. All must pass."""
     if not (tests := collect_claims().get(bug.name)):
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", *tests]
     # With CI set, a test that lacks a program fails. If it were skipped, the bug would count as caught.
     result = subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "1"}, capture_output=True, check=False)
@@ -147,18 +150,18 @@ def marked_tests(bug: Bug, _limits: Limits) -> Finding:
 
 
 def simulator(bug: Bug, limits: Limits) -> Finding:
-    """Whole clusters on virtual time, until a property breaks. A run that the bug breaks off counts as work only."""
+    """Simulate whole clusters until a property is violated. A run that crashes or hangs does not count as a catch."""
     if bug.needs is Scope.PROCESSES:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     with inject_bug(bug):
         for seed in range(1, limits.seeds + 1):
             plan = draw(seed, embedded=bug.part == "engine")
             if bug.policy is not Policy.EXCLUSIVE:
                 plan = evolve(plan, policy=bug.policy)
             try:
-                with _limited():
+                with _limit_cpu_time():
                     violated = run_plan(plan).violated
-            except (Exception, KeyboardInterrupt):  # noqa: BLE001, S112 - broken code raises whatever it likes
+            except (Exception, KeyboardInterrupt):  # noqa: BLE001, S112 - a seeded bug can raise any exception
                 continue
             if violated:
                 return Finding(True, f"seed {seed}", violated)
@@ -166,7 +169,7 @@ def simulator(bug: Bug, limits: Limits) -> Finding:
 
 
 @contextmanager
-def _limited() -> Iterator[None]:
+def _limit_cpu_time() -> Iterator[None]:
     def stop(*_: object) -> NoReturn:
         raise KeyboardInterrupt
 
@@ -181,10 +184,10 @@ def _limited() -> Iterator[None]:
 
 
 def processes(bug: Bug, _limits: Limits) -> Finding:
-    """Real processes that have the bug, under the faults that show it (harness/faults/scenarios.py has them)."""
+    """Run the bug's live control from harness/faults/scenarios.py on real processes."""
     control = next((control for control in CONTROLS if control.name == bug.name), None)
     if control is None:
-        return NOT_ITS_BUSINESS
+        return NOT_APPLICABLE
     with TemporaryDirectory() as directory:
         reports = asyncio.run(find(control, Path(directory), say=lambda _: None))
     passed, count = reports[-1].passed, len(reports)
@@ -192,12 +195,12 @@ def processes(bug: Bug, _limits: Limits) -> Finding:
 
 
 def tlc(bug: Bug, _limits: Limits) -> Finding:
-    """A mutant of the same name in the manifests of tla/, which `make model-check` kills by a property of the bug."""
+    """Look in tla/ for a mutant with the bug's name that `make model-check` kills with one of the bug's properties."""
     for path in sorted((ROOT / "tla").glob("*/*.toml")):
         for mutant in tomllib.loads(path.read_text(encoding="utf-8")).get("mutant", []):
             if mutant["name"] == bug.name and mutant["killed_by"] in bug.properties:
                 return Finding(True, str(mutant["config"]), str(mutant["killed_by"]))
-    return NOT_ITS_BUSINESS
+    return NOT_APPLICABLE
 
 
 DETECTORS: dict[str, Detector] = {
@@ -246,33 +249,33 @@ REQUIRED_DETECTORS = {
         "ranges_are_lost",
     ),
 }
-"""Bugs that a detector is known to find: if it does not any more, it has become weaker."""
+"""The bugs that each detector is known to find. A miss means that the detector has regressed."""
 
 
 def is_found(row: Mapping[str, str], *detectors: str) -> bool:
-    """Return whether one of these detectors has found a bug. `row`: what each detector has said of it."""
+    """Return whether any of these detectors found the bug. `row` maps each detector to its result."""
     return any(row.get(detector, "-") != "-" and not row[detector].startswith("missed (") for detector in detectors)
 
 
-def missed(name: str, row: Mapping[str, str]) -> list[str]:
-    """Return a line for each detector that has to find this bug and did not, and one if all have looked in vain."""
-    weaker = [
+def list_misses(name: str, row: Mapping[str, str]) -> list[str]:
+    """Return a line for each required detector that missed the bug, and another if all detectors missed it."""
+    regressed = [
         detector
         for detector in row
         if name in REQUIRED_DETECTORS.get(detector, ()) and row[detector].startswith("missed (")
     ]
     # TLC looks at the specification's own mutant, not at the code.
-    nobody = row.keys() == DETECTORS.keys() and not is_found(row, *DETECTORS.keys() - {"TLC"})
-    return [f"{name}: missed by required detector {detector}" for detector in weaker] + [
+    all_missed = row.keys() == DETECTORS.keys() and not is_found(row, *DETECTORS.keys() - {"TLC"})
+    return [f"{name}: missed by required detector {detector}" for detector in regressed] + [
         f"{name}: missed by all detectors"
-    ] * nobody
+    ] * all_missed
 
 
 def run_detectors(name: str, detectors: Sequence[str], limits: Limits, *, quick: bool) -> tuple[str, dict[str, str]]:
-    """Have detectors look for a bug. Returns its name, and the result of each detector.
+    """Run detectors on a bug. Return the bug's name and the result of each detector.
 
-    With `quick`, once the bug is found, only the detectors that have to find it still run. That cannot change what
-    `missed` returns, and avoids most unsuccessful searches, which take the longest.
+    With `quick`, once the bug is found, only the required detectors still run. That cannot change what
+    `list_misses` returns, and avoids most unsuccessful searches, which take the longest.
     """
     row = dict.fromkeys(detectors, "-")
     required = [detector for detector in detectors if name in REQUIRED_DETECTORS.get(detector, ())]

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.seeded_bugs.__main__ import main
-from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, missed, run_detectors
+from tests.seeded_bugs.detectors import DETECTORS, Finding, Limits, list_misses, run_detectors
 
 
 @pytest.mark.parametrize("name", BUGS)
@@ -47,11 +47,11 @@ def test_the_command_finds_a_bug() -> None:
 
 
 def test_missed_bugs_are_errors() -> None:
-    assert missed("any_epoch_may_write", {"traces": "caught (3 of 80 traces)"}) == []
-    assert missed("any_epoch_may_write", {"traces": "missed (80 traces)"}) != []
+    assert list_misses("any_epoch_may_write", {"traces": "caught (3 of 80 traces)"}) == []
+    assert list_misses("any_epoch_may_write", {"traces": "missed (80 traces)"}) != []
     all_missed = dict.fromkeys(DETECTORS, "-") | {"simulator": "missed (20 seeds)", "TLC": "MCModel"}
-    assert missed("b", all_missed) == ["b: missed by all detectors"]
-    assert missed("b", all_missed | {"tests": "caught (test_a)"}) == []
+    assert list_misses("b", all_missed) == ["b: missed by all detectors"]
+    assert list_misses("b", all_missed | {"tests": "caught (test_a)"}) == []
 
 
 WRONG = [("machines", "any_epoch_may_write"), ("walks", "unlock_without_update"), ("walks", "release_while_serving")]
@@ -60,7 +60,7 @@ WRONG = [("machines", "any_epoch_may_write"), ("walks", "unlock_without_update")
 @pytest.mark.parametrize(("detector", "name"), WRONG)
 @pytest.mark.slow
 def test_wrong_property_does_not_count(detector: str, name: str) -> None:
-    """Register each bug for a property that it does not violate."""
+    """A detector must not count a violation of a property for which the bug is not registered."""
     limits = Limits(examples=20)
     assert DETECTORS[detector](BUGS[name], limits).found
     assert DETECTORS[detector](evolve(BUGS[name], properties=("Balance",)), limits).found is False
@@ -79,6 +79,6 @@ def test_quick_search_has_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setitem(DETECTORS, detector, lambda *_, found=found: Finding(found, "1 run"))
         for name in ("any_epoch_may_write", "high_water_mark_is_lost", "a_task_is_lost"):
             quick, full = (
-                missed(*run_detectors(name, list(DETECTORS), Limits(), quick=each)) for each in (True, False)
+                list_misses(*run_detectors(name, list(DETECTORS), Limits(), quick=each)) for each in (True, False)
             )
             assert quick == full

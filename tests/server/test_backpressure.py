@@ -22,19 +22,19 @@ from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, ServerCall, Status
 from callboard.util.changes import ChangeNotifier
 from tests.support.cart import Cart
-from tests.support.replicas import report_of
+from tests.support.replicas import make_report
 
 
 @pytest.mark.virtual_time
-async def test_a_stream_ends_when_too_many_messages_wait_for_it() -> None:
+async def test_stream_closes_when_send_queue_overflows() -> None:
     blocked = SimpleNamespace(write=lambda _: asyncio.Future())
     sidecar, host = (
-        SidecarStream(1, report_of()),
+        SidecarStream(1, make_report()),
         HostStream(cast("ServerCall", blocked), 3, LeaderContact(), ChangeNotifier(), directory=Mock()),
     )
     streams: list[tuple[int, Callable[[], None], asyncio.Future[Status]]] = [
         (WAITING_ORDERS_MAX, lambda: sidecar.send(OutgoingOrder(Phase.LOCK, 1, b"")), sidecar.status),
-        (1 + 3, lambda: host.deliver(b""), host._ended),  # one is being written
+        (1 + 3, lambda: host.deliver(b""), host._ended),  # one more message is being written
     ]
     for limit, send, status in streams:
         for _ in range(limit + 1):
@@ -63,7 +63,7 @@ async def test_relay_batching_delay_and_queue_are_bounded(monkeypatch: pytest.Mo
         assert written.pop() == 3
     reads.clear()
     for _ in range(5):
-        assert not ended.done(), "what was written counts no more"
+        assert not ended.done(), "messages that were already written count towards the limit"
         writer.post(relays_pb2.Part())
         await settle()
     assert ended.result().code is Code.UNAVAILABLE
@@ -71,7 +71,7 @@ async def test_relay_batching_delay_and_queue_are_bounded(monkeypatch: pytest.Mo
 
 
 @pytest.mark.virtual_time
-async def test_a_relay_batches_unchanged_renewals_for_part_of_a_tick() -> None:
+async def test_relay_batches_unchanged_renewals() -> None:
     async with ActorTestCluster([Cart], hosts=3, replicas=3, handoff=HandoffSettings(tick_ms=100)) as cluster:
         with patch.object(relay._Writer, "post", autospec=True, side_effect=relay._Writer.post) as post:
             await cluster.advance(5000)

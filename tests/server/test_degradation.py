@@ -1,4 +1,4 @@
-"""A replica without a quorum or with a long admission queue protects itself and says so."""
+"""Tests that a replica without a quorum or with a long admission queue sheds load and reports its condition."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from callboard.testing import ActorTestCluster
 from harness.simulation.starvation import StarvedCluster
 from tests.support.cart import Cart
 from tests.support.doctor import diagnose
-from tests.support.metrics import lasting, metrics
+from tests.support.metrics import find_lasting_alerts, scrape_cluster
 
 pytestmark = pytest.mark.virtual_time
 
@@ -47,14 +47,14 @@ async def test_a_long_admission_queue_is_reported() -> None:
         await cluster.advance(1105)
         text = replica.degradation.describe()[Degradation.ADMISSIONS_THROTTLED]
         assert replica.explain_not_ready() == text
-        assert "CallboardReplicaDegraded" in lasting(metrics(cluster), minutes=2)
+        assert "CallboardReplicaDegraded" in find_lasting_alerts(scrape_cluster(cluster), minutes=2)
         reply = await replica.admin.status(admin_pb2.StatusRequest(health=True))
         assert any(text in each.what for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)])))
         await callers
         assert replica.explain_not_ready() is None
 
 
-async def test_admissions_are_paced_in_order_and_skip_cancelled_callers() -> None:
+async def test_admissions_are_paced_in_order() -> None:
     queue = AdmissionQueue()
     callers = [asyncio.ensure_future(queue.admit()) for _ in range(3 * BATCH_SIZE + 1)]
     await asyncio.sleep(BATCH_INTERVAL_S / 2)

@@ -20,16 +20,16 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
-from tests.support.replicas import ending, group, host_of
+from tests.support.replicas import make_host, read_status, run_replica_group
 
 PEERS = (Peer("r1", "10.0.0.1", 8201), Peer("r2", "10.0.0.2", 8201))
 OURS = ServerSettings(replica_id="r2", advertise_host="10.0.0.2", engine=PysyncobjSettings(peers=PEERS))
 ANNOUNCED = ReplicatedState(leader_service=LeaderService("r1", "r1.example:7000"))
 
 
-def test_the_leader_is_dialled_where_it_announced() -> None:
+def test_leader_is_dialed_at_announced_address() -> None:
     assert resolve_leader_address("r1", ANNOUNCED, OURS, 50005) == "r1.example:7000"
-    assert resolve_leader_address("r3", ANNOUNCED, OURS, 50005) is None, "the address is that of an earlier leader"
+    assert resolve_leader_address("r3", ANNOUNCED, OURS, 50005) is None, "an earlier leader's address was used"
     proxied = evolve(OURS, host_service=HostServiceSettings(replicas=(("r1", "proxy:1"),)))
     assert resolve_leader_address("r1", ANNOUNCED, proxied, 50005) == "proxy:1"
 
@@ -40,16 +40,16 @@ def test_no_replica_relays_to_itself() -> None:
 
 
 @pytest.mark.slow
-async def test_followers_relay_to_the_leader_without_being_told_where_it_is(tmp_path: Path) -> None:
-    """With TLS: the leader takes relayed hosts from replicas of its group alone."""
+async def test_followers_discover_leader_address(tmp_path: Path) -> None:
+    """Also checks that, with TLS, the leader accepts relayed streams only from replicas of its group."""
     ca = CertificateAuthority()
-    async with group(tmp_path, ca) as replicas:
+    async with run_replica_group(tmp_path, ca) as replicas:
         leader = next(replica for replica in replicas if replica.leads())
         untrusted = CertificateReloader(ca.write(tmp_path / "h9", HostIdentity("carts", "h9")))
         async with open_channel(f"127.0.0.1:{leader.grpc_port}", untrusted) as channel:
-            assert (await ending(channel.stream(RELAY))).code == Code.PERMISSION_DENIED
+            assert (await read_status(channel.stream(RELAY))).code == Code.PERMISSION_DENIED
         for number, follower in enumerate(replica for replica in replicas if not replica.leads()):
             name = f"h{number}"
             tls = ca.write(tmp_path / name, HostIdentity("carts", name))
-            async with host_of(follower, name, Cart, store=MemoryStore(), namespace="carts", tls=tls):
+            async with make_host(follower, name, Cart, store=MemoryStore(), namespace="carts", tls=tls):
                 assert name in leader.state.host_namespaces["carts"].members

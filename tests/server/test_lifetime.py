@@ -25,7 +25,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.backups import restore
 from tests.support.claims import catching
 from tests.support.log_driver import LogDriver
-from tests.support.replicas import OnlyLifeSettings
+from tests.support.replicas import DurableMemorySettings
 
 pytestmark = pytest.mark.virtual_time
 
@@ -52,7 +52,7 @@ async def delete_namespace(cluster: ActorTestCluster) -> None:
     await cluster.operate("DeleteNamespace", admin_pb2.DeleteNamespaceRequest(name=NAMESPACE))
 
 
-def test_more_namespaces_come_and_go_than_can_exist_together() -> None:
+def test_deleted_namespaces_do_not_exhaust_limit() -> None:
     log = LogDriver()
     for number in range(membership.NAMESPACES_MAX + 100):
         name = f"preview-{number}"
@@ -63,7 +63,7 @@ def test_more_namespaces_come_and_go_than_can_exist_together() -> None:
     assert len(log.state.deleted) == deleted_namespaces.NAMES_KEPT
 
 
-def test_a_damaged_fence_does_not_spread_to_other_names() -> None:
+def test_corrupt_fencing_token_stays_in_its_namespace() -> None:
     state = deleted_namespaces.record_deletion(ReplicatedState(), "damaged", HighWaterMark(fence=FENCE_MAX))
     for fence in range(200):
         state = deleted_namespaces.record_deletion(state, str(fence), HighWaterMark(fence=fence))
@@ -72,7 +72,7 @@ def test_a_damaged_fence_does_not_spread_to_other_names() -> None:
     assert deleted_namespaces.find_start(state, "damaged").fence == FENCE_MAX
 
 
-async def test_a_deleted_namespace_leaves_only_a_floor(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deleted_namespace_leaves_only_high_water_mark(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted_namespaces, "NAMES_KEPT", 0)
     async with ActorTestCluster([Counter]) as cluster:
         replica, label = cluster.replicas[REPLICA], f'namespace="{NAMESPACE}"'.encode()
@@ -91,25 +91,25 @@ async def test_a_deleted_namespace_leaves_only_a_floor(monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     "bug", [catching("forgotten_name_leaves_no_floor"), catching("metrics_outlive_their_namespace")]
 )
-async def test_a_bug_of_deletion_is_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_seeded_deletion_bugs_are_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS[bug]), pytest.raises(AssertionError):
-        await test_a_deleted_namespace_leaves_only_a_floor(monkeypatch)
+        await test_deleted_namespace_leaves_only_high_water_mark(monkeypatch)
 
 
-def test_a_generation_ends_exactly_when_its_wait_does() -> None:
+def test_generation_remaining_time_is_exact() -> None:
     for now_ms in range(SLOWDOWN_AT_S * 1000 - 25_000, SLOWDOWN_AT_S * 1000 + 25_000, 250):
         end_ms = now_ms + generation_remaining_ms(now_ms)
         assert generation_at(now_ms) == generation_at(end_ms - 1) == generation_at(end_ms) - 1
 
 
 @pytest.mark.parametrize("year", [2039, 2100])
-async def test_a_late_restore_takes_an_old_store_after_its_leases(year: int) -> None:
+async def test_restore_after_2038_takes_over_old_store(year: int) -> None:
     async with ActorTestCluster([Counter]) as cluster:
         await cluster.client.actor(Counter, "a").add()
         replica = cluster.replicas[REPLICA]
         backup = encode_state(replica.state)
         await delete_namespace(cluster)
-        old = StoreOwnership("r1/n1/3", 1_800_000_000 << 32, 20_000)  # of a cluster that was restored in 2027
+        old = StoreOwnership("r1/n1/3", 1_800_000_000 << 32, 20_000)  # written by a cluster restored in 2027
         await cluster.store.set_ownership(NAMESPACE, old, replaces=(await cluster.store.get_ownership(NAMESPACE)).owner)
         set_year(cluster, year)
         await restore(cluster, backup)
@@ -123,13 +123,13 @@ async def test_a_late_restore_takes_an_old_store_after_its_leases(year: int) -> 
 
 @pytest.mark.parametrize("restores", [True, False], ids=["restore", "memory-engine"])
 @pytest.mark.parametrize("year", [2027, 2039])
-async def test_clusters_in_quick_succession_have_rising_fences(year: int, restores: bool) -> None:
+async def test_fencing_tokens_rise_across_successive_clusters(year: int, restores: bool) -> None:
     async with ActorTestCluster([Counter]) as cluster:
         first = cluster.replicas[REPLICA]
         set_year(cluster, year)
 
         async def start_successor(port: int) -> int:
-            engine = OnlyLifeSettings() if restores else MemorySettings()
+            engine = DurableMemorySettings() if restores else MemorySettings()
             replica = Replica(evolve(first.settings, engine=engine, port=port), first.system)
             await replica.start()
             epoch = await replica.wait_for_leader_epoch()
@@ -143,19 +143,24 @@ async def test_clusters_in_quick_succession_have_rising_fences(year: int, restor
             return namespace.fence
 
         fences = [await cluster.run(cluster.processes[REPLICA].start(start_successor(port))) for port in (1, 2, 3)]
-    assert all(before < after <= FENCE_MAX for before, after in pairwise(fences)), "fences repeat"
+    assert all(before < after <= FENCE_MAX for before, after in pairwise(fences)), (
+        f"fencing tokens do not increase: {fences}"
+    )
 
 
 @pytest.mark.parametrize("restores", [True, False])
 @pytest.mark.catches("generation_used_twice")
-async def test_the_bug_generation_used_twice_is_caught(restores: bool) -> None:
-    with inject_bug(BUGS["generation_used_twice"]), pytest.raises(AssertionError, match="fences repeat"):
-        await test_clusters_in_quick_succession_have_rising_fences(2039, restores)
+async def test_seeded_bug_generation_used_twice(restores: bool) -> None:
+    with (
+        inject_bug(BUGS["generation_used_twice"]),
+        pytest.raises(AssertionError, match="fencing tokens do not increase"),
+    ):
+        await test_fencing_tokens_rise_across_successive_clusters(2039, restores)
 
 
 @pytest.mark.parametrize("kept_in", ["namespace", "deleted", "deleted_floor"])
-async def test_restores_start_above_fences_that_are_ahead_of_the_clock(kept_in: str) -> None:
-    """A database failover skips hours of generations, and the restored cluster may never see that store."""
+async def test_restore_exceeds_fencing_tokens_ahead_of_clock(kept_in: str) -> None:
+    """A database failover moves the generation hours ahead of the clock, so a restore cannot rely on the clock."""
     async with ActorTestCluster([Counter]) as cluster:
         first, now_ms = cluster.replicas[REPLICA], cluster.clock.wall_ms()
         mark = HighWaterMark(fence=((generation_at(now_ms) + 5000) << 32) + 7)
@@ -169,7 +174,7 @@ async def test_restores_start_above_fences_that_are_ahead_of_the_clock(kept_in: 
         }[kept_in]
 
         async def restore(port: int) -> int:
-            replica = Replica(evolve(first.settings, engine=OnlyLifeSettings(), port=port), first.system)
+            replica = Replica(evolve(first.settings, engine=DurableMemorySettings(), port=port), first.system)
             await replica.start()
             await replica.admin.restorer.restore(encode_state(backup), 0)
             await (await replica.wait_for_leader_epoch()).leader_runner(NAMESPACE)

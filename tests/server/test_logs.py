@@ -1,4 +1,4 @@
-"""The server's log in a process that has not configured structlog, such as an application's test."""
+"""Tests the server's logging in a process that has not configured structlog, such as an application's test."""
 
 from __future__ import annotations
 

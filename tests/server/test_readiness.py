@@ -18,10 +18,10 @@ from callboard.protos.generated import admin_pb2
 from callboard.transport.identity import HostIdentity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.cart import Cart
-from tests.support.replicas import callboard, host_of, memory_settings, serving, until
+from tests.support.replicas import callboard, make_host, memory_settings, run_replica, until
 
 
-def sockets_in(directory: str) -> list[Path]:
+def list_sockets(directory: str) -> list[Path]:
     return list(Path(directory).glob("callboard-*/grpc"))
 
 
@@ -42,12 +42,12 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
     with tempfile.TemporaryDirectory() as short:  # `tmp_path` is too long for the name of a socket
         monkeypatch.setattr(tempfile, "tempdir", short)
         options = {"store": MemoryStore(), "tls": own, "settings": HostSettings(metrics="127.0.0.1:0", linger_ms=0)}
-        async with serving(settings) as replica, host_of(replica, "h1", Cart, **options) as host:
+        async with run_replica(settings) as replica, make_host(replica, "h1", Cart, **options) as host:
             assert host._metrics_port is not None
             assert host._metrics_port._listener is not None
             ports = replica.healthz_port, host._metrics_port._listener.port
             assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
-            for path in sockets_in(short):
+            for path in list_sockets(short):
                 path.unlink()
             for port in ports:
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
@@ -67,9 +67,9 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "alone"), [(Policy.EVENTUAL, 200), (Policy.EXCLUSIVE, 503)])
 async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: int) -> None:
-    """Without replicas, a host of policy `eventual` goes on serving, and one of `exclusive` loses its lease."""
+    """Without replicas, an `eventual` host keeps serving, whereas an `exclusive` host loses its lease."""
 
-    async def readiness() -> int:
+    async def probe_readiness() -> int:
         assert host._metrics_port is not None
         assert host._metrics_port._listener is not None
         async with aiohttp.request("GET", f"http://127.0.0.1:{host._metrics_port._listener.port}/readyz") as reply:
@@ -77,11 +77,11 @@ async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: in
 
     settings = HostSettings(metrics="127.0.0.1:0", linger_ms=0, leave_timeout_ms=100)
     async with AsyncExitStack() as hosts:
-        async with serving(memory_settings()) as replica:
+        async with run_replica(memory_settings()) as replica:
             await callboard(replica, "namespace", "create", "default", f"--policy={policy.value}")
-            host = host_of(replica, "h1", Cart, store=MemoryStore(), policy=policy, settings=settings)
+            host = make_host(replica, "h1", Cart, store=MemoryStore(), policy=policy, settings=settings)
             await hosts.enter_async_context(host)
             await until(lambda: host.membership.get_contact()[1] != 0, "the host has its lease, or needs none")
-            assert await readiness() == 200
+            assert await probe_readiness() == 200
         await until(lambda: not any(host.membership.get_contact()), "the host has neither a replica nor a lease")
-        assert await readiness() == alone
+        assert await probe_readiness() == alone

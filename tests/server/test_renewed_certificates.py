@@ -19,15 +19,15 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
-from tests.support.replicas import host_of, memory_settings, report_of, serving, sidecar, until
+from tests.support.replicas import connect_sidecar, make_host, make_report, memory_settings, run_replica, until
 
 SHOP = SidecarIdentity("cluster.local", "default", "shop")
 REPLICA = replica_identity("r1"), "localhost", "127.0.0.1"
 OPS = OperatorIdentity("ops")
 
 
-async def replies(port: int, context: ssl.SSLContext) -> bool:
-    """Return whether the server's certificate and ours suit each other; the answer is that of an HTTP port."""
+async def serves_https(port: int, context: ssl.SSLContext) -> bool:
+    """Return whether an HTTPS request to this port succeeds with the given TLS context."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
         writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -38,8 +38,8 @@ async def replies(port: int, context: ssl.SSLContext) -> bool:
     return b" 200 " in line
 
 
-async def serves(replica: Replica, certificates: CertificateReloader) -> bool:
-    """Return whether a new client with these certificates gets an answer on the gRPC port."""
+async def serves_grpc(replica: Replica, certificates: CertificateReloader) -> bool:
+    """Return whether a new client with these certificates gets a response on the gRPC port."""
     async with open_channel(f"127.0.0.1:{replica.grpc_port}", certificates) as channel:
         with suppress(StatusError):
             return bool(await channel.unary("/callboard.admin.v1.Admin/Status", b"", timeout_ms=60_000))
@@ -55,45 +55,50 @@ async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog
     old_operator, new_operator = (
         CertificateReloader(each.write(tmp_path / str(id(each)), OPS)) for each in (former, newer)
     )
-    report = report_of("10.0.0.1:50002", "Cart")
-    async with serving(settings) as replica, sidecar(replica.grpc_port, report, old) as old_stream:
+    report = make_report("10.0.0.1:50002", "Cart")
+    async with run_replica(settings) as replica, connect_sidecar(replica.grpc_port, report, old) as old_stream:
         await old_stream.complete_round(report)
         ports = (replica.healthz_port, replica.metrics_port)
         old_context, new_context = former.context(tmp_path / "old", OPS), newer.context(tmp_path / "new", OPS)
-        assert [await replies(port, old_context) for port in ports] == [True, True]
+        assert [await serves_https(port, old_context) for port in ports] == [True, True]
 
-        files.certificate.write_bytes(files.certificate.read_bytes()[:300])  # as a writer leaves it that is not done
-        await until(lambda: _looked(replica, "cannot use" in caplog.text), "the half-written file is reported")
-        assert await serves(replica, old_operator)
-        assert [await replies(port, old_context) for port in ports] == [True, True]
+        files.certificate.write_bytes(files.certificate.read_bytes()[:300])  # simulate a half-written file
+        await until(
+            lambda: _poll_certificates(replica, "cannot use" in caplog.text), "the half-written file is reported"
+        )
+        assert await serves_grpc(replica, old_operator)
+        assert [await serves_https(port, old_context) for port in ports] == [True, True]
         reports = [record.message for record in caplog.records if "cannot use" in record.message]
         assert len(reports) == 1
         assert str(files.certificate) in reports[0]
 
         former.write(tmp_path, replica_identity("r2"))
-        await until(lambda: _looked(replica, "not replica r1" in caplog.text), "the wrong name is reported")
+        await until(lambda: _poll_certificates(replica, "not replica r1" in caplog.text), "the wrong name is reported")
 
-        certificate, key = newer.issue(*REPLICA)  # without the authority that vouches for it
+        certificate, key = newer.issue(*REPLICA)  # the CA file is not updated
         files.certificate.write_bytes(certificate)
         files.key.write_bytes(key)
-        await until(lambda: _looked(replica, "unable to get local issuer" in caplog.text), "the stranger is reported")
-        assert await serves(replica, old_operator)
-        assert [await replies(port, old_context) for port in ports] == [True, True]
+        await until(
+            lambda: _poll_certificates(replica, "unable to get local issuer" in caplog.text),
+            "the unknown issuer is reported",
+        )
+        assert await serves_grpc(replica, old_operator)
+        assert [await serves_https(port, old_context) for port in ports] == [True, True]
 
         newer.write(tmp_path, *REPLICA)
-        await until(lambda: serves(replica, new_operator), "the gRPC port uses the new files")
-        assert not await serves(replica, old_operator), "the former authority is not trusted any more"
+        await until(lambda: serves_grpc(replica, new_operator), "the gRPC port uses the new files")
+        assert not await serves_grpc(replica, old_operator), "the former CA is still trusted"
         for port in ports:
-            assert await replies(port, new_context)
-            assert not await replies(port, old_context)
+            assert await serves_https(port, new_context)
+            assert not await serves_https(port, old_context)
 
-        later = report_of("10.0.0.1:50002", "Cart", "Lamp")
+        later = make_report("10.0.0.1:50002", "Cart", "Lamp")
         await old_stream.send(later)
         table = await old_stream.complete_round(later)
-        assert set(table.tables.entries) == {"Cart", "Lamp"}, "the stream from before is served"
+        assert set(table.tables.entries) == {"Cart", "Lamp"}, "the existing stream is no longer served"
 
 
-def _looked(replica: Replica, reported: bool) -> bool:
+def _poll_certificates(replica: Replica, reported: bool) -> bool:
     assert replica._tls is not None
     replica._tls.current()
     return reported
@@ -108,31 +113,31 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
         return ca.write(tmp_path / name, replica_identity(name) if name == "r1" else HostIdentity("default", name))
 
     def start(name: str, files: HostTls) -> Host:
-        return host_of(replica, name, Cart, store=store, tls=files)
+        return make_host(replica, name, Cart, store=store, tls=files)
 
-    async def all_reply(hosts: list[Host]) -> bool:
+    async def call_from_all(hosts: list[Host]) -> bool:
         for host in hosts:
             for number in range(20):
                 assert await host.client.actor(Cart, f"a{number}").add() > 0
         return True
 
-    async with serving(evolve(memory_settings(), tls=write(former, "r1"))) as replica:
+    async with run_replica(evolve(memory_settings(), tls=write(former, "r1"))) as replica:
         one, two = start("h1", write(former, "h1")), start("h2", write(former, "h2"))
         async with one, two:
-            await until(lambda: one.view is not None and len(one.view.hosts) == 2, "both are in the table")
-            await all_reply([one, two])
+            await until(lambda: one.view is not None and len(one.view.hosts) == 2, "both hosts are in the table")
+            await call_from_all([one, two])
             streams = [host.runner.connection.streams_ended for host in (one, two)]
             for name in ("r1", "h1", "h2"):
                 write(newer, name)
             async with start("h3", write(newer, "h3")) as three:
-                everybody = [one, two, three]
+                all_hosts = [one, two, three]
                 await until(
-                    lambda: all(host.view is not None and len(host.view.hosts) == 3 for host in everybody),
+                    lambda: all(host.view is not None and len(host.view.hosts) == 3 for host in all_hosts),
                     "a host of the new authority is in every table",
                 )
-                await all_reply(everybody)
+                await call_from_all(all_hosts)
                 after = [host.runner.connection.streams_ended for host in (one, two)]
-                assert after == streams, "a stream from before ended"
+                assert after == streams, "the rotation closed an existing stream"
 
 
 @pytest.mark.parametrize(
@@ -144,7 +149,7 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
         (HostIdentity("shop", "h1"), HostIdentity("shop", "h2")),
     ],
 )
-def test_a_renewed_certificate_with_another_identity_is_ignored(
+def test_renewal_with_different_identity_is_ignored(
     own: Identity,
     other: Identity | str,
     tmp_path: Path,

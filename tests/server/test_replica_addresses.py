@@ -1,4 +1,4 @@
-"""Tests that one address is enough, and that a replica is ready only once its peers know its address."""
+"""Tests that clients discover all replicas from one address, and that readiness waits for a replica's peers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_only_confirmed_addresses_are_dialed() -> None:
     assert {replicas.next() for _ in range(5)} == {"balancer", "a", "c"}
 
 
-def test_learned_addresses_adopt_no_cluster() -> None:
+def test_learned_addresses_cannot_change_cluster_id() -> None:
     replicas = ReplicaAddresses("abc", 0, cluster_id="old")
     learn(replicas, "abcde")
     assert not any(replicas.record_cluster(each, "new") for each in "cde")
@@ -62,7 +62,7 @@ def test_redirect_drops_learned_addresses() -> None:
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
-async def test_hidden_replicas_pause_no_host(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hosts_behind_load_balancer_survive_replica_failure(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall drops all packets to the replicas, except those of the load balancer."""
     monkeypatch.setattr(spreading, "EXCESS_HOSTS_MAX", 0)
     async with open_datacenter() as center:
@@ -81,7 +81,9 @@ async def test_hidden_replicas_pause_no_host(fault: str, monkeypatch: pytest.Mon
         for _ in range(100):
             await asyncio.sleep(0.1)
             assert all(each.protocol.live_runs() and each.connection.address == "lb:50005" for each in hosts)
-        assert sum(each.connection.streams_ended for each in hosts) == 3, "only the hosts of p3 have reconnected"
+        assert sum(each.connection.streams_ended for each in hosts) == 3, (
+            "only the 3 hosts of p3 should have reconnected"
+        )
 
 
 @pytest.mark.slow
@@ -99,7 +101,7 @@ async def test_address_is_learned_once_reachable() -> None:
 
 
 @pytest.mark.parametrize("seed", REPLICAS[:2])
-async def test_clients_outlive_their_only_address(seed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster, AsyncExitStack() as stack:
         monkeypatch.setattr(ActorTestCluster, "_cluster", f"{seed}:{REPLICA_PORT}")
         await cluster.add_host("late")
@@ -116,8 +118,8 @@ async def test_clients_outlive_their_only_address(seed: str, monkeypatch: pytest
         await cluster.run(stack.aclose())
 
 
-async def test_complete_list_is_used_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its addresses may be proxies."""
+async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The configured addresses may be proxies, which the host must not bypass."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         given = (ADDRESSES[0], "proxy-2:1", "proxy-3:1")
         monkeypatch.setattr(ActorTestCluster, "_cluster", ",".join(given))
@@ -136,7 +138,7 @@ async def test_loopback_host_is_rejected() -> None:
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
-    """One replica beside the application does not span machines, but its hosts may."""
+    """A single replica accepts loopback hosts, but not together with remote hosts, which could not dial them."""
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         first, second = (
             Host(

@@ -15,7 +15,7 @@ from callboard.server.admin import service
 from callboard.testing import ActorTestCluster
 from callboard.transport import FIRST_MESSAGE_MS, Code, Service, StatusError, StreamMethod
 from harness.cluster.processes import open_channel
-from tests.support.replicas import serving
+from tests.support.replicas import run_replica
 
 ADMIN = "/callboard.admin.v1.Admin/"
 LONG = "x" * 1_000_000
@@ -58,8 +58,8 @@ LONG = "x" * 1_000_000
 async def test_bad_requests_are_rejected_in_one_line(
     method: str, request_bytes: bytes, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with serving() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
-        # On the wire a stream of one message is no different from a single one.
+    async with run_replica() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+        # On the wire, a unary call is identical to a stream of one message.
         with caplog.at_level(logging.DEBUG), pytest.raises(StatusError, match=text) as error:
             await channel.unary(method, request_bytes, timeout_ms=20_000)
     assert error.value.code == Code.INVALID_ARGUMENT
@@ -67,11 +67,11 @@ async def test_bad_requests_are_rejected_in_one_line(
 
 
 class Lamp(Actor):
-    """Gives a host something to serve."""
+    """An empty actor type, because a host needs at least one."""
 
 
-class Silent:
-    """A client that begins a call, and says nothing."""
+class SilentCall:
+    """A call whose client never sends a message."""
 
     peer = None
 
@@ -79,22 +79,24 @@ class Silent:
         return await asyncio.Future()
 
     async def write(self, message: bytes) -> None:
-        raise AssertionError("nothing was asked")
+        raise AssertionError("the server responded without a request")
 
 
 @pytest.mark.virtual_time
-async def test_every_stream_method_times_out_without_a_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_time_out_without_first_message(monkeypatch: pytest.MonkeyPatch) -> None:
     methods: dict[str, StreamMethod] = {}
     make = Service.__init__
 
-    def noted(service: Service, *arguments: Any, **options: Any) -> None:
+    def record_methods(service: Service, *arguments: Any, **options: Any) -> None:
         make(service, *arguments, **options)
         methods.update(service.streams)
 
-    monkeypatch.setattr(Service, "__init__", noted)
+    monkeypatch.setattr(Service, "__init__", record_methods)
     async with ActorTestCluster(actors=[Lamp], replicas=1, hosts=1):
-        assert methods.keys() >= {"Restore", "Relay", "Exchange", "ReportDaprStatus"}, "of replicas and of hosts"
-        calls = {name: asyncio.ensure_future(method(Silent())) for name, method in methods.items()}
+        assert methods.keys() >= {"Restore", "Relay", "Exchange", "ReportDaprStatus"}, (
+            "stream methods of replicas or hosts are missing"
+        )
+        calls = {name: asyncio.ensure_future(method(SilentCall())) for name, method in methods.items()}
         await asyncio.wait(calls.values(), timeout=2 * FIRST_MESSAGE_MS / 1000)
         assert [name for name, call in calls.items() if call.cancel()] == []
         for call in calls.values():
@@ -102,16 +104,16 @@ async def test_every_stream_method_times_out_without_a_first_message(monkeypatch
                 call.result()
 
 
-async def test_status_digests_a_state_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It costs the encoding of everything that is replicated."""
+async def test_status_caches_state_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Computing the digest is expensive, because it encodes the whole replicated state."""
     digested = []
 
-    def counted(state: ReplicatedState) -> str:
+    def record_digest(state: ReplicatedState) -> str:
         digested.append(state.applied_index)
         return "digest"
 
-    monkeypatch.setattr(service, "digest", counted)
-    async with serving() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+    monkeypatch.setattr(service, "digest", record_digest)
+    async with run_replica() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         for _ in range(5):
             reply = admin_pb2.StatusReply.FromString(await channel.unary(f"{ADMIN}Status", b"", timeout_ms=20_000))
             assert reply.state_digest == "digest"

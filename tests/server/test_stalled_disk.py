@@ -1,4 +1,4 @@
-"""A replica on a real disk whose syncs hang or fail."""
+"""Tests a replica on a real disk whose syncs hang or fail."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import DEADLINE_S, Cluster
 from harness.faults import witness
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.support.replicas import group, on_disk, serving, until
+from tests.support.replicas import disk_settings, run_replica, run_replica_group, until
 
 
 class FaultyDisk:
@@ -67,7 +67,7 @@ async def stall(replica: Replica, disk: FaultyDisk) -> None:
 
 
 async def test_a_stall_is_reported_until_the_disk_responds(disk: FaultyDisk, tmp_path: Path) -> None:
-    async with serving(on_disk(tmp_path)) as replica:
+    async with run_replica(disk_settings(tmp_path)) as replica:
         await stall(replica, disk)
         assert not replica.leads()
         assert not replica.group.reaches_quorum()
@@ -80,17 +80,15 @@ async def test_a_stall_is_reported_until_the_disk_responds(disk: FaultyDisk, tmp
 
 
 @pytest.mark.slow
-async def test_doctor_names_a_stall(disk: FaultyDisk, tmp_path: Path) -> None:
-    async with serving(on_disk(tmp_path)) as replica:
+async def test_doctor_reports_stalled_disk(disk: FaultyDisk, tmp_path: Path) -> None:
+    async with run_replica(disk_settings(tmp_path)) as replica:
         await stall(replica, disk)
         command = ["doctor", f"--address=127.0.0.1:{replica.grpc_port}", "--timeout=3s"]
         result = await asyncio.to_thread(CliRunner().invoke, main, command)
         assert "The disk of replica r1 has been stalled" in result.output
 
 
-async def test_a_stalled_replica_stops_but_keeps_its_lock_while_a_write_can_land(
-    disk: FaultyDisk, tmp_path: Path
-) -> None:
+async def test_directory_stays_locked_until_stalled_write_ends(disk: FaultyDisk, tmp_path: Path) -> None:
     def is_unlocked() -> bool:
         with suppress(EngineStartError):
             (lock := DirectoryLock(tmp_path)).acquire()
@@ -98,7 +96,7 @@ async def test_a_stalled_replica_stops_but_keeps_its_lock_while_a_write_can_land
             return True
         return False
 
-    async with serving(on_disk(tmp_path)) as replica:
+    async with run_replica(disk_settings(tmp_path)) as replica:
         await stall(replica, disk)
     assert not is_unlocked()
     disk.responds.set()
@@ -106,8 +104,8 @@ async def test_a_stalled_replica_stops_but_keeps_its_lock_while_a_write_can_land
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-async def test_a_failed_sync_ends_the_replica_unacknowledged(disk: FaultyDisk, tmp_path: Path, stalls: bool) -> None:
-    async with serving(on_disk(tmp_path)) as replica:
+async def test_failed_sync_stops_replica_without_acknowledging(disk: FaultyDisk, tmp_path: Path, stalls: bool) -> None:
+    async with run_replica(disk_settings(tmp_path)) as replica:
         disk.fails = True
         if stalls:
             disk.responds.clear()
@@ -119,8 +117,8 @@ async def test_a_failed_sync_ends_the_replica_unacknowledged(disk: FaultyDisk, t
 
 
 @pytest.mark.slow
-async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path: Path) -> None:
-    async with group(tmp_path, CertificateAuthority()) as replicas:
+async def test_follower_without_journal_acknowledges_nothing(tmp_path: Path) -> None:
+    async with run_replica_group(tmp_path, CertificateAuthority()) as replicas:
         *followers, leader = sorted(replicas, key=Replica.leads)
         for each in followers:
             (each.settings.engine.directory() / "journal").unlink()
@@ -132,7 +130,7 @@ async def test_followers_whose_journals_are_deleted_acknowledge_nothing(tmp_path
 
 @pytest.mark.parametrize("loss", ["deleted journal", "replaced journal", "deleted directory"])
 async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_path: Path) -> None:
-    async with serving(on_disk(tmp_path / "data")) as replica:
+    async with run_replica(disk_settings(tmp_path / "data")) as replica:
         await write(replica)
         journal = replica.settings.engine.directory() / "journal"
         if loss == "deleted directory":
@@ -150,7 +148,7 @@ async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_p
 
 
 @pytest.mark.catches("stalled_disk_blocks_the_loop")
-async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, tmp_path: Path) -> None:
+async def test_seeded_bug_stalled_disk_blocks_the_loop(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.hang_s = 0.6
     with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):
         await test_a_stall_is_reported_until_the_disk_responds(disk, tmp_path)
@@ -159,7 +157,7 @@ async def test_the_bug_stalled_disk_blocks_the_loop_is_caught(disk: FaultyDisk, 
 @pytest.mark.slow
 @pytest.mark.process
 async def test_long_turns_survive_a_leader_whose_disk_hangs(tmp_path: Path) -> None:
-    """Three replica processes and six hosts, with default timeouts."""
+    """Runs three replica processes and six hosts with default timeouts. The leader's disk hangs for two leases."""
     running, finish, store = set[Actor](), asyncio.Event(), MemoryStore()
 
     class Export(Actor):

@@ -24,24 +24,24 @@ from callboard.transport.grpc_transport import GrpcTransport
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import HOST, PortLease
 from tests.support.replicas import memory_settings, until
-from tests.support.sentry import Sentry, serving
+from tests.support.sentry import Sentry, run_sentry
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def shorten_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(startup, "RETRY_S", 0.01)
 
 
 @pytest.fixture
 def ports() -> Iterator[list[int]]:
-    """Ports that nobody else uses."""
+    """Reserve three unused ports."""
     lease = PortLease(3)
     yield lease.ports
     lease.release()
 
 
 async def probe(port: int, path: str) -> tuple[int, str]:
-    """What an orchestrator's probe gets; 0 without a connection."""
+    """Return the status and body of a health probe, or status 0 if the connection fails."""
     try:
         async with ClientSession() as http, http.get(f"http://{HOST}:{port}{path}") as reply:
             return reply.status, await reply.text()
@@ -50,32 +50,34 @@ async def probe(port: int, path: str) -> tuple[int, str]:
 
 
 @asynccontextmanager
-async def waits(settings: ServerSettings, reason: str, sentry: SentryIdentity | None = None) -> AsyncIterator[None]:
-    """The replica cannot start for this reason, which the test mends: then it starts by itself."""
+async def expect_delayed_start(
+    settings: ServerSettings, reason: str, sentry: SentryIdentity | None = None
+) -> AsyncIterator[None]:
+    """Check that a replica logs `reason` once and waits, and that it starts after the block removes the cause."""
 
-    def said() -> int:
+    def count_log_lines() -> int:
         return sum(reason in str(line.get("reason")) for line in logs)
 
     with capture_logs() as logs:
         starting = asyncio.ensure_future(start_when_possible(settings, sentry))
         try:
-            await until(lambda: said() > 0, "it says what it waits for")
+            await until(lambda: count_log_lines() > 0, "the replica logs why it is waiting")
             yield
             await (await starting).stop()
-            assert said() == 1
+            assert count_log_lines() == 1
         finally:
             starting.cancel()
             await asyncio.wait([starting])
 
 
-async def test_a_replica_waits_for_the_trust_anchors_and_for_sentry(tmp_path: Path, ports: list[int]) -> None:
-    """As in a new installation of Dapr, where Sentry writes the anchors after all pods have started."""
-    async with serving(tmp_path, Sentry(CertificateAuthority())) as settings:
+async def test_replica_waits_for_sentry_trust_anchors(tmp_path: Path, ports: list[int]) -> None:
+    """In a new Dapr installation, Sentry writes the trust anchors only after all pods have started."""
+    async with run_sentry(tmp_path, Sentry(CertificateAuthority())) as settings:
         late = settings.anchors.rename(tmp_path / "late")
         sentry = SentryIdentity(settings, GrpcTransport())
-        wanted = evolve(memory_settings(), sentry=settings, healthz_port=ports[0])
-        async with waits(wanted, "cannot read the certificate authority file", sentry):
-            await until(lambda: replies(ports[0]), "it is alive")
+        server_settings = evolve(memory_settings(), sentry=settings, healthz_port=ports[0])
+        async with expect_delayed_start(server_settings, "cannot read the certificate authority file", sentry):
+            await until(lambda: is_live(ports[0]), "the liveness probe succeeds")
             status, text = await probe(ports[0], "/readyz")
             assert (status, text.startswith("cannot start yet: Sentry at ")) == (503, True)
             late.rename(settings.anchors)
@@ -86,14 +88,12 @@ async def test_a_replica_waits_for_its_certificate(tmp_path: Path) -> None:
     files = CertificateAuthority().write(tmp_path, "a", "localhost")
     key = files.key.read_bytes()
     files.key.write_bytes(key[:100])
-    async with waits(evolve(memory_settings(), tls=files), "not a matching PEM pair"):
+    async with expect_delayed_start(evolve(memory_settings(), tls=files), "not a matching PEM pair"):
         files.key.write_bytes(key)
 
 
 @pytest.mark.parametrize("use", ["--port", "--healthz-port", "--metrics-port", "links between replicas"])
-async def test_a_replica_waits_for_ports_that_its_predecessor_still_has(
-    use: str, tmp_path: Path, ports: list[int]
-) -> None:
+async def test_replica_waits_for_port_in_use(use: str, tmp_path: Path, ports: list[int]) -> None:
     peers = tuple(Peer(f"r{number}", HOST, port) for number, port in enumerate(ports, start=1))
     engine = PysyncobjSettings(peers=peers, data_dir=tmp_path, listen_port=ports[0])
     settings = {
@@ -103,21 +103,21 @@ async def test_a_replica_waits_for_ports_that_its_predecessor_still_has(
         "links between replicas": evolve(memory_settings(), engine=engine),
     }[use]
     with socket.create_server((HOST, ports[0])) as predecessor:
-        async with waits(settings, f"{use}: cannot listen on {HOST}:{ports[0]}: Address already in use"):
+        async with expect_delayed_start(settings, f"{use}: cannot listen on {HOST}:{ports[0]}: Address already in use"):
             predecessor.close()
 
 
-async def test_a_replica_that_waits_for_etcd_is_alive_and_can_be_stopped(tmp_path: Path, ports: list[int]) -> None:
+async def test_replica_waiting_for_etcd_is_live_and_stoppable(tmp_path: Path, ports: list[int]) -> None:
     engine = EtcdSettings(data_dir=tmp_path, endpoints=f"{HOST}:{ports[1]}")
     settings = evolve(memory_settings(), engine=engine, healthz_port=ports[0])
     starting = asyncio.ensure_future(start_when_possible(settings, None))
-    await until(lambda: replies(ports[0]), "it is alive")
+    await until(lambda: is_live(ports[0]), "the liveness probe succeeds")
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting
-    assert not await replies(ports[0])
+    assert not await is_live(ports[0])
 
 
-async def replies(port: int) -> bool:
-    """Whether an orchestrator lets the process live."""
+async def is_live(port: int) -> bool:
+    """Return whether the liveness probe succeeds."""
     return await probe(port, "/healthz") == (200, "ok\n")

@@ -18,10 +18,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from callboard.server.settings import ServerSettings
 from callboard.transport.tls import CertificateReloader, TlsFileError, check_own_certificate
 from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, Name, replica_identity
-from tests.support.replicas import memory_settings, report_of, serving, sidecar
+from tests.support.replicas import connect_sidecar, make_report, memory_settings, run_replica
 
 Certified = Callable[[Name], CertificateReloader]
-REPORT = report_of("10.0.0.1:50002", "Cart")
+REPORT = make_report("10.0.0.1:50002", "Cart")
 
 
 @pytest.fixture(scope="module")
@@ -36,15 +36,15 @@ def settings(ca: CertificateAuthority, tmp_path: Path) -> ServerSettings:
 
 @pytest.fixture
 def certified(ca: CertificateAuthority, tmp_path: Path) -> Certified:
-    """Certificates of clients, by their names."""
+    """Return a function that issues a client certificate for a name."""
     return lambda name: CertificateReloader(ca.write(tmp_path / "client", name))
 
 
-async def test_sidecars_may_be_of_any_trust_domain(certified: Certified, settings: ServerSettings) -> None:
-    """As in Dapr's placement service."""
+async def test_sidecars_from_any_trust_domain_are_accepted(certified: Certified, settings: ServerSettings) -> None:
+    """Dapr's placement service does not check a sidecar's trust domain either."""
     client = certified("spiffe://elsewhere/ns/default/shop")
-    async with serving(settings) as replica, sidecar(replica.grpc_port, REPORT, client) as hand:
-        await hand.complete_round(REPORT)
+    async with run_replica(settings) as replica, connect_sidecar(replica.grpc_port, REPORT, client) as dapr:
+        await dapr.complete_round(REPORT)
 
 
 @pytest.mark.parametrize("which", ["ca", "certificate", "key"])
@@ -62,7 +62,7 @@ SIDES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
 @pytest.mark.parametrize("usage", SIDES)
-def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: ObjectIdentifier) -> None:
+def test_client_only_or_server_only_certificate_is_reported(tmp_path: Path, usage: ObjectIdentifier) -> None:
     identity = replica_identity("r1")
     _, problems = check_own_certificate(
         CertificateAuthority(usage=usage).write(tmp_path, identity), time.time(), identity
@@ -71,7 +71,7 @@ def test_a_certificate_for_one_side_only_is_a_problem(tmp_path: Path, usage: Obj
 
 
 @pytest.mark.parametrize(("usage", "other"), [*permutations(SIDES)])
-def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
+def test_single_purpose_certificate_renewal_is_validated(
     tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)
@@ -92,7 +92,7 @@ def test_only_a_usable_certificate_replaces_a_certificate_for_one_side(
 
 
 @pytest.mark.parametrize("intermediate", [False, True])
-def test_a_ca_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, intermediate: bool) -> None:
+def test_ca_expiring_before_certificate_is_reported(tmp_path: Path, intermediate: bool) -> None:
     identity, root = replica_identity("r1"), CertificateAuthority()
     issuer = CertificateAuthority(issuer=root) if intermediate else root
     files = issuer.write(tmp_path, identity, valid=30 * DAY)
@@ -106,7 +106,7 @@ def test_a_ca_that_expires_before_the_certificate_is_a_problem(tmp_path: Path, i
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_a_key_that_grpc_cannot_use_is_a_problem(tmp_path: Path, ca: CertificateAuthority, kind: str) -> None:
+def test_key_unsupported_by_grpc_is_reported(tmp_path: Path, ca: CertificateAuthority, kind: str) -> None:
     identity = replica_identity("r1")
     _, problems = check_own_certificate(ca.write(tmp_path, identity, kind=kind), time.time(), identity)
     assert ["gRPC cannot use" in each for each in problems] == [True] * (kind == "Ed25519")
@@ -133,7 +133,7 @@ def test_a_server_rejects_a_key_that_grpc_cannot_use(
     CertificateReloader(files)  # a client can use such a key
 
 
-def test_a_key_that_does_not_fit_is_reported(tmp_path: Path, ca: CertificateAuthority) -> None:
+def test_mismatched_key_is_reported(tmp_path: Path, ca: CertificateAuthority) -> None:
     other = tmp_path / "other.pem"
     other.write_bytes(ca.issue("localhost")[1])
     with pytest.raises(TlsFileError, match=r"not a matching PEM pair"):
@@ -141,9 +141,7 @@ def test_a_key_that_does_not_fit_is_reported(tmp_path: Path, ca: CertificateAuth
 
 
 @pytest.mark.parametrize("is_host", [False, True])
-def test_an_issuer_that_peers_would_reject_is_a_problem(
-    tmp_path: Path, ca: CertificateAuthority, is_host: bool
-) -> None:
+def test_issuer_that_peers_would_reject_is_reported(tmp_path: Path, ca: CertificateAuthority, is_host: bool) -> None:
     own = replica_identity("r1")
     files = CertificateAuthority(*["h1.shop.host.callboard"] * is_host, issuer=ca).write(tmp_path, own)
     files.ca.write_bytes(ca.certificate_pem)

@@ -14,14 +14,14 @@ from callboard.trace_file import VARIABLE, TraceFile
 from tests.support.replicas import memory_settings
 
 
-def test_a_full_disk_ends_the_trace_and_nothing_else(caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_stops_only_tracing(caplog: pytest.LogCaptureFixture) -> None:
     state_machine = ReplicatedStateMachine(TraceFile(Path("/dev/full"), "replica r1"))
-    told = ReplicatedStateMachine(None)
+    untraced = ReplicatedStateMachine(None)
     commands: list[Command] = [StartEpoch("r1", "nonce"), CreateNamespace("default")]
     for index, command in enumerate(commands, start=1):
         payload = encode_request(Request(command))
-        assert state_machine.apply(index, payload) == told.apply(index, payload)
-    assert state_machine.snapshot() == told.snapshot()
+        assert state_machine.apply(index, payload) == untraced.apply(index, payload)
+    assert state_machine.snapshot() == untraced.snapshot()
     assert [record.message for record in caplog.records] == [
         "stopped writing trace file /dev/full: No space left on device"
     ]
@@ -38,9 +38,7 @@ def test_a_trace_file_stops_at_its_limit_and_reports_it(tmp_path: Path) -> None:
     assert path.stat().st_size < 400
 
 
-def test_a_file_that_cannot_be_written_stops_the_start_with_its_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unwritable_trace_file_prevents_startup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, str(tmp_path / "nowhere" / "trace.jsonl"))
     rejection = r"cannot write CALLBOARD_TRACE_FILE .*nowhere/trace\.jsonl: No such file or directory"
     with pytest.raises(StartError, match=rejection):

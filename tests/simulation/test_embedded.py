@@ -1,4 +1,4 @@
-"""The embedded engine in the simulated cluster: on simulated TCP, with disks that lose what was not synced."""
+"""Tests the embedded Raft engine on simulated TCP, with disks that lose unsynced writes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ POWER = evolve(QUIET, faults=(Fault(1000, "power_all", for_ms=200), Fault(3000, 
 
 
 @pytest.mark.slow
-def test_a_cluster_survives_the_loss_of_its_power_and_a_run_can_be_repeated() -> None:
+def test_cluster_survives_power_loss_deterministically() -> None:
     result = run_plan(POWER)
     assert not result.violated, result.text
     assert result.effective == {"power_all": 1, "die_writing": 1}
@@ -22,7 +22,7 @@ def test_a_cluster_survives_the_loss_of_its_power_and_a_run_can_be_repeated() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["break_disk", "replace_disk"])
-def test_a_cluster_survives_what_happens_to_one_disk(kind: str) -> None:
+def test_cluster_survives_single_disk_fault(kind: str) -> None:
     result = run_plan(evolve(QUIET, faults=(Fault(1000, kind, 1, 1, 1000),)))
     assert not result.violated, result.text
     assert result.effective == {kind: 1}

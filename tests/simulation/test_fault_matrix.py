@@ -1,4 +1,4 @@
-"""Fixed cells of the fault matrix, the seeded bugs that it must catch, and its measurements."""
+"""Tests selected cells of the fault matrix, the seeded bugs that they must catch, and the matrix's measurements."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_cell_meets_its_targets(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.simulated
-def test_busy_application_is_left_alone() -> None:
+def test_busy_application_meets_targets_without_faults() -> None:
     assert run_cell(CELLS["control/no-fault"], seed=1, watch_s=60).list_misses() == []
 
 

@@ -1,4 +1,4 @@
-"""A mixed workload on busy hosts, judged by its worst-served class of caller."""
+"""Tests a mixed workload on busy hosts, by the success rate of the worst-served class of callers."""
 
 from __future__ import annotations
 

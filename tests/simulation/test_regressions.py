@@ -16,23 +16,23 @@ from tests.support.plans import SMALL
 pytestmark = pytest.mark.simulated
 
 
-def holds(plan: Plan) -> None:
+def assert_no_violation(plan: Plan) -> None:
     result = run_plan(plan)
     assert not result.violated, f"{result.violated}: {result.text}"
 
 
 @pytest.mark.slow
-def test_a_replica_that_could_not_read_its_disk_is_started_again() -> None:
-    """The simulator did not do what a service manager does, and the replica with the newest log was missing."""
+def test_replica_restarts_after_disk_read_error() -> None:
+    """The simulator must restart a failed replica, as a service manager would, because it may have the newest log."""
     engine = CoreSettings(election_min_ms=400, election_max_ms=800, heartbeat_ms=100, fallback_ms=1000)
     without_disk = (Fault(1885, "cut_peers", 221, 36746, 7349), Fault(2648, "replace_disk", 786, 8988, 494))
     stopped = (Fault(6877, "break_disk", 872, 18324, 1818), Fault(7413, "stop_replica", 902, 25020, 430))
-    holds(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
+    assert_no_violation(evolve(SMALL, seed=1367, embedded=engine, duration_ms=8000, faults=(*without_disk, *stopped)))
 
 
 @pytest.mark.slow
 def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
-    """After the last fault, a host used to wait at a lost replica for longer than the failure timeout."""
+    """A host must give up on an unresponsive replica before the failure timeout expires."""
     lines: list[str] = []
     result = run_plan(draw(1048, embedded=True), say=lines.append)
     assert not result.violated, result.text
@@ -41,14 +41,14 @@ def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
 
 
 @pytest.mark.slow
-def test_a_namespace_starts_over_with_a_host_that_may_own_nothing() -> None:
-    """An operator gives the store back while the only host is cordoned. Its slots have no owner, and no fence yet."""
+def test_store_takeover_with_only_host_cordoned() -> None:
+    """An operator reclaims the store while the only host is cordoned, so slots have no owner or fencing token yet."""
     cordoned, lost = Fault(300, "mark", 0, 0, 3500), Fault(400, "lose_store", 0, 0, 500)
-    holds(evolve(SMALL, hosts=1, duration_ms=4000, faults=(cordoned, lost)))
+    assert_no_violation(evolve(SMALL, hosts=1, duration_ms=4000, faults=(cordoned, lost)))
 
 
-def test_a_write_is_late_and_the_new_owner_has_not_read_the_state() -> None:
-    """The new owner's `on_activate` failed before it asked the store, which knows nothing of the newer fence."""
+def test_late_write_is_valid_until_new_owner_reads() -> None:
+    """If the new owner's `on_activate` fails before loading state, the store never sees the newer fencing token."""
     of_actor = {"actor": "Notebook/4", "host": "h", "incarnation": 2, "fence": 4}
     turn = Note("turn", 0, {**of_actor, "begun_ns": 0, "ended_ns": 0})
     read = Note("store", 0, {**of_actor, "accepted": True})

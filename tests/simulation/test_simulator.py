@@ -26,27 +26,27 @@ pytestmark = pytest.mark.simulated
 ROOT = Path(__file__).resolve().parents[2]
 ALL_KINDS = sorted({**KINDS, **PLANNED, **SIDECAR_KINDS})
 RUNS = 8
-"""That have all kinds of faults together."""
+"""The number of runs over which the fault kinds are divided."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5, 10, 15])
 def test_every_property_holds(seed: int) -> None:
-    """The last three are quiet runs, one of each kind."""
+    """Seeds 5, 10 and 15 generate quiet runs, one for each `QuietKind`."""
     result = run_seed(seed)
     assert not result.violated, result.text
 
 
 @pytest.mark.slow
-def test_a_caller_keeps_no_stream_to_an_incarnation_of_a_former_cluster() -> None:
-    """In this run a cluster starts over, and gives the incarnations of two hosts to each other."""
+def test_callers_drop_streams_after_cluster_reset() -> None:
+    """With this seed, the cluster is reset and two hosts receive each other's former incarnation numbers."""
     result = run_seed(3501)
     assert not result.violated, result.text
 
 
 @pytest.mark.slow
-def test_quiet_runs_notice_each_kind_of_waste() -> None:
-    """The faults here stand for bugs."""
+def test_quiet_runs_detect_all_redundant_work() -> None:
+    """The injected faults cause the retries and reconnects that a bug would cause in a fault-free run."""
     faults = (
         Fault(100, "store_away", 0, 1, 1500),
         Fault(100, "cut_host", 0, 0, 2200),
@@ -58,7 +58,7 @@ def test_quiet_runs_notice_each_kind_of_waste() -> None:
     )
     log, unseen = LogTimes(replies_lost_percent=20), list(Waste)
     plan = evolve(SMALL, duration_ms=4000, think_ms=(1, 30), faults=faults, log=log, quiet=QuietKind.CALM)
-    for seed in range(7, SEEDS_MAX):  # few seeds cut a turn short, and this one did
+    for seed in range(7, SEEDS_MAX):  # start at one of the few seeds known to interrupt a turn
         text = run_plan(evolve(plan, seed=seed)).text
         if not (unseen := [waste for waste in unseen if waste not in text]):
             return
@@ -81,7 +81,7 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 @pytest.mark.slow
 @pytest.mark.catches("pauses_do_not_grow")
-def test_pauses_do_not_grow_is_caught() -> None:
+def test_missing_retry_backoff_is_detected() -> None:
     """This bug breaks no property, but callers that meet a dead host retry far more often."""
     plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))
     correct = run_plan(plan)
@@ -107,8 +107,7 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
 
 @pytest.mark.slow
 def test_faults_can_overlap() -> None:
-    """A lost host was frozen before and stays lost; two sidecars that start together are two, and so are the requests
-    of two operators."""
+    """The plan loses a host while it is frozen, starts two sidecars together and sends two concurrent marks."""
     frozen, lost = Fault(500, "freeze_host", for_ms=1000), Fault(600, "lose_host", other=1)
     sidecars = (Fault(700, "start_sidecar"),) * 2
     marks = (Fault(800, "mark", 0, 2, 500), Fault(800, "mark", 1, 5, 500))
@@ -117,8 +116,8 @@ def test_faults_can_overlap() -> None:
     assert result.effective["mark"] == 2
 
 
-def digest(python: str) -> str | None:
-    """Run a seed in a process of its own. None if this Python does not have callboard's packages."""
+def compute_digest(python: str) -> str | None:
+    """Run a seed in a subprocess and return its digest, or None if `python` lacks callboard's dependencies."""
     script = "import harness.simulation.run as _; print('runs'); from harness.simulation.campaign import run_seed"
     environment = {**os.environ, "PYTHONHASHSEED": "1", "PYTHONPATH": "impl:.", "PYTHONDONTWRITEBYTECODE": "1"}
     command = [python, "-c", f"{script}; print(run_seed(3).digest)"]
@@ -131,14 +130,14 @@ def digest(python: str) -> str | None:
 
 @pytest.mark.slow
 def test_a_seed_is_deterministic_across_processes() -> None:
-    """Sets of texts have another order in each process. Python 3.13 runs some tasks in another order: left out."""
+    """A run must not depend on string hashing. Python 3.13 is excluded because it orders some tasks differently."""
     result = run_seed(3)
     assert not result.violated, result.text
     expected = result.digest
-    assert digest(sys.executable) == expected
+    assert compute_digest(sys.executable) == expected
     for other in {"python3.11", "python3.12"} - {f"python3.{sys.version_info.minor}"}:
         if python := shutil.which(other):
-            assert digest(python) in {None, expected}
+            assert compute_digest(python) in {None, expected}
 
 
 def test_a_failing_plan_is_shrunk() -> None:

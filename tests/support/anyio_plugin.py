@@ -38,7 +38,7 @@ def wrap_test(pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch) -> I
     original, options = TestRunner.run_test, pytestconfig.option
 
     def run_test(runner: TestRunner, test: Callable[..., Awaitable[None]], arguments: dict[str, Any]) -> None:
-        runner.get_loop().set_debug(False)  # it would record a stack for each of the cluster's callbacks
+        runner.get_loop().set_debug(False)  # debug mode would record a stack for each of the cluster's callbacks
         original(runner, run_on_host, {"test": partial(test, **arguments), "in_turn": options.in_turn})
 
     logging.getLogger("callboard").setLevel(logging.CRITICAL)  # some tests assert that nothing is logged

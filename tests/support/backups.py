@@ -8,7 +8,7 @@ REPLICA = "replica-1"
 
 
 async def restore(cluster: ActorTestCluster, backup: bytes) -> None:
-    """Restore a backup, and restart the router's watch: with one address, it adopts no other cluster."""
+    """Restore a backup and restart the router's watch. With a single address, a watch never switches clusters."""
     restorer, watch = cluster.replicas[REPLICA].admin.restorer, cluster._router._watch
 
     async def restart_watch() -> None:

@@ -12,7 +12,7 @@ from harness.cluster.processes import DEADLINE_S
 from harness.cluster.programs import find_program
 
 PHONE = {"viewport": {"width": 360, "height": 740}, "is_mobile": True, "has_touch": True}
-HARD_TO_READ = """() => {
+READABILITY_SCRIPT = """() => {
   const parts = (colour) => {
     const [r, g, b, alpha = 1] = colour.match(/[0-9.]+/g).map(Number);
     return { rgb: colour.startsWith("color(") ? [r, g, b] : [r / 255, g / 255, b / 255], alpha };
@@ -48,8 +48,8 @@ HARD_TO_READ = """() => {
 
 
 @asynccontextmanager
-async def page_of(address: str, **options: Any) -> AsyncIterator[Page]:
-    """Open a page. Fails at the end if its scripts had an error. `options`: of Playwright's `new_context`."""
+async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
+    """Open a page, and fail on exit if a script reported an error. `options` go to Playwright's `new_context`."""
     chromium = find_program("chromium", "sudo apt-get install chromium")
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
@@ -67,8 +67,11 @@ async def page_of(address: str, **options: Any) -> AsyncIterator[Page]:
             await browser.close()
 
 
-async def hard_to_read(page: Page) -> list[str]:
-    """Return what a reader of the page has trouble with: texts below 12 px or with less contrast than WCAG wants (4.5),
-    code that has to be scrolled sideways, and a page that is wider than the screen."""
-    found: list[str] = await page.evaluate(HARD_TO_READ)
+async def find_readability_problems(page: Page) -> list[str]:
+    """Return a page's readability problems.
+
+    These are text below 12 px or below the WCAG contrast ratio of 4.5, code that scrolls sideways, and a page that is
+    wider than the screen.
+    """
+    found: list[str] = await page.evaluate(READABILITY_SCRIPT)
     return found

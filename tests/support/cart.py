@@ -8,20 +8,20 @@ from callboard.host import Actor, method
 
 
 class Cart(Actor):
-    """Counts what is in it."""
+    """A shopping cart that stores its item count."""
 
     async def on_activate(self) -> None:
         self.count = int(await self.context.load() or b"0")
 
     @method
     async def add(self, quantity: int = 1) -> int:
-        """Add so much, save, and return the sum."""
+        """Add items, save the count, and return it."""
         await self.context.save(str(self.count + quantity).encode())
         self.count += quantity
         return self.count
 
     @method
     async def hold(self, duration_ms: int) -> int:
-        """Add one in a turn that lasts so long."""
+        """Add one item in a turn that lasts `duration_ms`."""
         await asyncio.sleep(duration_ms / 1000)
         return await self.add()

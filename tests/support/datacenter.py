@@ -59,7 +59,7 @@ class Datacenter:
             self.network.fail(node)
 
     async def start_cluster(self, nodes: str, dial: tuple[tuple[str, str], ...] = (), **settings: Any) -> Replica:
-        """Return the leader, which runs on the first node. `dial`: where replicas dial each other."""
+        """Start a cluster and return its leader, on the first node. `dial` sets the replicas' peer addresses."""
         names, replicas = nodes.split(), []
         log = SharedLog(Random(1), names, lambda *_: True, STEADY)
         service = HostServiceSettings(slot_bits=4, policy=self._policy, replicas=dial)

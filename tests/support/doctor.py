@@ -1,4 +1,4 @@
-"""Checks that no finding of `callboard doctor` depends on the wording of a message."""
+"""Runs `callboard doctor`, and checks that no finding depends on the wording of a message."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MESSAGES = {
     "HostHealth": ("no_contact", "certificate_problems", "store_error", "unreached"),
     "FailedCalls": ("last",),
 }
-"""The fields that hold text for people, by protobuf message."""
+"""The human-readable fields of each protobuf message."""
 MARK = "\N{MIDDLE DOT}"
 
 
@@ -71,17 +71,19 @@ def _reword(message: Any) -> None:
                 _reword(part)
 
 
-OF_A_BUSY_MACHINE = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stalled"
+BUSY_MACHINE_FINDINGS = r"^The disk of \S+ \S+ is slow|^Host \S+ (of namespace \S+ )?stalled"
 
 
 async def run(*arguments: str) -> Result:
-    """Run a command of callboard in a thread."""
+    """Run a `callboard` command in a thread."""
     return await asyncio.to_thread(lambda: CliRunner().invoke(main, arguments, catch_exceptions=False))
 
 
-async def says(addresses: Sequence[str], code: int, *expected: str, flags: Sequence[str] = ()) -> None:
-    """Ask until the answer has exactly the findings that match `expected`, in any order: a trouble takes a while to
-    show itself everywhere. The last answer is in the error."""
+async def wait_for_findings(addresses: Sequence[str], code: int, *expected: str, flags: Sequence[str] = ()) -> None:
+    """Run the doctor until it exits with `code` and its findings match the `expected` patterns, in any order.
+
+    A fault takes time to become visible on every replica. On timeout, the error includes the last output.
+    """
     last = ""
 
     async def matches() -> bool:
@@ -90,7 +92,7 @@ async def says(addresses: Sequence[str], code: int, *expected: str, flags: Seque
         last = f"exit code {result.exit_code}: {result.output}"
         found = json.loads(result.stdout)["findings"]
         findings = [f"{each['what']} -> {each['remedy']} {each['command']}" for each in found]
-        findings = [each for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
+        findings = [each for each in findings if not re.search(BUSY_MACHINE_FINDINGS, each)]
         if result.exit_code != code and (code, result.exit_code, findings) != (0, 1, []):
             return False
         if len(findings) != len(expected):
@@ -103,4 +105,4 @@ async def says(addresses: Sequence[str], code: int, *expected: str, flags: Seque
     try:
         await wait_until(matches, deadline_s=40, what=f"exit code {code} and {expected}")
     except TimeoutError as error:
-        raise AssertionError(f"{error}; the last answer is {last}") from None
+        raise AssertionError(f"{error}; the last result was {last}") from None

@@ -16,8 +16,8 @@ class Endless(Actor):
         await asyncio.Event().wait()
 
 
-async def working(cluster: ActorTestCluster, actor_id: str = "a") -> asyncio.Task[None]:
-    """A call whose turn runs."""
+async def start_endless_call(cluster: ActorTestCluster, actor_id: str = "a") -> asyncio.Task[None]:
+    """Start a call that never returns, and wait until its turn is running."""
     call = asyncio.ensure_future(cluster.client.actor(Endless, actor_id, timeout_ms=HOUR_MS).work())
     await cluster.advance(1000)
     return call

@@ -21,7 +21,7 @@ KINDS = ("A", "B", "K", "K2", "S1", "S2", "S3", "S4")
 
 
 class Fleet(Log):
-    """Hosts h1, h2 and so on, with incarnations 1, 2 and so on. Equal hosts get slots 0, 1, 2 and so on in turn."""
+    """Hosts h1, h2, ... with incarnations 1, 2, ... Hosts of equal weight get slots round-robin."""
 
     def __init__(
         self,

@@ -15,17 +15,16 @@ _numbers = itertools.count(1)
 
 
 def note(kind: str, at_ms: int = 0, **fields: Any) -> Note:
-    """One note."""
     return Note(kind, at_ms * MS, fields)
 
 
 def history(*notes: Note, operations: tuple[Operation, ...] = ()) -> History:
-    """A history without faults."""
+    """Build a history without faults."""
     return History(operations, notes=notes)
 
 
 def turn(host: str, begun_ms: int, ended_ms: int, *, fence: int = 1, chain: str = "") -> Note:
-    """A turn of the actor Journal/k1."""
+    """Build the note for a turn of actor Journal/k1."""
     who = {"actor": "Journal/k1", "host": host, "incarnation": 1, "fence": fence, "chain": chain, "slot": 0}
     return note("turn", begun_ms, begun_ns=begun_ms * MS, ended_ns=ended_ms * MS, **who)
 
@@ -41,23 +40,23 @@ def operation(
     process: int = 0,
     key: str = "k",
 ) -> Operation:
-    """One operation; without a return it is of unknown outcome."""
+    """Build an operation. If `returned` is None, its outcome defaults to unknown."""
     known = outcome or (Outcome.INFO if returned is None else Outcome.OK)
     return Operation(next(_numbers), process, function, key, argument, known, result, called, returned, Phase.DURING)
 
 
 def linearizable_by_brute_force(operations: Sequence[Operation], model: Model) -> bool:
-    """Try every order of every choice of the operations of unknown outcome. For a handful of operations only."""
+    """Try every order, with every subset of the operations of unknown outcome. Feasible only for tiny histories."""
     known = [entry for entry in operations if entry.outcome is Outcome.OK]
     unknown = [entry for entry in operations if entry.outcome is Outcome.INFO and not model.is_read(entry)]
     for count in range(len(unknown) + 1):
         for chosen in itertools.combinations(unknown, count):
-            if any(_fits(order, model) for order in itertools.permutations([*known, *chosen])):
+            if any(_is_valid_order(order, model) for order in itertools.permutations([*known, *chosen])):
                 return True
     return False
 
 
-def _fits(order: Sequence[Operation], model: Model) -> bool:
+def _is_valid_order(order: Sequence[Operation], model: Model) -> bool:
     state = model.initial
     for position, entry in enumerate(order):
         state = model.step(state, entry)
@@ -70,8 +69,10 @@ def _fits(order: Sequence[Operation], model: Model) -> bool:
 
 
 def generate_register_history(seed: int, *, count: int, stale_reads: bool = False) -> list[Operation]:
-    """Draw what five clients of a register see that takes each operation at one instant of its interval. `stale_reads`:
-    a seeded bug that answers some reads from the value before the newest."""
+    """Generate the history of five clients of a linearizable register.
+
+    With `stale_reads`, some reads wrongly return the previous value.
+    """
     generated, free_at, plans = random.Random(seed), dict.fromkeys(range(5), 0), []
     for number in range(count):
         process = generated.choice(sorted(free_at))

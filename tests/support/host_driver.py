@@ -40,7 +40,7 @@ BySlot = dict[str, tuple[int, ...]]
 
 
 def view(version: int, owners: BySlot, since: BySlot | None = None) -> TableView:
-    """A table: owners by actor type; `since` is the version unless given."""
+    """Build a table from the slot owners of each actor type. `since` defaults to `version`."""
     present = {owner for of_type in owners.values() for owner in of_type if owner} | {ME}
     hosts = {each: HostEntry(each, f"host{each}", f"10.0.0.{each}:80") for each in sorted(present)}
     changed = since or {}
@@ -67,12 +67,12 @@ class Driver:
         return self.effects
 
     def at(self, now_ms: int) -> list[HostEffect]:
-        """A tick at this time."""
+        """Set the clock to `now_ms` and deliver a tick."""
         self.now_ms = now_ms
         return self.event(Tick())
 
     def run_until(self, now_ms: int) -> list[HostEffect]:
-        """Ticks whenever the host wants one, up to and at this time. `effects` has those of all."""
+        """Deliver a tick at each deadline and at `now_ms`. Collect the effects of all ticks in `effects`."""
         effects: list[HostEffect] = []
         while self.now_ms < now_ms:
             due_ms = self.protocol.next_deadline_ms()
@@ -82,11 +82,10 @@ class Driver:
 
     @property
     def phase(self) -> HostPhase:
-        """Of the protocol."""
         return self.protocol.phase
 
     def of(self, kind: type[Effect]) -> list[Effect]:
-        """The effects of this kind that the last event had."""
+        """Return the last event's effects of the given type."""
         return [each for each in self.effects if isinstance(each, kind)]
 
     def connect(self) -> None:
@@ -136,7 +135,7 @@ class Driver:
         self.event(GoneReceived(self.connection, Gone(incarnation, "not a member", replaced)))
 
     def trace(self) -> list[tuple[str, Fields]]:
-        """The steps of the specification that the host takes from now on."""
+        """Return a list that collects the specification actions that the host takes from now on."""
         steps: list[tuple[str, Fields]] = []
         self.protocol.trace = lambda action, fields: steps.append((action, fields))
         return steps
@@ -147,9 +146,11 @@ class Driver:
         return admitted
 
 
-def serving(policy: Policy = Policy.EXCLUSIVE, settings: HandoffSettings = SETTINGS) -> Driver:
-    """A host that serves slots 0 and 1 of cart (fence 5) since version 4; the other two are another's. Its newest
-    answered renewal was sent at START_MS."""
+def make_serving_host(policy: Policy = Policy.EXCLUSIVE, settings: HandoffSettings = SETTINGS) -> Driver:
+    """Return a host that serves cart slots 0 and 1 since version 4, with fencing token 5.
+
+    Another host owns slots 2 and 3. The lease counts from START_MS.
+    """
     driver = Driver(policy, settings)
     driver.connect()
     driver.welcome()
@@ -157,12 +158,12 @@ def serving(policy: Policy = Policy.EXCLUSIVE, settings: HandoffSettings = SETTI
     driver.reply(
         driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 2, 4, 5),) if policy is Policy.EXCLUSIVE else ()
     )
-    assert driver.protocol.admit("cart", 0, driver.now_ms), "not serving"
+    assert driver.protocol.admit("cart", 0, driver.now_ms), "the host does not serve cart/0"
     return driver
 
 
-def joined(owners: tuple[int, ...] = (ME, ME, OTHER, OTHER), policy: Policy = Policy.EXCLUSIVE) -> Driver:
-    """Welcomed, with a table of version 4 and a lease from START_MS on, but without grants."""
+def make_joined_host(owners: tuple[int, ...] = (ME, ME, OTHER, OTHER), policy: Policy = Policy.EXCLUSIVE) -> Driver:
+    """Return a host that has joined and has table version 4 and a lease from START_MS, but no grants."""
     driver = Driver(policy)
     driver.connect()
     driver.welcome()
@@ -172,5 +173,5 @@ def joined(owners: tuple[int, ...] = (ME, ME, OTHER, OTHER), policy: Policy = Po
 
 
 def lose_slot_0(driver: Driver) -> None:
-    """A table of version 5 takes slot 0 away."""
+    """Install table version 5, which moves slot 0 to the other host."""
     driver.install(view(5, {"cart": (OTHER, ME, OTHER, OTHER)}, {"cart": (5, 4, 4, 4)}))

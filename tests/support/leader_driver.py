@@ -75,7 +75,7 @@ class LeaderDriver(Log):
         return self.state.host_namespaces[NAME]
 
     def new_leader(self) -> None:
-        """Another leader takes over: nothing that was only heard is left."""
+        """Replace the leader. Only the replicated state survives."""
         self.add(StartEpoch("r", str(self.state.epoch)))
         self.proposals, self.checks = {}, []
         self.protocol = self._leader()
@@ -103,16 +103,16 @@ class LeaderDriver(Log):
         return [each for each in self.effects if isinstance(each, kind)]
 
     def proposed(self, kind: type[Effect]) -> list[Effect]:
-        """Commands of this kind that wait for the log."""
+        """Return the uncommitted proposals of the given type."""
         return [each for each in self.proposals.values() if isinstance(each, kind)]
 
     def log(self, command: Command) -> list[LeaderEffect]:
-        """A command of somebody else commits."""
+        """Commit a command that this leader did not propose."""
         self.add(command)
         return self.event(StateChanged(self.namespace, self.state.epoch))
 
     def commit(self) -> CommandResult:
-        """The oldest proposal commits and its answer comes. The effects of both events are kept."""
+        """Commit the oldest proposal. `effects` collects the effects of both the state change and the response."""
         number = min(self.proposals)
         result = self.add(self.proposals.pop(number))
         first = self.event(StateChanged(self.namespace, self.state.epoch))
@@ -120,7 +120,7 @@ class LeaderDriver(Log):
         return result
 
     def commit_all(self) -> None:
-        """Whatever is proposed commits, also what is proposed after it within a tick."""
+        """Commit proposals until none is left, including those that the commits trigger."""
         effects: list[LeaderEffect] = []
         while self.proposals:
             self.commit()
@@ -128,7 +128,7 @@ class LeaderDriver(Log):
         self.effects = effects
 
     def fail(self) -> list[LeaderEffect]:
-        """The oldest proposal is lost."""
+        """Fail the oldest proposal without committing it."""
         number = min(self.proposals)
         del self.proposals[number]
         return self.event(ProposalFailed(number))
@@ -137,7 +137,7 @@ class LeaderDriver(Log):
         return self.event(QuorumConfirmed(self.checks[-1]))
 
     def check_quorum(self) -> list[LeaderEffect]:
-        """A tick passes, and a leadership check succeeds: the leader answers what came before."""
+        """Advance one tick and confirm the quorum check, so that the leader responds to earlier renewals."""
         self.at(self.now_ms + self.namespace.settings.tick_ms)
         return self.confirm_quorum()
 
@@ -161,7 +161,7 @@ class LeaderDriver(Log):
         return self.event(HelloReceived(stream_id, hello))
 
     def take_over(self, stream_id: int, host: HostRecord) -> None:
-        """A process asks for the name of a member that is connected, and asks again."""
+        """Claim a connected member's name by sending a hello twice, `TAKEOVER_AFTER_MS` apart."""
         self.hello(stream_id, host)
         self.now_ms += TAKEOVER_AFTER_MS
         self.hello(stream_id, host)
@@ -206,10 +206,10 @@ class LeaderDriver(Log):
     def end(self, stream_id: int) -> list[LeaderEffect]:
         return self.event(StreamEnded(stream_id))
 
-    # ---- short cuts
+    # ---- shortcuts
 
     def join(self, stream_id: int, host: HostRecord) -> int:
-        """The host says hello and becomes a member. Returns its incarnation."""
+        """Send a host's hello, commit its join, and return its incarnation."""
         self.hello(stream_id, host)
         self.now_ms += self.namespace.settings.tick_ms
         self.event(Tick())
@@ -217,7 +217,7 @@ class LeaderDriver(Log):
         return self.namespace.members[host.name].incarnation
 
     def remove(self, *incarnations: int) -> list[LeaderEffect]:
-        """An operator, or another leader, removed members."""
+        """Remove members, as an operator or another leader would."""
         names = {member.incarnation: name for name, member in self.namespace.members.items()}
         removals = tuple(Removal(names[each], each) for each in incarnations)
         return self.log(CommitHostBatch(self.state.epoch, NAME, (), removals, reason="operator"))
@@ -226,21 +226,21 @@ class LeaderDriver(Log):
         return [each.reply for each in self.of(SendReply)]
 
     def granted(self) -> list[tuple[int, HeldSpan]]:
-        """Grants that were pushed, with the incarnation."""
+        """Return the grants that the last event pushed, each with the recipient's incarnation."""
         return [(each.grants.incarnation, held) for each in self.of(SendGrants) for held in each.grants.grants]
 
     def closed(self) -> list[tuple[int, str]]:
         return [(each.stream_id, each.status) for each in self.of(CloseStream)]
 
 
-def one_host(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int]:
-    """Host a (stream 1) has all slots of cart, and they are granted."""
+def set_up_one_host(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int]:
+    """Return a leader and the incarnation of host a (stream 1), which is granted all cart slots."""
     driver = LeaderDriver(slot_bits=slot_bits)
     return driver, driver.join(1, record("a"))
 
 
-def all_held(driver: LeaderDriver, incarnation: int) -> tuple[HeldSpan, ...]:
-    """Return what the host holds once it took all that it is granted."""
+def list_granted_spans(driver: LeaderDriver, incarnation: int) -> tuple[HeldSpan, ...]:
+    """Return a span for each cart slot that is granted to the incarnation."""
     table, grants = driver.namespace.tables["cart"], driver.namespace.grants["cart"]
     return tuple(
         HeldSpan("cart", slot, 1, table.since[slot], grants.fences[slot])
@@ -249,10 +249,10 @@ def all_held(driver: LeaderDriver, incarnation: int) -> tuple[HeldSpan, ...]:
     )
 
 
-def two_hosts(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int, int]:
-    """Host a held all slots and renewed; b joined: half of the slots wait for a."""
-    driver, first = one_host(slot_bits)
-    driver.renew(1, first, 1, taken=all_held(driver, first))
+def set_up_two_hosts(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int, int]:
+    """Return a leader and the incarnations of hosts a and b. Host a has yet to release half of the slots to b."""
+    driver, first = set_up_one_host(slot_bits)
+    driver.renew(1, first, 1, taken=list_granted_spans(driver, first))
     driver.now_ms += SETTINGS.tick_ms
     driver.confirm_quorum()
     second = driver.join(2, record("b"))
@@ -260,6 +260,6 @@ def two_hosts(slot_bits: int = SLOT_BITS) -> tuple[LeaderDriver, int, int]:
     return driver, first, second
 
 
-def moved(driver: LeaderDriver) -> list[int]:
-    """Slots that wait for earlier owners."""
+def list_pending_slots(driver: LeaderDriver) -> list[int]:
+    """Return the cart slots that wait for earlier owners."""
     return sorted(driver.namespace.grants["cart"].pending)

@@ -30,7 +30,7 @@ from callboard.core.state.versions import Policy
 
 
 class Log:
-    """A log that begins with epoch 1 of replica r1 and some commands."""
+    """A log that starts with epoch 1 of replica r1, followed by the given commands."""
 
     def __init__(self, *commands: Command) -> None:
         self.state = ReplicatedState()
@@ -39,14 +39,14 @@ class Log:
     def add(
         self, *commands: Command, request_id: RequestId = UNPROTECTED, operator: OperatorRequest | None = None
     ) -> CommandResult:
-        """Commit these commands. Returns the last answer."""
+        """Commit the commands, and return the last result."""
         for command in commands:
             entry = encode_request(Request(command, request_id, operator))
             self.state, result = apply(self.state, self.state.applied_index + 1, decode_request(entry))
         return result
 
-    def rejected(self, command: Command, code: ResultCode, words: str) -> None:
-        """The command is refused with these words and changes nothing but the count of entries."""
+    def assert_rejected(self, command: Command, code: ResultCode, words: str) -> None:
+        """Assert that a command is rejected with `code` and `words`, and changes only the entry counters."""
         before = self.state
         result = self.add(command)
         assert (result.code, words in result.detail) == (code, True), result
@@ -62,8 +62,8 @@ def python_host(**changes: Any) -> HostRecord:
     return evolve(HostRecord("h", "h:1", ("T",), "p"), **changes)
 
 
-def two_namespaces() -> Log:
-    """A log with namespaces `dapr` (barrier) and `shop` (exclusive)."""
+def make_two_namespace_log() -> Log:
+    """Return a log with the namespaces `dapr` (barrier) and `shop` (exclusive)."""
     return Log(CreateNamespace("dapr"), CreateHostNamespace("shop", Policy.EXCLUSIVE, 4))
 
 
@@ -78,7 +78,7 @@ class LogDriver(Log):
         return self.state.host_namespaces["shop"]
 
     def batch(self, *upserts: HostRecord, removed: str = "", marks: tuple[HostMark, ...] = ()) -> CommandResult:
-        """Commit a batch of the leader. `removed`: the name of a member."""
+        """Commit a batch in the current epoch. `removed` names a member to remove."""
         removals = (Removal(removed, self.incarnation(removed)),) if removed else ()
         return self.add(CommitHostBatch(self.state.epoch, "shop", upserts, removals, marks))
 
@@ -89,13 +89,13 @@ class LogDriver(Log):
         return self.namespace.tables[kind].owners
 
 
-def encoded(requests: Sequence[Command | Request]) -> list[bytes]:
-    """Log entries. A command by itself is a request without an id."""
+def encode_entries(requests: Sequence[Command | Request]) -> list[bytes]:
+    """Encode requests as log entries. A bare command becomes a request without an id."""
     return [commands.encode_request(each if isinstance(each, Request) else Request(each)) for each in requests]
 
 
 def replay(log: Sequence[bytes]) -> tuple[ReplicatedState, list[str]]:
-    """The state after all entries, and the code and number of each answer."""
+    """Apply the entries, and return the final state and each result's code and number."""
     state, replies = ReplicatedState(), []
     for index, entry in enumerate(log, start=1):
         state, result = membership.apply(state, index, commands.decode_request(entry))

@@ -10,6 +10,6 @@ from callboard.core.state.commands import LAST_ID, Command, Request, encode_requ
 
 
 def check_fits(command: Command) -> None:
-    """Compare the command's size with the limit of engines. Raises AssertionError if no entry takes the command."""
+    """Assert that a command is within the engines' default size limit."""
     size, limit = len(encode_request(Request(command, LAST_ID))), EngineLimits().command_bytes
-    assert size <= limit, f"a {type(command).__name__} command has {size} bytes; a log entry takes {limit}"
+    assert size <= limit, f"a {type(command).__name__} command has {size} bytes; the limit is {limit}"

@@ -29,7 +29,7 @@ class Mail(Actor):
     @method
     async def fetch(self, *, gives_up: bool = False) -> None:
         task = asyncio.current_task()
-        if gives_up and task is not None:  # as the timeout of a library does
+        if gives_up and task is not None:  # as a library's timeout would
             asyncio.get_running_loop().call_later(1, task.cancel)
         await asyncio.sleep(3600)
 

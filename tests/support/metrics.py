@@ -8,8 +8,8 @@ from callboard.testing import ActorTestCluster
 from harness.cluster.alerts import HOSTS, Scrape, find_firing_after, scrape
 
 
-def metrics(cluster: ActorTestCluster) -> dict[str, float]:
-    """What Prometheus scrapes now."""
+def scrape_cluster(cluster: ActorTestCluster) -> dict[str, float]:
+    """Return the current samples of all replicas and hosts, as Prometheus would scrape them."""
     found = scrape({name: each.metrics.exposition().decode() for name, each in cluster.replicas.items()})
     for name, host in cluster.hosts.items():
         registry = CollectorRegistry()
@@ -18,6 +18,6 @@ def metrics(cluster: ActorTestCluster) -> dict[str, float]:
     return {name: value for name, value in found.items() if not name.startswith("process_")}  # all share one process
 
 
-def lasting(*scrapes: Scrape, minutes: int = 12) -> set[str]:
-    """The alerts that fire if the last scrape stays as it is."""
+def find_lasting_alerts(*scrapes: Scrape, minutes: int = 12) -> set[str]:
+    """Return the alerts that fire if the last scrape stays unchanged for `minutes`."""
     return find_firing_after([*scrapes, *[scrapes[-1]] * minutes])

@@ -1,10 +1,10 @@
-"""Base for the state machines in this directory. It counts their work and sets Hypothesis targets."""
+"""Helpers that compare the implementation with a reference model, and a base class for such state machines."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from fractions import Fraction
 from typing import Any, ClassVar
 
@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_mach
 
 from callboard.core.state.slot_records import HandoffSettings, HostNamespace, HostRecord
 from harness.checkers.violation import PropertyViolation
-from spec.model.exclusive import Member, Server
+from spec.model.exclusive import Member, Server, SlotName
 from spec.model.leases import Times
 
 _BLOB = re.compile(r"reproduce_failure\('[^']+', b'([^']*)'\)")
@@ -22,17 +22,40 @@ _BLOB = re.compile(r"reproduce_failure\('[^']+', b'([^']*)'\)")
 
 @define
 class Effort:
-    """Counts examples and steps of a search. `example`: the one that failed, for `hypothesis.reproduce_failure`."""
+    """The examples and steps that a search ran. `example` is the failing one, for `hypothesis.reproduce_failure`."""
 
     examples: int = 0
     steps: int = 0
     example: str = ""
 
 
-def agree(name: str, found: object, expected: object) -> None:
-    """Report a violation of the property `name` if the implementation and the model differ."""
+def agree(name: str, field: str, found: object, expected: object) -> None:
+    """Report a violation of the property `name` if the implementation and the model differ in `field`."""
     if found != expected:
-        raise PropertyViolation(name, f"the implementation has {found}, but the model expects {expected}")
+        raise PropertyViolation(name, f"{field}: the implementation has {found}, but the model expects {expected}")
+
+
+def agree_on_fields(
+    name: str, subject: str, fields: Sequence[str], found: Sequence[object], expected: Sequence[object]
+) -> None:
+    """Compare two tuples whose items are named by `fields`, and report the first field that differs."""
+    for field, found_value, expected_value in zip(fields, found, expected, strict=True):
+        agree(name, f"{field} of {subject}", found_value, expected_value)
+
+
+def agree_on_slots(
+    name: str,
+    fields: Sequence[str],
+    found: Mapping[SlotName, Sequence[object]],
+    expected: Mapping[SlotName, Sequence[object]],
+    subject: str = "slot",
+) -> None:
+    """Compare a tuple of `fields` for each slot, and report the first slot and field that differ."""
+    if found == expected:
+        return
+    agree(name, f"{subject}s", sorted(found), sorted(expected))
+    for kind, slot in expected:
+        agree_on_fields(name, f"{subject} {kind}/{slot}", fields, found[kind, slot], expected[kind, slot])
 
 
 def require(name: str, holds: bool, otherwise: str) -> None:
@@ -41,7 +64,7 @@ def require(name: str, holds: bool, otherwise: str) -> None:
         raise PropertyViolation(name, otherwise)
 
 
-def times_of(settings: HandoffSettings) -> Times:
+def as_times(settings: HandoffSettings) -> Times:
     """Convert handoff settings to the models' type."""
     return Times(
         settings.lease_ms,
@@ -57,8 +80,13 @@ def times_of(settings: HandoffSettings) -> Times:
 def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
     """Compare the members, tombstones and grants of an `exclusive` namespace with the model."""
     members = {name: member.incarnation for name, member in namespace.members.items()}
-    agree("LinearizableMembership", members, {name: each.incarnation for name, each in server.members.items()})
-    agree("LinearizableMembership", set(namespace.tombstones), server.tombstones)
+    agree(
+        "LinearizableMembership",
+        "incarnations of the members",
+        members,
+        {name: each.incarnation for name, each in server.members.items()},
+    )
+    agree("LinearizableMembership", "tombstones", set(namespace.tombstones), server.tombstones)
     found = {}
     for kind, table in namespace.tables.items():
         grants = namespace.grants[kind]
@@ -66,12 +94,10 @@ def agree_on_grants(namespace: HostNamespace, server: Server) -> None:
             pending = set(grants.pending.get(slot, ()))
             found[kind, slot] = (owner, table.since[slot], pending, grants.fences[slot])
     expected = {name: (slot.owner, slot.since, slot.pending, slot.fence) for name, slot in server.slots.items()}
-    if found != expected:
-        wrong = {name: (found.get(name), each) for name, each in expected.items() if found.get(name) != each}
-        raise PropertyViolation("OwnerAgreement", f"(owner, since, pending, fence) in code and model: {wrong}")
+    agree_on_slots("OwnerAgreement", ("owner", "since", "pending", "fence"), found, expected)
 
 
-def name_of(failure: BaseException) -> str:
+def get_violated_property(failure: BaseException) -> str:
     """Return the name of the violated property, or an empty string for other failures."""
     return failure.name if isinstance(failure, PropertyViolation) else ""
 
@@ -125,19 +151,19 @@ def search(
         attempt += 1
         tried = seed(attempt)(type(machine.__name__, (machine,), {}))
         try:
-            run_state_machine_as_test(tried, settings=bounded(examples - effort.examples, steps))
+            run_state_machine_as_test(tried, settings=make_search_settings(examples - effort.examples, steps))
         except AssertionError as failure:
-            if name_of(failure) in properties:
+            if get_violated_property(failure) in properties:
                 blob = _BLOB.search(" ".join(failure.__notes__))
                 effort.example = blob[1] if blob else ""
-                return effort, name_of(failure)
-            others.add(name_of(failure) or type(failure).__name__)
+                return effort, get_violated_property(failure)
+            others.add(get_violated_property(failure) or type(failure).__name__)
     raise NotFoundError(
         f"not found in {effort.examples} examples; other failures: {', '.join(sorted(others)) or 'none'}"
     )
 
 
-def bounded(examples: int, steps: int) -> settings:
+def make_search_settings(examples: int, steps: int) -> settings:
     """Return settings that limit the examples and their steps, without shrinking."""
     return settings(
         max_examples=examples,
@@ -151,7 +177,7 @@ def bounded(examples: int, steps: int) -> settings:
     )
 
 
-def steps_of(machine: type[Any]) -> int:
+def get_step_count(machine: type[Any]) -> int:
     """Return how many steps the machine's examples have in its own tests."""
     return int(machine.TestCase.settings.stateful_step_count)
 

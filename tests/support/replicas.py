@@ -1,4 +1,4 @@
-"""A replica on the memory engine in this process, and a hand-driven sidecar to talk to it."""
+"""Runs replicas in the test's process, and connects hosts, commands and scripted sidecars to them."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ from harness.cluster.processes import DEADLINE_S, Condition, PortLease, open_cha
 LONG_TIMEOUTS = HandoffSettings(
     lease_ms=600_000, drain_ms=60_000, margin_ms=60_000, tick_ms=100, failure_timeout_ms=1_200_000
 )
-"""Times of namespaces whose tests are not about time: no host loses its lease or is removed because it was slow."""
+"""Timeouts so long that a slow machine never causes a lost lease or a removal."""
 METHOD = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
 ACKNOWLEDGEMENT = {"lock": placement_pb2.LOCK, "update": placement_pb2.UPDATE, "unlock": placement_pb2.UNLOCK}
 
 
 def memory_settings(**sidecar_settings: Any) -> ServerSettings:
-    """Settings of a single replica without files, on ports that the kernel chooses.
+    """Return the settings of a single in-memory replica on ephemeral ports.
 
-    Its time-outs do not end what is only slow, unless `sidecar_settings` set them.
+    Timeouts are long enough for a slow machine, unless `sidecar_settings` override them.
     """
-    patient = {"round_timeout_ms": 600_000, "member_grace_ms": 600_000}
+    long_timeouts = {"round_timeout_ms": 600_000, "member_grace_ms": 600_000}
     return ServerSettings(
         replica_id="r1",
         port=0,
@@ -49,46 +49,46 @@ def memory_settings(**sidecar_settings: Any) -> ServerSettings:
         metrics_enabled=False,
         metadata_enabled=True,
         keepalive_timeout_ms=60_000,
-        sidecars=SidecarSettings(**patient | sidecar_settings),
+        sidecars=SidecarSettings(**long_timeouts | sidecar_settings),
         host_service=HostServiceSettings(hello_timeout_ms=60_000),
         engine=MemorySettings(),
         stop_grace_ms=1000,
     )
 
 
-def on_disk(directory: Path) -> ServerSettings:
-    """A single durable replica."""
+def disk_settings(directory: Path) -> ServerSettings:
+    """Return the settings of a single durable replica."""
     engine = PysyncobjSettings(data_dir=directory, listen_port=0)
     return evolve(memory_settings(), engine=engine)
 
 
 async def until(condition: Condition, what: str) -> None:
-    """Wait for a condition with a deadline; says what was waited for."""
+    """Wait for a condition. `what` describes it in the timeout error."""
     await wait_until(condition, what=what)
 
 
-class OnlyLife(MemoryEngine):
-    """The memory engine of a cluster that is never started again.
+class DurableMemoryEngine(MemoryEngine):
+    """A memory engine that claims to be durable, for clusters that never restart.
 
-    Otherwise a new leader waits for a new second as its generation, and then for the leases of a former life.
+    Otherwise, a new leader would wait for the next second to use as its generation, and then for any leases from before
+    a restart to expire.
     """
 
     def status(self) -> EngineStatus:
-        """As an engine that forgets nothing."""
         return evolve(super().status(), durable=True)
 
 
-class OnlyLifeSettings(MemorySettings):
-    def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> OnlyLife:
-        return OnlyLife(state_machine, replica_id=replica_id)
+class DurableMemorySettings(MemorySettings):
+    def build(self, replica_id: str, state_machine: StateMachine, **_: Any) -> DurableMemoryEngine:
+        return DurableMemoryEngine(state_machine, replica_id=replica_id)
 
 
 @asynccontextmanager
-async def serving(settings: ServerSettings | None = None) -> AsyncIterator[Replica]:
-    """A started replica that is leading."""
+async def run_replica(settings: ServerSettings | None = None) -> AsyncIterator[Replica]:
+    """Start a replica, and yield it once it is the leader."""
     settings = settings or memory_settings()
     if isinstance(settings.engine, MemorySettings):
-        settings = evolve(settings, engine=OnlyLifeSettings(**asdict(settings.engine, recurse=False)))
+        settings = evolve(settings, engine=DurableMemorySettings(**asdict(settings.engine, recurse=False)))
     replica = Replica(settings)
     await replica.start()
     try:
@@ -99,12 +99,14 @@ async def serving(settings: ServerSettings | None = None) -> AsyncIterator[Repli
 
 
 @asynccontextmanager
-async def group(
+async def run_replica_group(
     directory: Path, ca: CertificateAuthority, etcd: EtcdSettings | None = None, shared_name: str = "", **more: Any
 ) -> AsyncIterator[list[Replica]]:
-    """Three replicas with TLS in this process, one of which leads. No setting names where the others serve. `etcd`: the
-    engine in place of the embedded one. `shared_name`: one SPIFFE id for all, as from Sentry. `more`: further settings
-    of each."""
+    """Start three replicas with TLS, and yield them once one is the leader.
+
+    They must discover each other's service addresses. `etcd` replaces the embedded engine. `shared_name` gives all
+    replicas one SPIFFE id, as Sentry does. `more` overrides each replica's settings.
+    """
     lease = PortLease(3)
     peers = tuple(Peer(f"r{number}", "127.0.0.1", port) for number, port in enumerate(lease.ports, 1))
     replicas = []
@@ -127,24 +129,24 @@ async def group(
         lease.release()
 
 
-def host_of(replica: Replica, name: str, *actors: type[Actor], **options: Any) -> Host:
-    """A host with sockets that joins a replica of this process. `options`: of `Host`."""
-    patient = HostSettings(
+def make_host(replica: Replica, name: str, *actors: type[Actor], **options: Any) -> Host:
+    """Build a host that joins the replica over real sockets. `options` are passed to `Host`."""
+    long_timeouts = HostSettings(
         leave_timeout_ms=120_000, linger_ms=50, stop_grace_ms=200, calls=CallSettings(timeout_ms=120_000)
     )
     cluster = f"127.0.0.1:{replica.grpc_port}"
-    usual = {"listen": "127.0.0.1:0", "cluster": cluster, "actors": actors, "name": name, "settings": patient}
-    return Host(**{**usual, **options})
+    defaults = {"listen": "127.0.0.1:0", "cluster": cluster, "actors": actors, "name": name, "settings": long_timeouts}
+    return Host(**{**defaults, **options})
 
 
 async def join(replica: Replica, *names: str, namespace: str = "carts", zone: str = "a") -> None:
-    """Make hosts members of a host namespace that exists, as their hellos would. No process stands for them."""
+    """Add members to an existing host namespace, without running any host."""
     leader_epoch = await replica.wait_for_leader_epoch()
     hosts = tuple(
         HostRecord(name, f"{name}:7301", ("Cart", "Lamp"), process="p", labels=(("disk", "ssd"), ("zone", zone)))
         for name in names
     )
-    for first in range(0, len(hosts), 200):  # a command of the log has a limit
+    for first in range(0, len(hosts), 200):  # log entries have a size limit
         result = await leader_epoch.proposer.propose(
             CommitHostBatch(leader_epoch.number, namespace, hosts[first : first + 200])
         )
@@ -152,21 +154,21 @@ async def join(replica: Replica, *names: str, namespace: str = "carts", zone: st
 
 
 async def callboard(replica: Replica, *arguments: str, stdin: bytes = b"") -> Result:
-    """Run a command in a thread of its own, while the replica of this process goes on."""
+    """Run a `callboard` command against the replica, in a thread so that the replica keeps serving."""
     command = [*arguments, f"--address=127.0.0.1:{replica.grpc_port}", f"--timeout={DEADLINE_S}s"]
     return await asyncio.to_thread(lambda: CliRunner().invoke(main, command, input=stdin, catch_exceptions=False))
 
 
-async def streamed(channel: Channel, method: str, *messages: bytes) -> StreamCall:
-    """A stream that begins with these messages."""
+async def open_stream(channel: Channel, method: str, *messages: bytes) -> StreamCall:
+    """Open a stream and send the given messages."""
     stream = channel.stream(method)
     for message in messages:
         await stream.write(message)
     return stream
 
 
-async def ending(stream: StreamCall) -> Status:
-    """Return the status with which a stream ends, whatever comes before."""
+async def read_status(stream: StreamCall) -> Status:
+    """Discard a stream's remaining messages, and return its final status."""
     try:
         while await stream.read() is not None:
             pass
@@ -176,8 +178,8 @@ async def ending(stream: StreamCall) -> Status:
 
 
 @define
-class HandSidecar:
-    """A sidecar whose every message the test sends itself."""
+class ScriptedSidecar:
+    """A sidecar that sends only the messages that the test asks for."""
 
     call: StreamCall
 
@@ -186,21 +188,21 @@ class HandSidecar:
         await self.call.write(host if isinstance(host, bytes) else host.SerializeToString())
 
     async def order(self) -> placement_pb2.PlacementOrder:
-        """The next order. Fails the test if the stream ends instead."""
+        """Return the next order. Fail if the stream ends first."""
         async with asyncio.timeout(DEADLINE_S):
             message = await self.call.read()
-        assert message is not None, "the stream has ended"
+        assert message is not None, "the stream ended before the next order"
         return placement_pb2.PlacementOrder.FromString(message)
 
     async def acknowledge(self, order: placement_pb2.PlacementOrder, report: placement_pb2.Host) -> None:
-        """Acknowledge as sidecars from 1.17 on do: without name and types."""
+        """Acknowledge an order like Dapr 1.17 and later, which omit the name and actor types."""
         operation = ACKNOWLEDGEMENT[order.operation]
         await self.send(
             placement_pb2.Host(id=report.id, namespace=report.namespace, operation=operation, version=order.version)
         )
 
     async def complete_round(self, report: placement_pb2.Host) -> placement_pb2.PlacementOrder:
-        """Take lock, update and unlock, acknowledge each, and return the update."""
+        """Receive and acknowledge lock, update and unlock, and return the update."""
         orders = []
         for operation in ("lock", "update", "unlock"):
             order = await self.order()
@@ -210,28 +212,28 @@ class HandSidecar:
         assert len({order.version for order in orders}) == 1
         return orders[1]
 
-    async def ending(self) -> tuple[str, str]:
-        """Status and text with which the server ends the stream; orders that still come are skipped."""
+    async def read_status(self) -> tuple[str, str]:
+        """Discard the remaining orders, and return the stream's final status code and text."""
         async with asyncio.timeout(DEADLINE_S):
-            status = await ending(self.call)
+            status = await read_status(self.call)
         return status.code, status.text
 
 
 @asynccontextmanager
-async def sidecar(
+async def connect_sidecar(
     port: int, report: placement_pb2.Host | None = None, certificates: CertificateReloader | None = None
-) -> AsyncIterator[HandSidecar]:
-    """An open stream, with its first report sent if one is given."""
+) -> AsyncIterator[ScriptedSidecar]:
+    """Open a sidecar stream, and send `report` if one is given."""
     async with open_channel(f"127.0.0.1:{port}", certificates) as channel:
-        hand = HandSidecar(channel.stream(METHOD))
+        sidecar = ScriptedSidecar(channel.stream(METHOD))
         if report is not None:
-            with suppress(StatusError):  # `ending` tells it
-                await hand.send(report)
-        yield hand
+            with suppress(StatusError):  # `read_status` returns the error
+                await sidecar.send(report)
+        yield sidecar
 
 
-def report_of(name: str = "10.0.0.1:50002", *types: str, **fields: Any) -> placement_pb2.Host:
-    """A first report as sidecars from 1.17 on send it."""
+def make_report(name: str = "10.0.0.1:50002", *types: str, **fields: Any) -> placement_pb2.Host:
+    """Build an initial report in the format of Dapr 1.17 and later."""
     defaults: dict[str, Any] = {
         "id": "shop",
         "namespace": "default",

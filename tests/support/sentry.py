@@ -15,7 +15,7 @@ from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, S
 from callboard.server.dapr.sentry import SentrySettings
 from callboard.transport import Code, ServerCall, Service, StatusError
 from harness.cluster.certificates import DAY, CertificateAuthority
-from tests.support.transports import Relay, served
+from tests.support.transports import Relay, run_server
 
 SENTRY = "spiffe://cluster.local/ns/dapr-system/dapr-sentry"
 TOKEN = "only this pod has it"  # noqa: S105
@@ -24,12 +24,12 @@ PLACEMENT = "spiffe://cluster.local/ns/dapr-system/dapr-placement"
 
 @define
 class Sentry:
-    """Certifies whoever has the token."""
+    """Issues a certificate to any caller with the right token."""
 
     ca: CertificateAuthority
     asked: list[SignCertificateRequest] = field(factory=list)
     spoil: Callable[[SignCertificateResponse], None] = lambda _reply: None
-    """What else happens to an answer."""
+    """Modifies each response before it is sent."""
     token: str = TOKEN
 
     async def sign(self, message: bytes, _call: ServerCall) -> bytes:
@@ -46,14 +46,14 @@ class Sentry:
 
 
 @asynccontextmanager
-async def serving(directory: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
+async def run_sentry(directory: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
     files = service.ca.write(directory, name, kind="Ed25519")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
     context.set_alpn_protocols(["h2"])
     token = directory / "token"
     token.write_text(TOKEN)
-    async with served(Service("dapr.proto.sentry.v1.CA", {"SignCertificate": service.sign})) as server:
+    async with run_server(Service("dapr.proto.sentry.v1.CA", {"SignCertificate": service.sign})) as server:
         relay = Relay(server.port, served=context)
         port = await relay.start()
         yield SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system", token, kubernetes=True)

@@ -39,10 +39,10 @@ A = TypeVar("A", bound=Actor)
 Result = TypeVar("Result")
 
 
-class LoneRunner(HostRunner):
-    """Dials nobody: the host's renewals go to the test."""
+class SingleHostRunner(HostRunner):
+    """A runner that hands renewals to the test instead of dialing a replica."""
 
-    host: LoneHost
+    host: SingleHost
 
     def _apply_effect(self, effect: ConnectionEffect) -> None:
         if not isinstance(effect, Dial):
@@ -56,14 +56,16 @@ class LoneRunner(HostRunner):
                 self.host.renew()
 
 
-class LoneHost(Host):
-    """See the module's description. `replies`: whether renewals get instant replies. The tables name another host,
-    which does not exist."""
+class SingleHost(Host):
+    """A host whose leader is played by the test.
+
+    While `replies` is set, renewals are acknowledged immediately. Tables also list a second host, which does not run.
+    """
 
     def __init__(
         self, *actors: type[Actor], store: StateStore | None = None, limits: RuntimeLimits | None = None, fence: int = 0
     ) -> None:
-        self.clock = get_virtual_loop("a lone host")
+        self.clock = get_virtual_loop("SingleHost")
         system = System(Network(Random(1)).transport("me"), self.clock, Random(1))
         super().__init__(
             listen="me:1",
@@ -84,7 +86,7 @@ class LoneHost(Host):
         """The time from which the lease counts."""
         self.calls: list[asyncio.Task[Any]] = []
         record = HostRecord("me", "me:1", tuple(sorted(self._kinds)), "p")
-        self.membership._runner = runner = LoneRunner(
+        self.membership._runner = runner = SingleHostRunner(
             cluster=self._cluster,
             namespace=NAMESPACE,
             policy=Policy.EXCLUSIVE,
@@ -93,14 +95,14 @@ class LoneHost(Host):
             system=system,
         )
         runner.host = self
-        self.tell(Tick())
-        self.tell(Connected(1))
-        self.tell(WelcomeReceived(1, Welcome(ME, 1, Policy.EXCLUSIVE, SLOT_BITS, SETTINGS)))
+        self.dispatch(Tick())
+        self.dispatch(Connected(1))
+        self.dispatch(WelcomeReceived(1, Welcome(ME, 1, Policy.EXCLUSIVE, SLOT_BITS, SETTINGS)))
 
     # -- the leader's messages
 
-    def tell(self, event: HostEvent) -> None:
-        """Give an event to the protocol, and have its effects carried out."""
+    def dispatch(self, event: HostEvent) -> None:
+        """Pass an event to the protocol, and apply the effects."""
         self.runner.handle(event)
 
     def give(self, *, granted: bool = True) -> None:
@@ -114,45 +116,45 @@ class LoneHost(Host):
         self._install(OTHER)
 
     def grant(self) -> None:
-        """The earlier owners let go."""
+        """Grant every slot with a new fencing token, as if the earlier owners had released them."""
         self.fence += 1
         grants = tuple(HeldSpan(kind, 0, 1 << SLOT_BITS, self.version, self.fence) for kind in self._kinds)
         self.renew(grants)
 
     def renew(self, grants: tuple[HeldSpan, ...] = ()) -> None:
-        """Answer the newest renewal."""
+        """Acknowledge the newest renewal."""
         self.leased_ms = self._renewed_ms
         reply = RenewalReply(self.renewals[-1].number, ME, 1, self.version, True, grants, leaves=False)
-        self.tell(ReplyReceived(1, reply))
+        self.dispatch(ReplyReceived(1, reply))
 
     def _install(self, owner: int) -> None:
         self.version += 1
         hosts = {number: HostEntry(number, f"host-{number}", f"host-{number}:1") for number in (ME, OTHER)}
         table = SlotTable((owner,) * (1 << SLOT_BITS), (self.version,) * (1 << SLOT_BITS))
         view = make_view(self.version, SLOT_BITS, hosts, dict.fromkeys(self._kinds, table))
-        self.tell(TableReceived(1, diff(self.view, view)))
+        self.dispatch(TableReceived(1, diff(self.view, view)))
 
     def holds(self) -> bool:
-        """True if some slot still has a right here."""
+        """Return whether the host still holds any grant."""
         return self.runner.protocol._held_grants.any_live()
 
     # -- calls
 
     def actor(self, actor_class: type[A], actor_id: str = "a", *, timeout_ms: int | None = None) -> A:
-        """A reference."""
+        """Return a proxy for an actor."""
         return self.client.actor(actor_class, actor_id, timeout_ms=timeout_ms)
 
     async def begin(self, call: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Start a call, and let it come as far as it can."""
+        """Start a call, and run the event loop until it is idle."""
         task = asyncio.ensure_future(call)
         self.calls.append(task)
         await settle()
         return task
 
 
-def ended_with(task: asyncio.Task[Any], error: type[BaseException], text: str = "") -> None:
+def assert_failed_with(task: asyncio.Task[Any], error: type[BaseException], text: str = "") -> None:
     """Fail unless the task is done with this error."""
-    assert task.done(), f"still waits; expected {error.__name__}"
+    assert task.done(), f"the task is still running; expected {error.__name__}"
     found = task.exception()
-    assert isinstance(found, error), f"ended with {found!r}, not {error.__name__}"
+    assert isinstance(found, error), f"the task ended with {found!r}; expected {error.__name__}"
     assert text in str(found), str(found)

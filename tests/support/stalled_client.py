@@ -11,7 +11,7 @@ RECEIVE_BUFFER_BYTES = 4096
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    """An HTTP/2 frame (RFC 9113, section 4.1)."""
+    """Encode an HTTP/2 frame (RFC 9113, section 4.1)."""
     return struct.pack(">I", len(payload))[1:] + bytes([kind, flags]) + struct.pack(">I", stream) + payload
 
 
@@ -19,18 +19,18 @@ WINDOW_BYTES = 1 << 30
 LARGE_WINDOW = _frame(0x4, 0, 0, struct.pack(">HI", 4, WINDOW_BYTES)) + _frame(
     0x8, 0, 0, struct.pack(">I", WINDOW_BYTES)
 )
-"""Allows the server to send on all streams, so that only the network holds it up."""
+"""Frames that open the flow control windows, so that only TCP backpressure blocks the server."""
 
 
 def _literal(name: bytes, value: bytes) -> bytes:
-    """A header without indexing and without Huffman coding (RFC 7541, section 6.2.2); lengths below 127."""
+    """Encode a header without indexing or Huffman coding (RFC 7541, section 6.2.2). Lengths must be below 127."""
     return b"\x00" + bytes([len(name)]) + name + bytes([len(value)]) + value
 
 
-def connect_and_fall_silent(
+def connect_and_stall(
     port: int, message: bytes, method: bytes = METHOD, tls: ssl.SSLContext | None = None
 ) -> socket.socket:
-    """Open a stream, send `message` as its first, and return the socket, which nobody reads."""
+    """Open a stream, send `message`, and return the socket without reading from it."""
     connection = socket.socket()
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
     connection.connect(("127.0.0.1", port))

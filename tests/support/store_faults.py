@@ -9,7 +9,7 @@ from callboard.host import Actor, Commit, DeactivationReason, MemoryStore, Store
 
 
 class StoreFault(MemoryStore):
-    """Does to the next writes what `plan` says, one entry for each."""
+    """A store that applies one entry of `plan` to each write: "works", "fails", "answer lost" or "hangs"."""
 
     def __init__(self, *plan: str) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class StoreFault(MemoryStore):
 
 
 class Cart(Actor):
-    """Changes its memory before it writes, so that a failed write leaves it wrong."""
+    """Updates its count before saving, so a failed write leaves memory and store inconsistent."""
 
     ends: ClassVar[list[str]] = []
 

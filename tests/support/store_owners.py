@@ -25,13 +25,13 @@ def fail_over(stored: StoreOwnership, number: int) -> StoreOwnership:
     return evolve(stored, owner=f"{stored.owner.partition(FAILOVER)[0]}{FAILOVER}{number}")
 
 
-class LaterGeneration(ActorTestCluster):
-    """Begins in a later generation, as with the memory engine or after a restore, which take the time in seconds."""
+class LaterGenerationCluster(ActorTestCluster):
+    """A cluster that starts in a later generation, as after a restore or with the memory engine."""
 
     generation = 0
 
     async def _create_namespace_after(self, former: StoreOwnership) -> None:
-        """Waits for the leases of the former cluster, as a cluster in production does."""
+        """Take over the store, so that hosts wait for the former cluster's leases as in production."""
         await self._create_namespace()
         await self.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
 
@@ -42,10 +42,14 @@ class LaterGeneration(ActorTestCluster):
         await super()._start_hosts(names)
 
 
-async def live(store: StateStore, handoff: HandoffSettings | None = None, generation: int = 0) -> tuple[int, int]:
-    """One life of a cluster, in which a cart moves. Returns what its first call was answered, and how long the start
-    took."""
-    cluster = LaterGeneration(actors=[Cart], hosts=2, store=store, handoff=handoff)
+async def run_cluster_once(
+    store: StateStore, handoff: HandoffSettings | None = None, generation: int = 0
+) -> tuple[int, int]:
+    """Start a cluster on the store, call and move a cart, and stop the cluster.
+
+    Return the first call's result and the startup time in milliseconds.
+    """
+    cluster = LaterGenerationCluster(actors=[Cart], hosts=2, store=store, handoff=handoff)
     cluster.generation = generation
     began_ms = cluster.clock.now_ms()
     async with cluster:

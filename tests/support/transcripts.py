@@ -12,23 +12,23 @@ from typing import Protocol
 
 
 class Player(Protocol):
-    """Carries out commands, and writes down what happens."""
+    """Runs transcript commands, and records their output."""
 
     output: list[str]
 
     def play(self, line: str) -> None:
-        """Carry out one command."""
+        """Run one command."""
 
 
-def transcripts(directory: Path) -> list[Path]:
-    """All transcripts of a folder."""
+def list_transcripts(directory: Path) -> list[Path]:
+    """Return the paths of the transcripts in a directory."""
     found = sorted(directory.glob("*.txt"))
     assert found, f"{directory} has no transcripts"
     return found
 
 
 def replay(path: Path, player: Player) -> str:
-    """The transcript with the output that the player gives now."""
+    """Run a transcript's commands, and return its text with the actual output."""
     blocks = []
     for block in path.read_text(encoding="utf-8").strip().split("\n\n"):
         kept = block.split("\n----")[0].split("\n")
@@ -41,7 +41,7 @@ def replay(path: Path, player: Player) -> str:
 
 
 def check(path: Path, player: Player) -> None:
-    """The player does what the transcript says."""
+    """Assert that the player's output matches the transcript."""
     output = replay(path, player)
     if os.environ.get("REWRITE_TRANSCRIPTS"):
         path.write_text(output, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The implementations of `Transport`, for tests that hold for all of them."""
+"""Test environments for each implementation of `Transport`, and a TCP relay that injects faults."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from callboard.transport.identity import Identity
 from callboard.transport.tls import CertificateReloader
 
 LONG_TIMEOUT_MS = 60_000
-"""Only a hang reaches it."""
+"""Only a hang reaches this timeout."""
 
 
 class World(Protocol):
-    """A server's and a client's process, and a network between them whose faults the test chooses."""
+    """A server transport and a client transport, on a network whose faults the test controls."""
 
     server: Transport
     client: Transport
 
     def certified(self, node: str, identity: Identity) -> Transport:
-        """The process "server" or "client" with a certificate that speaks for `identity`."""
+        """Return the transport of "server" or "client", with a certificate for `identity`."""
 
     async def address(self, server: Server) -> str:
         """Return the address at which the client dials the server."""
@@ -35,17 +35,17 @@ class World(Protocol):
         """Break all connections."""
 
     def cut(self) -> None:
-        """Let nothing arrive until `heal`, while connections stay open."""
+        """Block all traffic until `heal`, but keep connections open."""
 
     def heal(self) -> None:
-        """End `cut`."""
+        """Undo `cut`."""
 
     async def close(self) -> None:
-        """Free what the world uses."""
+        """Release all resources."""
 
 
 class MemoryWorld:
-    """See `World`."""
+    """A `World` on the simulated network."""
 
     def __init__(self) -> None:
         self._network = Network(Random(1))
@@ -72,7 +72,7 @@ class MemoryWorld:
 
 
 class GrpcWorld:
-    """See `World`. The client reaches servers through relays, which do what a network does."""
+    """A `World` on real gRPC. The client connects through relays, which inject the faults."""
 
     def __init__(self) -> None:
         self.server: Transport = GrpcTransport()
@@ -105,7 +105,7 @@ class GrpcWorld:
 
 
 class Relay:
-    """Passes the bytes of TCP connections on to a port. `tls`: as a client of TLS; `served`: as a server of TLS."""
+    """A TCP proxy to a local port. `tls` secures its outgoing connections, and `served` its incoming ones."""
 
     def __init__(self, port: int, tls: ssl.SSLContext | None = None, *, served: ssl.SSLContext | None = None) -> None:
         self.passing = asyncio.Event()
@@ -118,7 +118,7 @@ class Relay:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> int:
-        """Returns the port to dial."""
+        """Start listening, and return the port."""
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, ssl=self._served)
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -151,7 +151,7 @@ class Relay:
     def reset(self) -> None:
         """Break all connections."""
         while self._open:
-            with suppress(AttributeError):  # Python 3.11.2 knows no protocol of a transport that was closed twice
+            with suppress(AttributeError):  # Python 3.11.2 raises this when a transport is closed twice
                 self._open.pop().transport.abort()
 
     async def close(self) -> None:
@@ -174,13 +174,13 @@ LIMITS = ServerLimits(message_bytes=2_000_000)
 
 
 @asynccontextmanager
-async def served(
+async def run_server(
     *services: Service,
     transport: Transport | None = None,
     limits: ServerLimits = LIMITS,
     certificates: CertificateReloader | None = None,
 ) -> AsyncIterator[Server]:
-    """A running server on a free port, over gRPC unless another wire is given."""
+    """Run a server on a free port. The transport defaults to gRPC."""
     transport = transport or GrpcTransport()
     server = transport.bind("127.0.0.1", 0, services, limits, flag="--port", certificates=certificates)
     await server.start()
@@ -190,8 +190,8 @@ async def served(
         await server.stop(0)
 
 
-async def answered(channel: Channel) -> None:
-    """Call Echo until it answers."""
+async def wait_for_echo(channel: Channel) -> None:
+    """Call Echo until it succeeds."""
     async with asyncio.timeout(LONG_TIMEOUT_MS / 1000):
         while True:
             with suppress(StatusError):

@@ -32,7 +32,7 @@ class _Colour(enum.Enum):
 
 @attrs.frozen
 class _Generated:
-    """An annotation of one release, and what makes the default of a field that has it."""
+    """A field's type annotation in one release, and the factory for its default value."""
 
     annotation: Any
     default: Callable[[], Any]
@@ -53,9 +53,9 @@ _STYLES_OF_PYDANTIC = ("pydantic", "pydantic with aliases", "pydantic dataclass"
 
 @st.composite
 def releases(draw: st.DrawFn) -> tuple[type[Actor], type[Actor]]:
-    """Draw an older and a newer release of an actor class, whose classes differ in fields at every depth.
+    """Draw an older and a newer release of an actor class, whose state types differ in fields at every depth.
 
-    Each has a state of dataclasses and classes of attrs, msgspec and pydantic, and a method `echo`.
+    The state nests dataclasses and attrs, msgspec and pydantic classes. Both releases have an `echo` method.
     """
     older, newer = _classes(draw, 0, in_pydantic=False)
     return _actor_class(older.annotation), _actor_class(newer.annotation)
@@ -81,7 +81,7 @@ def _annotations(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Gen
 
 
 def _classes(draw: st.DrawFn, depth: int, *, in_pydantic: bool) -> list[_Generated]:
-    """Draw a class in both releases. Pydantic cannot decode a value that has a class of attrs or msgspec."""
+    """Draw a class in both releases. Pydantic cannot decode nested attrs or msgspec classes, so they are avoided."""
     styles = _STYLES[: 2 if in_pydantic else None] + _STYLES_OF_PYDANTIC[: None if in_pydantic or not depth else 2]
     style = draw(st.sampled_from(styles))
     fields: tuple[dict[str, _Generated], ...] = ({}, {})

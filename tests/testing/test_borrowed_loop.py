@@ -26,7 +26,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-async def test_the_loop_keeps_virtual_time_until_its_last_user_exits() -> None:
+async def test_virtual_time_lasts_until_last_user_exits() -> None:
     loop = asyncio.get_running_loop()
     own_class, real_s = type(loop), loop.time()
     first, second = virtual_time(), virtual_time()
@@ -43,19 +43,19 @@ async def test_the_loop_keeps_virtual_time_until_its_last_user_exits() -> None:
 
 
 async def test_earlier_timers_stay_on_real_time() -> None:
-    """So that a test can guard itself against hanging."""
-    course: list[str] = []
+    """A timeout that is set before virtual time starts can therefore still stop a hanging test."""
+    events: list[str] = []
     loop = asyncio.get_running_loop()
-    loop.call_later(0.01, course.append, "real timer")
-    loop.call_later(YEAR_S, course.append, "much later")
-    loop.call_soon(course.append, "ready")
+    loop.call_later(0.01, events.append, "real timer")
+    loop.call_later(YEAR_S, events.append, "much later")
+    loop.call_soon(events.append, "ready")
     async with virtual_time():
         await settle()
-        assert course == ["ready"]
+        assert events == ["ready"]
         await asyncio.sleep(YEAR_S)
-        while len(course) < 2:  # noqa: ASYNC110 - this task is busy until real time has passed
+        while len(events) < 2:  # noqa: ASYNC110 - this task is busy until real time has passed
             await asyncio.sleep(0)
-    assert course == ["ready", "real timer"]
+    assert events == ["ready", "real timer"]
 
 
 async def test_remaining_timers_continue_on_real_time() -> None:
@@ -78,9 +78,9 @@ async def test_a_fixture_may_open_the_cluster(open_cluster: ActorTestCluster) ->
     assert await open_cluster.client.actor(Patient, "a").wait(1) == "done"
 
 
-def test_other_loops_get_an_error_that_reports_what_to_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_loop_error_suggests_alternative(monkeypatch: pytest.MonkeyPatch) -> None:
     class OtherLoop:
-        """As uvloop's: it has no queues that somebody could take over."""
+        """A loop that, like uvloop, does not expose the internal queues that virtual time needs."""
 
     monkeypatch.setattr(asyncio, "get_running_loop", OtherLoop)
     with pytest.raises(TypeError, match=r"OtherLoop .* does not support virtual time: .* callboard\.testing\.run"):
@@ -91,7 +91,7 @@ def test_other_loops_get_an_error_that_reports_what_to_use(monkeypatch: pytest.M
 
 
 class Patient(Actor):
-    """Waits for the world outside of the cluster."""
+    """An actor that waits for real I/O outside the cluster."""
 
     outside: Callable[[], Awaitable[object]]
 
@@ -118,11 +118,11 @@ def outside() -> None:
 async def test_calls_do_not_time_out_while_a_thread_works_for_them() -> None:
     async with ActorTestCluster(actors=[Patient], hosts=2) as cluster:
         assert await cluster.client.actor(Patient, "a", timeout_ms=20_000).wait(10) == "done"
-        assert await cluster.client.actor(Patient, "a").today() == [date(2023, 11, 14)] * 2, "not that of the cluster"
+        assert await cluster.client.actor(Patient, "a").today() == [date(2023, 11, 14)] * 2, "not the virtual date"
 
 
-async def test_a_thread_may_wait_for_a_call_that_needs_time() -> None:
-    """As synchronous code does that runs in a thread and calls actors."""
+async def test_time_advances_while_thread_waits_for_call() -> None:
+    """Synchronous code in a thread may block on an actor call, so virtual time must still advance."""
     async with ActorTestCluster(actors=[Patient], hosts=2) as cluster:
         loop = asyncio.get_running_loop()
 
@@ -141,7 +141,7 @@ async def test_a_thread_may_wait_for_a_call_that_needs_time() -> None:
 
 
 class Connection:
-    """To a thread that answers each line after a while, and which virtual time does not concern."""
+    """A connection to a thread that echoes each line after a real-time delay."""
 
     def __init__(self) -> None:
         self._client, self._server = socket.socketpair()
@@ -160,7 +160,7 @@ class Connection:
         return self
 
     async def ask(self) -> None:
-        """Send something, and wait for the answer."""
+        """Send a line, and wait for its echo."""
         self.writer.write(b"question\n")
         assert await self.reader.readline() == b"question\n"
 
@@ -171,7 +171,7 @@ class Connection:
 
 
 @pytest.mark.parametrize("opened", ["before the cluster", "in the cluster"])
-async def test_calls_do_not_time_out_while_a_socket_waits_for_an_answer(opened: str) -> None:
+async def test_calls_do_not_time_out_during_socket_io(opened: str) -> None:
     cluster, connection = ActorTestCluster(actors=[Patient], hosts=2), Connection()
     Patient.outside = connection.ask
     first, second = (connection, cluster) if opened == "before the cluster" else (cluster, connection)
@@ -179,7 +179,7 @@ async def test_calls_do_not_time_out_while_a_socket_waits_for_an_answer(opened: 
         assert await cluster.client.actor(Patient, "a", timeout_ms=20_000).wait(10) == "done"
 
 
-async def test_the_rest_of_a_large_answer_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_virtual_time_waits_for_whole_large_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "REST_S", 60)  # on a busy machine too
     large = b"x" * module.LARGE_BYTES + b"\n"
     async with virtual_time(), Connection() as connection, asyncio.timeout(YEAR_S):
@@ -196,7 +196,7 @@ async def test_the_wait_for_a_silent_socket_is_bounded(monkeypatch: pytest.Monke
         assert await connection.reader.readline() == b"no whole line\n"
 
 
-async def test_a_cluster_reports_it_if_it_is_used_in_another_event_loop() -> None:
+async def test_use_from_another_event_loop_is_rejected() -> None:
     cluster = ActorTestCluster(actors=[Idle])
     with pytest.raises(RuntimeError, match="this test cluster is not started: use `async with"):
         _ = cluster.client
@@ -236,7 +236,7 @@ async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
 
 @pytest.mark.slow
 async def test_a_killed_host_leaves_no_task_and_no_thread_to_wait_for() -> None:
-    door, late = threading.Event(), list[str]()
+    release, late = threading.Event(), list[str]()
 
     async def later() -> None:
         await asyncio.sleep(60)
@@ -246,11 +246,11 @@ async def test_a_killed_host_leaves_no_task_and_no_thread_to_wait_for() -> None:
         @method
         async def begin(self) -> None:
             self.task = asyncio.create_task(later(), context=Context())
-            self.thread = asyncio.get_running_loop().run_in_executor(None, door.wait)
+            self.thread = asyncio.get_running_loop().run_in_executor(None, release.wait)
 
     async with ActorTestCluster(actors=[Worker], hosts=2) as cluster:
         await cluster.client.actor(Worker, "a").begin()
         await cluster.kill(cluster.owner(Worker, "a"))
-        door.set()
+        release.set()
         await cluster.advance(86_400_000)  # in real time, if the loop still waited for the thread
     assert not late

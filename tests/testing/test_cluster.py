@@ -36,7 +36,7 @@ HANDOFF = HandoffSettings()
 
 
 class Cart(Actor):
-    """Counts, keeps its count, and can be held."""
+    """A persistent counter whose `hold` method blocks until the test releases it."""
 
     doors: ClassVar[dict[str, asyncio.Event]] = {}
     ends: ClassVar[list[str]] = []
@@ -71,11 +71,11 @@ class Cart(Actor):
 
 
 @pytest.fixture(autouse=True)
-def fresh() -> None:
+def reset_cart() -> None:
     Cart.doors, Cart.ends = {}, []
 
 
-def test_the_example_of_the_package_runs() -> None:
+def test_package_docstring_example_runs() -> None:
     text = inspect.getdoc(callboard.testing) or ""
     lines = text.splitlines()
     example = "\n".join(line for line in lines if line.startswith("    ") or not line)
@@ -84,7 +84,7 @@ def test_the_example_of_the_package_runs() -> None:
     asyncio.run(names["test_a_cart_survives_its_host"]())
 
 
-async def test_a_killed_hosts_actors_come_back_when_its_lease_is_over() -> None:
+async def test_actors_fail_over_after_lease_expires() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2) as cluster:
         cart = cluster.client.actor(Cart, "alice", timeout_ms=60_000)
         await cart.add()
@@ -98,7 +98,7 @@ async def test_a_killed_hosts_actors_come_back_when_its_lease_is_over() -> None:
         waiting = asyncio.ensure_future(cart.add())
         await cluster.advance(HANDOFF.failure_timeout_ms - HANDOFF.lease_ms - 1)
         assert not waiting.done(), "the dead host could still have been serving"
-        assert await waiting_for(waiting) == 2
+        assert await await_task(waiting) == 2
         assert cluster.clock.now_ms() - began_ms >= HANDOFF.failure_timeout_ms - HANDOFF.tick_ms
         assert await cart.fence() > before
 
@@ -148,7 +148,7 @@ async def test_enum_ids_and_names_reach_the_actor_as_strings() -> None:
         assert await host.client.actor(Named, DeactivationReason.IDLE).id_type() == "str str"
 
 
-async def waiting_for(task: asyncio.Task[int]) -> int:
+async def await_task(task: asyncio.Task[int]) -> int:
     return await task
 
 
@@ -175,7 +175,7 @@ async def test_nested_calls_inherit_the_deadline_of_their_turn() -> None:
         assert ends_ms == [700 - 2 * REPLY_MS] * 2, "each nested call ends a little earlier"
 
 
-async def test_an_isolated_host_stops_automatically_and_its_late_writes_are_rejected() -> None:
+async def test_isolated_host_stops_and_is_fenced() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:
         cart = cluster.client.actor(Cart, "alice", timeout_ms=60_000)
@@ -183,7 +183,7 @@ async def test_an_isolated_host_stops_automatically_and_its_late_writes_are_reje
         owner = cluster.owner(Cart, "alice")
         fence, old = await cart.fence(), cluster.hosts[owner]
         await cluster.isolate(owner)
-        assert await cart.add() == 2, "its lease still runs"
+        assert await cart.add() == 2, "the lease should still be valid"
         await cluster.advance(HANDOFF.lease_ms)
         assert len(old.runtime.table) == 0
         assert old.runtime.stats.deactivations == {"lease": 1}
@@ -211,8 +211,8 @@ async def test_reminders_run_on_virtual_time() -> None:
             await cluster.run(asyncio.Event().wait())
 
 
-async def course() -> list[object]:
-    """A test with everything in it; what happened, with times."""
+async def run_scenario() -> list[object]:
+    """Run a scenario with calls, a crash and a move, and return its results and timing."""
     seen: list[object] = []
     Cart.ends = []
     async with ActorTestCluster(actors=[Cart], hosts=3) as cluster:
@@ -231,7 +231,7 @@ async def course() -> list[object]:
 
 
 async def test_runs_are_deterministic() -> None:
-    assert await course() == await course()
+    assert await run_scenario() == await run_scenario()
 
 
 async def test_randomness_depends_only_on_the_seed() -> None:
@@ -243,7 +243,7 @@ async def test_randomness_depends_only_on_the_seed() -> None:
 
 
 class WithoutOwnership:
-    """A store of an application, written for an earlier release. It is empty, and so counts as false."""
+    """A custom store that lacks the ownership methods. It is also falsy, because its length is 0."""
 
     open = load = commit = save_reminder = load_reminder = delete_reminder = list_reminders = close = MemoryStore.open
 
@@ -284,8 +284,8 @@ async def test_usage_errors_are_reported() -> None:
             await cluster.until(cluster.client.actor(Cart, "alice").add)  # type: ignore[arg-type]
 
 
-async def test_wrong_arguments_are_rejected_when_a_program_runs_and_by_mypy() -> None:
-    """`make lint` fails if mypy has nothing against one of these calls: then its comment is superfluous."""
+async def test_wrong_arguments_fail_at_runtime_and_in_mypy() -> None:
+    """If mypy accepts one of these calls, its ignore comment becomes unused and `make lint` fails."""
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "alice")
         with pytest.raises(BadCallError, match="too many positional arguments"):
@@ -296,7 +296,7 @@ async def test_wrong_arguments_are_rejected_when_a_program_runs_and_by_mypy() ->
 
 
 @pytest.mark.slow
-async def test_stop_waits_as_long_as_the_host_may_take_to_leave() -> None:
+async def test_stop_waits_for_leave_timeout() -> None:
     async with ActorTestCluster([Cart], leave_timeout_ms=700_000) as cluster:
         held = asyncio.ensure_future(cluster.client.actor(Cart, "a", timeout_ms=700_000).hold("door"))
         await cluster.until(lambda: "door" in Cart.doors)

@@ -24,7 +24,7 @@ HANDOFF = HandoffSettings()
 
 
 @pytest.mark.parametrize("freezes", [False, True])
-async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others_relay(freezes: bool) -> None:
+async def test_relayed_streams_survive_leader_failure(freezes: bool) -> None:
     async with ActorTestCluster([Cart], hosts=6, replicas=3) as cluster:
         leader = cluster.log.leader
         relayed = [
@@ -48,8 +48,8 @@ async def test_a_leader_that_dies_or_freezes_ends_no_stream_of_hosts_that_others
 
 
 @pytest.mark.slow
-async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_continue() -> None:
-    """Calls are tried again more often than a replica can answer, and each attempt looks for a silent replica."""
+async def test_busy_router_leaves_frozen_replica() -> None:
+    """Each retry checks whether the replica is unresponsive, and retries come faster than a replica can respond."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
         cart, watch = cluster.client.actor(Cart, "alice"), cluster.client.tables
         await cart.add(1)
@@ -67,7 +67,7 @@ async def test_a_busy_router_leaves_a_frozen_replica_while_its_calls_continue() 
         assert is_served
 
 
-async def test_a_router_recovers_after_more_than_a_thousand_failed_attempts() -> None:
+async def test_router_recovers_after_long_outage() -> None:
     async with ActorTestCluster([Cart], hosts=1) as cluster:
         await cluster.kill("host-1")
         await cluster.kill("replica-1")
@@ -77,8 +77,8 @@ async def test_a_router_recovers_after_more_than_a_thousand_failed_attempts() ->
         assert await cluster.client.actor(Cart, "alice", timeout_ms=60_000).add(1) == 1
 
 
-async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new group is not ready yet. The router's pauses grow there, and stay short at the former replicas."""
+async def test_router_follows_redirect_to_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The router backs off from the new group, which is not ready, but follows the old group's redirects promptly."""
     dials: list[tuple[str, float]] = []
 
     async def rejected(_: TableWatch, address: str) -> None:
@@ -99,7 +99,7 @@ async def test_former_replicas_do_not_keep_a_router_from_the_new_group(monkeypat
 
 
 async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
-    """It would move all slots otherwise, in the moment at which it has the most to do."""
+    """Otherwise the leader would evict every host and move all slots just when it is busiest."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
         before = {name: host.runner.protocol.incarnation for name, host in cluster.hosts.items()}
         cluster.processes["replica-1"].freeze()
@@ -113,7 +113,7 @@ async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
 
 @pytest.mark.slow
 async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
-    """It is 4 MiB for a message."""
+    """By default, gRPC limits a message to 4 MiB."""
     labels = tuple((f"l{number:02}", "x" * 900) for number in range(31))
     async with ActorTestCluster([Cart], replicas=2, handoff=LONG_TIMEOUTS) as cluster:
         leader_epoch = await cluster.replicas["replica-1"].wait_for_leader_epoch()
@@ -137,18 +137,18 @@ async def test_a_cluster_continues_after_all_replicas_died(caplog: pytest.LogCap
         await cluster.add_host()
         assert len({cluster.owner(Cart, str(number)) for number in range(50)}) == 3
         lines = [record.getMessage() for record in caplog.records if record.name.startswith("callboard.host")]
-        begins = sorted(line.partition(":")[0] for line in lines)
-        assert begins == [
+        prefixes = sorted(line.partition(":")[0] for line in lines)
+        assert prefixes == [
             *["cannot get placement tables from any replica"],
             *["cannot register with the placement service"] * 2,
             *["receiving placement tables again"],
             *["registered with the placement service"] * 2,
-        ], "each trouble is logged once, and so is its end"
+        ], "each outage and each recovery must be logged once"
         assert sum("start the server there" in line for line in lines) == 3
 
 
-async def test_a_host_that_is_cut_off_reports_it_soon_after_its_lease(caplog: pytest.LogCaptureFixture) -> None:
-    """And not only when it has waited for each replica, twice as long for each next one."""
+async def test_partitioned_host_logs_outage_promptly(caplog: pytest.LogCaptureFixture) -> None:
+    """The host must log the problem without first trying every replica with a doubling timeout."""
     async with ActorTestCluster([Cart], hosts=2, replicas=5) as cluster:
         await cluster.isolate("host-1")
         await cluster.advance(3 * HANDOFF.lease_ms)
@@ -156,8 +156,8 @@ async def test_a_host_that_is_cut_off_reports_it_soon_after_its_lease(caplog: py
         await cluster.rejoin("host-1")
 
 
-async def test_calls_that_run_while_their_host_leaves_get_their_results() -> None:
-    """As long as their turns end within the drain time; callers have tables without that host by then."""
+async def test_running_calls_finish_during_graceful_shutdown() -> None:
+    """Turns that finish within the drain time succeed, even though the callers' tables no longer list the host."""
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         moving = (name for name in map(str, range(200)) if cluster.owner(Cart, name) == "host-2")
         callers = [cluster.client, cluster.hosts["host-1"].client]
@@ -173,9 +173,7 @@ async def test_calls_that_run_while_their_host_leaves_get_their_results() -> Non
 
 
 @pytest.mark.virtual_time
-async def test_a_second_ctrl_c_cancels_the_turns_that_a_leaving_host_waits_for(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_second_ctrl_c_cancels_running_turns(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         name = cluster.owner(Cart, "a")
         host, process = cluster.hosts[name], cluster.processes[name]
@@ -205,21 +203,21 @@ async def test_a_second_ctrl_c_cancels_the_turns_that_a_leaving_host_waits_for(
 
 @pytest.mark.parametrize("waits_for", ["its turn", "a quorum", "on_activate"])
 async def test_an_unstarted_call_fails_definitely_despite_clock_errors(waits_for: str) -> None:
-    """By its own clock, the host would answer after the caller's deadline."""
-    sloppy = HandoffSettings(rate_error_ppm=100_000, lease_ms=9000, failure_timeout_ms=12_000)
+    """The host's clock is slow, so without a drift allowance its rejection would miss the caller's deadline."""
+    drifting = HandoffSettings(rate_error_ppm=100_000, lease_ms=9000, failure_timeout_ms=12_000)
 
     class Slow(Cart):
         async def on_activate(self) -> None:
             await asyncio.sleep(20)
 
     kind = Slow if waits_for == "on_activate" else Cart
-    async with ActorTestCluster([kind], replicas=3, handoff=sloppy) as cluster:
+    async with ActorTestCluster([kind], replicas=3, handoff=drifting) as cluster:
         cart = cluster.client.actor(kind, "a", timeout_ms=60_000)
         cluster.processes["host-1"].clock_rate, cluster.processes[CLIENT].clock_rate = 0.9, 1.1
         if waits_for == "a quorum":
             for name in ("replica-1", "replica-2"):
                 await cluster.kill(name)
-            await cluster.advance(2 * sloppy.lease_ms)
+            await cluster.advance(2 * drifting.lease_ms)
         busy = asyncio.ensure_future(cart.hold(30_000))
         await settle()
         for timeout_ms in (10_000, 900):
@@ -229,7 +227,7 @@ async def test_an_unstarted_call_fails_definitely_despite_clock_errors(waits_for
 
 
 async def test_a_client_with_an_unserved_call_leaves_a_silent_replica() -> None:
-    """With leases of an hour replicas are silent for long, so that silence alone says nothing."""
+    """With one-hour leases, long silence from a replica is normal, so the failing call must trigger the switch."""
     hours = HandoffSettings(lease_ms=3_600_000, failure_timeout_ms=7_200_000)
     async with ActorTestCluster([Cart], hosts=2, replicas=3, handoff=hours) as cluster:
         await cluster.advance(60_000)
@@ -241,7 +239,7 @@ async def test_a_client_with_an_unserved_call_leaves_a_silent_replica() -> None:
 
 
 async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool) -> str:
-    """The host that a replica names as an actor's owner."""
+    """Ask `replica` which host owns the actor Cart/a."""
     request = admin_pb2.LookupRequest(namespace=NAMESPACE, actor_type="Cart", actor_id="a", linearizable=linearizable)
     channel = cluster.network.transport(OPERATOR).dial(replica, message_bytes=1 << 20)
     try:
@@ -251,7 +249,7 @@ async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool
     return admin_pb2.LookupReply.FromString(reply).host
 
 
-async def test_without_a_quorum_lookups_fail_and_routers_try_the_next_replica() -> None:
+async def test_quorum_loss_fails_lookups_and_moves_routers() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         router = cluster._router
         assert router.watched is not None
@@ -266,13 +264,13 @@ async def test_without_a_quorum_lookups_fail_and_routers_try_the_next_replica() 
         await cluster.until(lambda: any(name in router.last_error for name in others), "the router asks other replicas")
         for name in others:
             await cluster.start_replica(name)
-        await cluster.until(lambda: router.watched is not None and router.watched.leader_known, "it watches again")
+        await cluster.until(lambda: router.watched is not None and router.watched.leader_known, "the watch resumes")
         assert await look_up(cluster, last, linearizable=True) == "host-1"
 
 
-async def test_a_host_reports_once_that_it_ignores_a_leader_of_an_older_epoch(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stale_leader_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
-        cluster.hosts["host-1"].runner.protocol.epoch = 9  # as if the data of the replicas had gone back
+        cluster.hosts["host-1"].runner.protocol.epoch = 9  # as if the replicas' data had been rolled back
         for _ in range(2):
             await cluster.kill("replica-1")
             await cluster.start_replica("replica-1")

@@ -18,7 +18,7 @@ MINUTE_MS, DAY_MS = 60_000, 86_400_000
 
 
 class Sleeper(Actor):
-    """Notes when it is woken."""
+    """An actor that records when its reminder fires."""
 
     woken_ms: ClassVar[list[int]] = []
     cluster: ClassVar[ActorTestCluster]
@@ -31,8 +31,8 @@ class Sleeper(Actor):
         await self.context.remind("wake", due_ms=duration_ms)
 
 
-async def timers_of(duration_ms: int, times: HandoffSettings) -> int:
-    """Count the timers that three hosts, a replica and a client set in so much quiet time, with one reminder in it."""
+async def count_timers(duration_ms: int, times: HandoffSettings) -> int:
+    """Count the timers that a cluster sets during `duration_ms`, while it is idle except for one reminder."""
     Sleeper.woken_ms = []
     async with ActorTestCluster(actors=[Sleeper], hosts=3, handoff=times) as Sleeper.cluster:
         began_ms = Sleeper.cluster.clock.now_ms()
@@ -45,43 +45,43 @@ async def timers_of(duration_ms: int, times: HandoffSettings) -> int:
 
 
 @pytest.mark.slow
-def test_a_month_with_leases_of_a_day_takes_few_events() -> None:
+def test_idle_month_with_long_leases_sets_few_timers() -> None:
     times = HandoffSettings(lease_ms=DAY_MS, failure_timeout_ms=2 * DAY_MS)
-    assert run(timers_of(30 * DAY_MS, times)) < 10_000, "one each five minutes"
+    assert run(count_timers(30 * DAY_MS, times)) < 10_000, "more than about one timer per five minutes"
 
 
 @pytest.mark.slow
 def test_an_idle_cluster_wakes_mostly_for_renewals_and_probes() -> None:
     renewals, probes = 3 * MINUTE_MS // 1333, 3 * 3 * MINUTE_MS // 1500
-    assert run(timers_of(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3.5 * probes
+    assert run(count_timers(MINUTE_MS, HandoffSettings())) < 10 * renewals + 3.5 * probes
 
 
 @pytest.mark.slow
-def test_a_week_with_ordinary_leases_takes_few_events_too() -> None:
-    assert run(timers_of(7 * DAY_MS, HandoffSettings())) < 10_000, "of ten million, if nothing were skipped"
+def test_idle_week_with_default_leases_sets_few_timers() -> None:
+    assert run(count_timers(7 * DAY_MS, HandoffSettings())) < 10_000, "idle time was not skipped"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [1, 2, 5])
 @pytest.mark.parametrize("latency_ms", [(0, 2), (1, 1), (50, 200)])
-async def test_periodic_messages_on_their_way_do_not_prevent_each_skip(hosts: int, latency_ms: tuple[int, int]) -> None:
+async def test_time_is_skipped_despite_network_latency(hosts: int, latency_ms: tuple[int, int]) -> None:
     async with ActorTestCluster(actors=[Worker], hosts=hosts, latency_ms=latency_ms) as cluster:
         loop, worker = get_virtual_loop("this test"), cluster.client.actor(Worker, "a")
         before = loop._last_timer
         await cluster.advance(MINUTE_MS // 2)
-        of_a_minute = 2 * (loop._last_timer - before)
+        per_minute = 2 * (loop._last_timer - before)
         await cluster.advance(30 * MINUTE_MS)
-        assert loop._last_timer - before < 6 * of_a_minute
+        assert loop._last_timer - before < 6 * per_minute
         assert await worker.work(1) == 1
 
 
-async def test_timers_of_postgres_connections_do_not_end_the_quiet_time(database_server: PostgresServer) -> None:
+async def test_time_is_skipped_despite_postgres_timers(database_server: PostgresServer) -> None:
     async with ActorTestCluster(actors=[Sleeper], store=PostgresStore(database_server.new_database())) as cluster:
         await cluster.advance(DAY_MS // 8)
         loop = get_virtual_loop("this test")
         before = loop._last_timer
         await cluster.advance(DAY_MS // 2)
-        assert loop._last_timer - before < 3000, "of 4,900, if the cluster ran for a minute after each hourly scan"
+        assert loop._last_timer - before < 3000, "skipping did not resume right after each hourly scan"
 
 
 class Worker(Actor):
@@ -131,4 +131,4 @@ async def test_a_cluster_continues_after_skipped_time(replicas: int, caplog: pyt
         await cluster.advance(10 * MINUTE_MS)
         await cluster.isolate(cluster.owner(Worker, "a"))
         await cluster.advance(times.lease_ms)
-        assert isinstance(call.exception(), OutcomeUnknownError), "the lease has run out"
+        assert isinstance(call.exception(), OutcomeUnknownError), "the lease should have expired"

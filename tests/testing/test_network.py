@@ -1,4 +1,4 @@
-"""Tests simulated network faults on virtual time. test_contract.py covers the general transport contract."""
+"""Tests simulated network faults. tests/transport/test_contract.py covers the general transport contract."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_messages_to_a_frozen_process_are_queued(network: Network, frozen:
         replies.extend([(await stream.read(), now_s()), (await stream.read(), now_s())])
 
     asking = processes["h1"].start(ask())
-    await asyncio.sleep(0.0025)  # connected, and the messages are on their way
+    await asyncio.sleep(0.0025)  # connected, and the messages are in flight
     processes[frozen].freeze()
     await asyncio.sleep(HOUR_S)
     assert not replies
@@ -128,13 +128,13 @@ async def test_messages_to_a_frozen_process_are_queued(network: Network, frozen:
 async def test_a_writer_waits_each_time_that_its_reader_pauses(network: Network) -> None:
     written = 0
 
-    async def say_much(call: ServerCall) -> Status:
+    async def write_forever(call: ServerCall) -> Status:
         nonlocal written
         while True:
             await call.write(bytes(1000))
             written += 1
 
-    server = network.transport("a").bind("a", 80, [Service("S", streams={"Say": say_much})], LIMITS, flag="--port")
+    server = network.transport("a").bind("a", 80, [Service("S", streams={"Say": write_forever})], LIMITS, flag="--port")
     await server.start()
     stream = dial(network, "client", "a").stream("/S/Say")
     for read in range(1, 401):

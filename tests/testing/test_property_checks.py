@@ -25,11 +25,11 @@ from tests.testing.generated_classes import releases
 TRIALS = settings(deadline=None, suppress_health_check=list(HealthCheck))
 
 
-def values_come_back(data: st.DataObject) -> None:
+def check_round_trip(data: st.DataObject) -> None:
     check_values(data.draw(releases())[1], data=data)
 
 
-def releases_delete_nothing(data: st.DataObject) -> None:
+def check_fields_are_preserved(data: st.DataObject) -> None:
     with pytest.MonkeyPatch.context() as patched:  # hosts must also preserve fields when a change looks like a rename
         patched.setattr("callboard.testing.property_checks._compare_fields", lambda *_: None)
         check_releases(*data.draw(releases()), data=data)
@@ -39,25 +39,25 @@ def releases_delete_nothing(data: st.DataObject) -> None:
 @TRIALS
 @given(st.data())
 def test_saved_and_sent_values_round_trip(data: st.DataObject) -> None:
-    values_come_back(data)
+    check_round_trip(data)
 
 
 @pytest.mark.slow
 @TRIALS
 @given(st.data())
-def test_a_release_deletes_nothing_that_another_one_has_stored(data: st.DataObject) -> None:
-    releases_delete_nothing(data)
+def test_releases_preserve_unknown_fields(data: st.DataObject) -> None:
+    check_fields_are_preserved(data)
 
 
 @pytest.mark.parametrize(
     ("bug", "invariant"),
     [
-        catching("models_are_read_by_aliases", values_come_back),
-        catching("unknown_fields_are_dropped", releases_delete_nothing),
+        catching("models_are_read_by_aliases", check_round_trip),
+        catching("unknown_fields_are_dropped", check_fields_are_preserved),
     ],
 )
 def test_each_invariant_catches_its_bug(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
-    """Registration itself may notice the bug in a drawn class, and refuse the class with a TypeError."""
+    """A TypeError also counts, because registering a generated class may already detect the bug."""
     first_failure = settings(TRIALS, phases=[Phase.generate], max_examples=2000, report_multiple_bugs=False)
     with inject_bug(BUGS[bug]), pytest.raises((AssertionError, TypeError), match=r"Drawn.*field_\d"):
         first_failure(given(st.data())(invariant))()
@@ -128,7 +128,7 @@ def test_a_check_without_examples_does_not_pass() -> None:
     check_values(Door, strategies={Code: st.just(Code("open sesame"))})
 
 
-def release(kind: type, **options: Any) -> type[Actor]:
+def make_release(kind: type, **options: Any) -> type[Actor]:
     return type("Cart", (Actor,), {"state": persistent(kind, **options)})
 
 
@@ -143,30 +143,30 @@ class Names:
 
 
 @pytest.mark.slow
-def test_a_release_that_would_look_for_its_state_under_another_name_is_found() -> None:
-    renamed = type("Basket", (release(Counts),), {})
+def test_renamed_actor_type_is_detected() -> None:
+    renamed = type("Basket", (make_release(Counts),), {})
     with pytest.raises(TypeError, match='Basket would not find the state of Cart: set `type_name = "Cart"`'):
-        check_releases(release(Counts), renamed)
+        check_releases(make_release(Counts), renamed)
 
 
 @pytest.mark.slow
 def test_releases_that_cannot_read_each_other_are_found() -> None:
     with pytest.raises(AssertionError, match=r"release: Expected `\w+`, got `\w+` - at `Cart\.state\.items\[0\]`"):
-        check_releases(release(Counts), release(Names))
+        check_releases(make_release(Counts), make_release(Names))
     with pytest.raises(AssertionError, match=r"stored: Cart\.state: `upgrade` of version 1 raised KeyError: 'itms'"):
-        check_releases(release(Counts), release(Names, version=2, upgrade=lambda _, stored: stored["itms"]))
+        check_releases(make_release(Counts), make_release(Names, version=2, upgrade=lambda _, stored: stored["itms"]))
     with pytest.raises(AssertionError, match="in the result of `upgrade` of version 1: Expected `object`, got `None`"):
-        check_releases(release(Counts), release(Names, version=2, upgrade=lambda *_: None))
+        check_releases(make_release(Counts), make_release(Names, version=2, upgrade=lambda *_: None))
 
 
 @pytest.mark.parametrize(("before", "after"), [(None, 10), (200, 20), (100, 200)])
 @pytest.mark.parametrize("is_model", [True, False])
-def test_a_changed_limit_of_a_length_is_found(before: int | None, after: int, is_model: bool) -> None:
+def test_changed_length_limit_is_detected(before: int | None, after: int, is_model: bool) -> None:
     def limited(length: int | None) -> type[Actor]:
         body = {"__annotations__": {"name": str}, "name": pydantic.Field("", max_length=length)}
         kind = type("Item", (pydantic.BaseModel,) * is_model, body)
         items: Any = list.__class_getitem__(kind if is_model else pydantic.dataclasses.dataclass(kind))
-        return release(items)
+        return make_release(items)
 
     with pytest.raises(AssertionError, match=f"Cart.state.name: max_length was {before} and is {after}"):
         check_releases(limited(before), limited(after))
@@ -180,7 +180,7 @@ def test_the_spelling_of_an_optional_limit_does_not_matter(data: st.DataObject) 
         limit = pydantic.Field(max_length=length)
         text: Any = Annotated[str, limit]
         kinds: Any = (Annotated[str | None, limit], text | None, None | text)
-        return [release(pydantic.create_model("Item", name=(kind, None))) for kind in kinds]
+        return [make_release(pydantic.create_model("Item", name=(kind, None))) for kind in kinds]
 
     for older in spellings(50):
         for same, shorter in zip(spellings(50), spellings(40), strict=True):
@@ -190,13 +190,13 @@ def test_the_spelling_of_an_optional_limit_does_not_matter(data: st.DataObject) 
 
 
 @pytest.mark.slow
-def test_only_these_checks_need_hypothesis() -> None:
+def test_only_property_checks_need_hypothesis() -> None:
     program = (
         "import sys; sys.modules['hypothesis'] = None; "
         "import callboard.testing; import callboard.testing.property_checks"
     )
-    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
-    assert said.endswith("callboard.testing.property_checks needs Hypothesis: pip install hypothesis\n")
+    stderr = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False).stderr
+    assert stderr.endswith("callboard.testing.property_checks needs Hypothesis: pip install hypothesis\n")
 
 
 def test_generated_arguments_keep_the_rules_of_pydantic() -> None:

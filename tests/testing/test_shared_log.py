@@ -16,7 +16,7 @@ from callboard.testing import shared_log
 from callboard.testing.links import Links
 from callboard.testing.shared_log import CoverageGoal, LogTimes, SharedLog
 from callboard.util.futures import resolve
-from tests.support.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance, settled
+from tests.support.consensus.conformance import LIMITS, Clients, Cluster, EngineConformance, wait_for_agreement
 from tests.support.consensus.processes import ProcessCluster, Walk
 from tests.support.consensus.state_machine import ListMachine
 
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.virtual_time
 STEADY = LogTimes(
     commit_ms=(2, 2), follow_ms=(1, 1), lag_percent=0, late_percent=0, inherited_percent=0, replies_lost_percent=0
 )
-"""Only elections are left to chance."""
-WILD = LogTimes(lag_percent=10, replies_lost_percent=5, snapshot_entries=10)
+"""Fixed latencies without faults. Only elections remain random."""
+FAULTY = LogTimes(lag_percent=10, replies_lost_percent=5, snapshot_entries=10)
 
 
 class SharedLogCluster(ProcessCluster):
@@ -37,10 +37,10 @@ class SharedLogCluster(ProcessCluster):
     ) -> None:
         super().__init__(replica_ids, Links(Random(seed)))
         self.log = SharedLog(Random(seed), self.replica_ids, self._reaches, times, LIMITS)
-        self.lives: list[ListMachine] = []
-        """The state machine of each start of a replica."""
-        self.heard: list[list[Leadership]] = []
-        """What each of them heard of leaders."""
+        self.all_state_machines: list[ListMachine] = []
+        """Every state machine created so far, one for each replica start."""
+        self.leaderships: list[list[Leadership]] = []
+        """The leadership changes observed after each replica start."""
 
     def _reaches(self, source: str, target: str) -> bool:
         frozen = self.replicas[source].frozen or self.replicas[target].frozen
@@ -48,13 +48,13 @@ class SharedLogCluster(ProcessCluster):
 
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
         """See `Cluster`."""
-        self.lives.append(state_machine)
+        self.all_state_machines.append(state_machine)
         return self.log.build_engine(replica_id, state_machine)
 
     async def start(self, replica_id: str, *observers: LeadershipObserver) -> Engine:
         """See `Cluster`."""
-        self.heard.append([])
-        return await super().start(replica_id, *observers, self.heard[-1].append)
+        self.leaderships.append([])
+        return await super().start(replica_id, *observers, self.leaderships[-1].append)
 
     def kill_replica(self, name: str) -> None:
         """See `ProcessCluster`."""
@@ -68,7 +68,7 @@ class SharedLogCluster(ProcessCluster):
 
 @pytest.fixture(params=[1, 3, 5], ids=["one", "three", "five"])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    """Expects an answer to each proposal while nothing fails, and proposals in their order."""
+    """Provide a cluster that neither loses replies nor reorders proposals, as the conformance suite expects."""
     times = evolve(STEADY, heartbeat_ms=10, election_ms=(50, 100), lag_percent=10)
     cluster = SharedLogCluster([f"r{number}" for number in range(1, request.param + 1)], times=times)
     await cluster.start_all()
@@ -77,19 +77,19 @@ async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
 
 
 class TestSharedLog(EngineConformance):
-    """The suite, with one, three and five replicas."""
+    """Runs the engine conformance suite with one, three and five replicas."""
 
 
-async def started(**times: Any) -> tuple[SharedLogCluster, str, list[str]]:
-    """Three replicas, their leader, and its followers."""
+async def start_cluster(**times: Any) -> tuple[SharedLogCluster, str, list[str]]:
+    """Start three replicas, and return the cluster, its leader and its followers."""
     cluster = SharedLogCluster(times=evolve(STEADY, **times))
     await cluster.start_all()
     leader = await cluster.leader()
     return cluster, leader, cluster.others(leader)
 
 
-async def test_a_replica_without_its_disk_counts_only_once_it_has_the_log_again() -> None:
-    cluster, leader, (one, other) = await started()
+async def test_wiped_replica_votes_only_after_catching_up() -> None:
+    cluster, leader, (one, other) = await start_cluster()
     for number in range(5):
         await cluster.append(b"%d" % number)
     await cluster.compact(leader)
@@ -102,16 +102,16 @@ async def test_a_replica_without_its_disk_counts_only_once_it_has_the_log_again(
     await cluster.start(other)
     await cluster.heal()
     await asyncio.sleep(5)
-    assert cluster.log.leader is None, "one of the two has nothing"
+    assert cluster.log.leader is None, "a replica with an empty disk must not count toward the quorum"
     await cluster.start(leader)
-    assert len(await settled(cluster)) == 5
+    assert len(await wait_for_agreement(cluster)) == 5
     assert cluster.state_machines[one].restores == 1
     await cluster.kill(leader)
     await cluster.append(b"more")
 
 
-async def test_replicas_without_their_disks_elect_nobody() -> None:
-    cluster, leader, others = await started()
+async def test_wiped_majority_elects_no_leader() -> None:
+    cluster, leader, others = await start_cluster()
     await cluster.append(b"only the leader keeps this")
     for name in (leader, *others):
         await cluster.kill(name)
@@ -122,8 +122,8 @@ async def test_replicas_without_their_disks_elect_nobody() -> None:
     assert cluster.log.leader is None
 
 
-async def test_a_late_message_of_the_former_leader_does_not_depose_the_new_one() -> None:
-    cluster, leader, (follower, _) = await started()
+async def test_late_message_does_not_depose_new_leader() -> None:
+    cluster, leader, (follower, _) = await start_cluster()
     cluster.log.slow_down(follower, 100)
     await cluster.append(b"on its way to the follower")
     assert cluster.log.elect(follower)
@@ -131,8 +131,8 @@ async def test_a_late_message_of_the_former_leader_does_not_depose_the_new_one()
     assert [name for name, engine in cluster.engines.items() if engine.leadership().is_local] == [follower] != [leader]
 
 
-async def test_a_failed_engine_reports_the_cause_and_fails_pending_operations() -> None:
-    cluster, leader, others = await started()
+async def test_engine_failure_fails_pending_operations() -> None:
+    cluster, leader, others = await start_cluster()
     (proposal,) = cluster.propose(leader, [b"open"])
     read = asyncio.ensure_future(cluster.engines[leader].read_barrier(timeout_ms=1000))
     await asyncio.sleep(0)
@@ -148,7 +148,7 @@ async def test_a_failed_engine_reports_the_cause_and_fails_pending_operations() 
 
 
 class LogWalk(Walk):
-    """Elects replicas, slows them down and, once, takes the disk of one away."""
+    """A random walk that also forces elections, slows replicas down and loses at most one disk."""
 
     cluster: SharedLogCluster
 
@@ -164,52 +164,52 @@ class LogWalk(Walk):
         await super().repair()
 
     def _elect(self) -> None:
-        self.cluster.log.elect(self.some())
+        self.cluster.log.elect(self.pick_replica())
 
     def _slow_down(self) -> None:
-        self.cluster.log.slow_down(self.some(), self.random.choice([0, 0, 50]))
+        self.cluster.log.slow_down(self.pick_replica(), self.random.choice([0, 0, 50]))
 
     def _lose_disk(self) -> None:
-        name = self.some()
+        name = self.pick_replica()
         if name not in self.cluster.engines and not self._disk_lost:
             self.cluster.log.lose_disk(name)
             self._disk_lost = True
 
 
 async def walk(seed: int) -> Counter[CoverageGoal]:
-    """Disturb a cluster whose clients check what they are told. Returns the situations that it met."""
+    """Inject random faults while clients check their responses. Return the coverage goals that were reached."""
     random = Random(seed)
     names = [f"r{number}" for number in range(1, random.choice([3, 3, 5]) + 1)]
-    cluster = SharedLogCluster(names, seed=seed, times=evolve(WILD, check_quorum=random.random() < 0.5))
+    cluster = SharedLogCluster(names, seed=seed, times=evolve(FAULTY, check_quorum=random.random() < 0.5))
     await cluster.start_all()
     clients = Clients(cluster, pause_s=0.01)
     await LogWalk(cluster, random).run()
     await clients.progress()
     await clients.stop()
     final = cluster.state_machines["r1"].entries
-    for state_machine in cluster.lives:
+    for state_machine in cluster.all_state_machines:
         state_machine.assert_order()
         assert state_machine.entries == final[: len(state_machine.entries)], (
-            "a process held something else than the log"
+            "a replica's entries are not a prefix of the final log"
         )
-    for heard in cluster.heard:
-        assert heard == sorted(heard, key=lambda leadership: leadership.term)
+    for leaderships in cluster.leaderships:
+        assert leaderships == sorted(leaderships, key=lambda leadership: leadership.term)
     await cluster.close()
     return cluster.log.seen
 
 
-async def walk_often() -> Counter[CoverageGoal]:
-    """Walk until everything has been met."""
+async def run_walks() -> Counter[CoverageGoal]:
+    """Run twelve random walks, and return the coverage goals that they reached."""
     return sum([await walk(seed) for seed in range(12)], start=Counter())
 
 
 @pytest.mark.slow
-async def test_the_contract_holds_under_all_faults_and_every_situation_occurs() -> None:
-    assert set(await walk_often()) == set(CoverageGoal)
+async def test_contract_holds_under_random_faults() -> None:
+    assert set(await run_walks()) == set(CoverageGoal)
 
 
 def lose_a_commit(patched: pytest.MonkeyPatch) -> None:
-    """A new leader does not know the last committed entry."""
+    """Seed a bug in which a new leader loses the last committed entry."""
 
     def elect(self: SharedLog, winner: Any) -> None:
         del self._entries[-1:]
@@ -220,7 +220,7 @@ def lose_a_commit(patched: pytest.MonkeyPatch) -> None:
 
 
 def commit_twice(patched: pytest.MonkeyPatch) -> None:
-    """A command that turns up late does so twice."""
+    """Seed a bug in which a delayed command is committed twice."""
 
     def commit_late(self: SharedLog, entry: Any) -> None:
         original(self, entry)
@@ -230,8 +230,8 @@ def commit_twice(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(SharedLog, "_commit_late", commit_late)
 
 
-def read_what_is_there(patched: pytest.MonkeyPatch) -> None:
-    """A confirmed read asks nobody."""
+def skip_quorum_check(patched: pytest.MonkeyPatch) -> None:
+    """Seed a bug in which a linearizable read skips the quorum check."""
 
     def confirm(self: Any) -> None:
         for read in self._reads:
@@ -241,16 +241,16 @@ def read_what_is_there(patched: pytest.MonkeyPatch) -> None:
     patched.setattr(shared_log._Engine, "_confirm", confirm)
 
 
-def deny_what_is_unknown(patched: pytest.MonkeyPatch) -> None:
-    """Proposals of unknown outcome are reported as definite failures."""
+def report_unknown_as_failed(patched: pytest.MonkeyPatch) -> None:
+    """Seed a bug in which unknown outcomes are reported as definite failures."""
     patched.setattr(shared_log, "OutcomeUnknown", NotApplied)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bug", [lose_a_commit, commit_twice, read_what_is_there, deny_what_is_unknown])
+@pytest.mark.parametrize("bug", [lose_a_commit, commit_twice, skip_quorum_check, report_unknown_as_failed])
 async def test_a_log_that_breaks_the_contract_is_caught(
     bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bug(monkeypatch)
     with pytest.raises(AssertionError):
-        await walk_often()
+        await run_walks()

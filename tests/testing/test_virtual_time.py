@@ -39,15 +39,15 @@ def virtual_loop() -> VirtualLoop:
 
 
 async def test_time_advances_exactly_to_the_next_timer() -> None:
-    begun = now()
+    start_s = now()
     await asyncio.sleep(HOUR_S)
-    assert now() == begun + HOUR_S
+    assert now() == start_s + HOUR_S
     for _ in range(100):
         await asyncio.sleep(0)
-    assert now() == begun + HOUR_S
+    assert now() == start_s + HOUR_S
 
 
-async def test_thousands_of_timers_fire_in_their_order_while_others_are_cancelled() -> None:
+async def test_timers_fire_on_time_despite_cancellations() -> None:
     loop, random, late_s = virtual_loop(), Random(1), list[float]()
     for _ in range(5000):
         due_s = now() + random.uniform(0, 100)
@@ -58,7 +58,7 @@ async def test_thousands_of_timers_fire_in_their_order_while_others_are_cancelle
     assert set(late_s) == {0}
 
 
-async def test_cancelled_timers_neither_run_nor_move_the_clock_nor_stay_in_memory() -> None:
+async def test_cancelled_timers_are_discarded() -> None:
     loop = virtual_loop()
     for _ in range(10_000):
         async with asyncio.timeout(HOUR_S):
@@ -76,10 +76,13 @@ async def test_cancelled_timers_neither_run_nor_move_the_clock_nor_stay_in_memor
 
 
 async def varied_program(kept: list[object]) -> list[object]:
-    """Uses much of asyncio, but no time. Returns its course, to which the loop adds when it ends what is kept."""
-    loop, course = asyncio.get_running_loop(), list[object]()
-    loop.set_exception_handler(lambda _, context: course.append(str(context["exception"])))
-    queue, gate, lock = asyncio.Queue[int](2), asyncio.Event(), asyncio.Lock()
+    """Exercise many asyncio features, and return the list of events in execution order.
+
+    More events are appended at shutdown, when the loop closes the generators and tasks in `kept`.
+    """
+    loop, events = asyncio.get_running_loop(), list[object]()
+    loop.set_exception_handler(lambda _, context: events.append(str(context["exception"])))
+    queue, produced, lock = asyncio.Queue[int](2), asyncio.Event(), asyncio.Lock()
 
     async def numbers() -> AsyncIterator[int]:
         try:
@@ -88,7 +91,7 @@ async def varied_program(kept: list[object]) -> list[object]:
                 await asyncio.sleep(0)
         finally:
             await asyncio.sleep(0)
-            course.append("generator ends")
+            events.append("generator ends")
 
     async def fails_to_close() -> AsyncIterator[int]:
         try:
@@ -99,24 +102,24 @@ async def varied_program(kept: list[object]) -> list[object]:
     async def produce() -> None:
         async for number in numbers():
             await queue.put(number)
-        gate.set()
+        produced.set()
 
     async def consume(name: str) -> None:
         try:
             while True:
                 number = await queue.get()
                 async with lock:
-                    course.append((name, number))
+                    events.append((name, number))
                     await asyncio.sleep(0)
         finally:
-            course.append(f"{name} ends")
+            events.append(f"{name} ends")
 
     async def times_out() -> None:
         async with asyncio.timeout(0):
             await loop.create_future()
 
     async def fail() -> None:
-        await gate.wait()
+        await produced.wait()
         raise ValueError("on purpose")
 
     consumers = [asyncio.create_task(consume(name), name=name) for name in ("c1", "c2")]
@@ -126,47 +129,47 @@ async def varied_program(kept: list[object]) -> list[object]:
             group.create_task(fail())
             group.create_task(consume("c3"))
     except* ValueError as errors:
-        course.append([str(error) for error in errors.exceptions])
+        events.append([str(error) for error in errors.exceptions])
     done, pending = await asyncio.wait(
         [*consumers, asyncio.create_task(asyncio.sleep(0))], return_when="FIRST_COMPLETED"
     )
-    course.append((len(done), len(pending)))
+    events.append((len(done), len(pending)))
     for consumer in consumers:
         consumer.cancel("enough")
-    course.append([type(error).__name__ for error in await asyncio.gather(*consumers, return_exceptions=True)])
-    loop.call_soon(course.append, "soon")
-    loop.call_soon_threadsafe(course.append, "soon from a thread")
-    loop.call_soon(course.append, "cancelled").cancel()
-    course.append(await asyncio.to_thread(threading.current_thread) is not None)
+    events.append([type(error).__name__ for error in await asyncio.gather(*consumers, return_exceptions=True)])
+    loop.call_soon(events.append, "soon")
+    loop.call_soon_threadsafe(events.append, "soon from a thread")
+    loop.call_soon(events.append, "cancelled").cancel()
+    events.append(await asyncio.to_thread(threading.current_thread) is not None)
     with pytest.raises(TimeoutError):
         await asyncio.create_task(times_out())  # Python 3.11.2 confuses it with the end of the group above
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(loop.create_future(), 0.001)
     loop.call_soon(int, "a callback fails")
     for generator in numbers(), fails_to_close():
-        course.append(await anext(generator))
+        events.append(await anext(generator))
         kept.append(generator)
     kept.append(asyncio.create_task(consume("c4")))
     await asyncio.sleep(0)
-    return course
+    return events
 
 
 @pytest.mark.parametrize("debug", [False, True])
 def test_execution_order_matches_asyncio(debug: bool) -> None:
     kept: list[object] = []
-    course = run(varied_program(kept), debug=debug)
-    assert course == asyncio.run(varied_program(kept), debug=debug)
-    assert {"a generator fails to close", "generator ends", "c4 ends"} <= set(map(str, course[-3:]))
+    events = run(varied_program(kept), debug=debug)
+    assert events == asyncio.run(varied_program(kept), debug=debug)
+    assert {"a generator fails to close", "generator ends", "c4 ends"} <= set(map(str, events[-3:]))
 
 
-async def test_sockets_and_subprocesses_are_rejected_with_what_to_use_instead() -> None:
+async def test_sockets_and_subprocesses_are_rejected() -> None:
     with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
         await asyncio.open_connection("localhost", 80)
     with pytest.raises(NotImplementedError, match=r"callboard\.testing\.network"):
         await asyncio.create_subprocess_exec("true")
 
 
-# -- the same course each time -----------------------------------------------------------------------------------------
+# -- determinism -------------------------------------------------------------------------------------------------------
 
 
 def test_sets_of_tasks_have_the_same_order_in_each_run() -> None:
@@ -227,7 +230,7 @@ def test_a_livelock_reports_task_names(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- processes ---------------------------------------------------------------------------------------------------------
 
 
-async def test_all_that_a_process_creates_belongs_to_it() -> None:
+async def test_tasks_and_callbacks_inherit_their_process() -> None:
     loop, seen = asyncio.get_running_loop(), dict[str, Process | None]()
     outside = loop.create_future()
 
@@ -257,34 +260,34 @@ async def test_all_that_a_process_creates_belongs_to_it() -> None:
 
 
 @pytest.mark.slow
-def test_nothing_of_a_killed_process_runs_while_the_simulation_continues(caplog: pytest.LogCaptureFixture) -> None:
-    """Not even what Python runs when it frees a coroutine."""
+def test_killed_process_runs_no_code(caplog: pytest.LogCaptureFixture) -> None:
+    """Even the `finally` blocks that Python runs when it frees a coroutine must wait until the simulation ends."""
     gc.collect()  # futures of earlier tests may log when Python frees them
     caplog.clear()
-    course: list[str] = []
+    events: list[str] = []
 
     async def generate() -> AsyncIterator[int]:
         try:
             yield 1
         finally:
-            course.append("generator")
+            events.append("generator")
 
     async def wait(name: str, awaitable: Any) -> None:
         try:
             await awaitable
         finally:
-            course.append(name)
+            events.append(name)
             await asyncio.sleep(1)  # cannot be awaited when Python frees the coroutine
-            course.append("never")
+            events.append("never")
 
     async def process_main(reply: asyncio.Future[None], held: list[object]) -> None:
         loop = asyncio.get_running_loop()
         held.append(generator := generate())
         await anext(generator)
-        loop.call_later(1, course.append, "timer")
+        loop.call_later(1, events.append, "timer")
         tasks = [asyncio.create_task(wait("timed", asyncio.sleep(1))), asyncio.create_task(wait("answer", reply))]
         held.extend(tasks)
-        await wait("lost", loop.create_future())  # only this task knows the future
+        await wait("lost", loop.create_future())  # only this task references the future
 
     async def main() -> None:
         reply, held, process = asyncio.get_running_loop().create_future(), list[object](), Process("p")
@@ -299,28 +302,28 @@ def test_nothing_of_a_killed_process_runs_while_the_simulation_continues(caplog:
         gc.collect()
         await asyncio.sleep(10)
         gc.collect()
-        assert course == []
+        assert events == []
         with pytest.raises(RuntimeError, match="p is dead"):
             process.start(process_main(reply, held))
 
     run(main())
-    assert sorted(course) == ["answer", "lost", "timed"]  # before `run` returned, and not in the midst of the next one
+    assert sorted(events) == ["answer", "lost", "timed"]  # cleanup ran before `run` returned
     gc.collect()
     assert caplog.messages == []
 
 
 async def test_a_thawed_process_runs_pending_callbacks_in_order() -> None:
-    loop, course, queue = asyncio.get_running_loop(), list[object](), asyncio.Queue[int]()
+    loop, events, queue = asyncio.get_running_loop(), list[object](), asyncio.Queue[int]()
     process = Process("p")
 
     async def read() -> None:
         while True:
-            course.append((await queue.get(), loop.time()))
+            events.append((await queue.get(), loop.time()))
 
     async def main() -> None:
         asyncio.create_task(read())  # noqa: RUF006 - it waits for the queue, which holds it
         for delay in 3, 1, 2, 9:
-            loop.call_later(delay, course.append, f"timer {delay}")
+            loop.call_later(delay, events.append, f"timer {delay}")
 
     await process.start(main())
     process.freeze()
@@ -329,19 +332,19 @@ async def test_a_thawed_process_runs_pending_callbacks_in_order() -> None:
     await asyncio.sleep(1.5)
     queue.put_nowait(7)
     await asyncio.sleep(4.5)
-    assert course == []
+    assert events == []
     process.thaw()
     await asyncio.sleep(0)
-    assert course == ["timer 1", (7, START_S + 6), "timer 2", "timer 3"]
+    assert events == ["timer 1", (7, START_S + 6), "timer 2", "timer 3"]
     await asyncio.sleep(3)
-    assert course[4:] == ["timer 9"]
+    assert events[4:] == ["timer 9"]
 
 
 # -- clocks of processes -----------------------------------------------------------------------------------------------
 
 
-async def test_a_process_has_clocks_of_its_own_and_timers_follow_them() -> None:
-    loop, begun = virtual_loop(), now()
+async def test_timers_follow_process_clock() -> None:
+    loop, start_s = virtual_loop(), now()
 
     async def main() -> tuple[float, float, int]:
         at, wall_ms = loop.time(), loop.wall_ms()
@@ -351,9 +354,9 @@ async def test_a_process_has_clocks_of_its_own_and_timers_follow_them() -> None:
 
     process = Process("fast", clock_rate=1.05, clock_offset_ms=7000)
     at, passed_s, passed_wall_ms = await process.start(main())
-    assert (at, passed_wall_ms) == (begun + 7, 105_000)
+    assert (at, passed_wall_ms) == (start_s + 7, 105_000)
     assert passed_s == pytest.approx(105)
-    assert now() == pytest.approx(begun + 100)
+    assert now() == pytest.approx(start_s + 100)
 
 
 @given(
@@ -383,10 +386,10 @@ def test_a_timer_is_never_early_by_the_clock_of_its_process(
     run(main())
 
 
-# -- tests of users ----------------------------------------------------------------------------------------------------
+# -- pytest integration ------------------------------------------------------------------------------------------------
 
 
-def test_the_documented_conftest_runs_tests_and_fixtures_on_virtual_time(pytester: pytest.Pytester) -> None:
+def test_documented_conftest_enables_virtual_time(pytester: pytest.Pytester) -> None:
     description = (virtual_time.__doc__ or "").partition("conftest.py has\n")[2]
     pytester.makeini("[pytest]\nasyncio_mode = auto\nasyncio_default_fixture_loop_scope = function")
     pytester.makeconftest("from callboard.testing.virtual_time import VirtualLoop\n" + textwrap.dedent(description))

@@ -28,7 +28,7 @@ from callboard.util.log_throttle import RejectionThrottle
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.cart import Cart
 from tests.support.consensus.peers import Group
-from tests.support.replicas import LONG_TIMEOUTS, host_of, memory_settings, serving
+from tests.support.replicas import LONG_TIMEOUTS, make_host, memory_settings, run_replica
 
 FILES = 300
 """How many files the process may open."""
@@ -37,12 +37,12 @@ PLAIN_STORE, TLS_STORE = MemoryStore(), MemoryStore()
 
 
 class Port(msgspec.Struct, frozen=True):
-    """`hurried`: whether its time-outs are short."""
+    """A listening port of the attacked process."""
 
     name: str
     number: int
     tls: bool
-    hurried: bool
+    has_short_timeouts: bool
 
 
 async def open_ports(
@@ -62,10 +62,10 @@ async def open_ports(
             metrics_enabled=True,
             metrics_port=0,
         )
-        server = await stack.enter_async_context(serving(settings))
+        server = await stack.enter_async_context(run_replica(settings))
         tls = None if ca is None else ca.write(directory / "host", HostIdentity("default", name))
         options = HostSettings(metrics="127.0.0.1:0", stop_grace_ms=0, linger_ms=0)
-        host = host_of(joins or server, name, Cart, store=TLS_STORE if ca else PLAIN_STORE, tls=tls, settings=options)
+        host = make_host(joins or server, name, Cart, store=TLS_STORE if ca else PLAIN_STORE, tls=tls, settings=options)
         await stack.enter_async_context(host)
     (directory / "links").mkdir(parents=True)
     links = Group(directory / "links", tls=ca is not None)
@@ -81,21 +81,23 @@ async def open_ports(
         f"host {name}": int(host.address.rpartition(":")[2]),
         "metrics of host": host._metrics_port.port,
     }
-    return server, [Port(*each, tls=ca is not None, hurried=timeout_ms == SHORT_MS) for each in numbers.items()]
+    return server, [
+        Port(*each, tls=ca is not None, has_short_timeouts=timeout_ms == SHORT_MS) for each in numbers.items()
+    ]
 
 
 async def serve(directory: Path) -> None:
-    """The stranger's certificate in `directory` is a valid one, of another namespace."""
+    """Serve until standard input closes. Write the attacker a valid client certificate for another namespace."""
     ca, ports, is_due = CertificateAuthority(), list[Port](), RejectionThrottle.is_due
     pytest.MonkeyPatch().setattr(
         RejectionThrottle, "is_due", lambda *given: (directory / "verbose").exists() or is_due(*given)
     )
     ca.write(directory / "stranger", ClientIdentity("other", "stranger"))
     async with AsyncExitStack() as stack:
-        for name, certifies in (("plain", None), ("secure", ca)):
-            patient, opened = await open_ports(stack, directory / name, certifies, ENDLESS_MS, None)
-            _, hurried = await open_ports(stack, directory / f"{name}-hurried", certifies, SHORT_MS, patient)
-            ports += opened + hurried
+        for name, issuer in (("plain", None), ("secure", ca)):
+            replica, opened = await open_ports(stack, directory / name, issuer, ENDLESS_MS, None)
+            _, short_timeout_ports = await open_ports(stack, directory / f"{name}-hurried", issuer, SHORT_MS, replica)
+            ports += opened + short_timeout_ports
         print(msgspec.json.encode(ports).decode(), flush=True)
         await asyncio.to_thread(sys.stdin.read)
 

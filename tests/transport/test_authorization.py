@@ -1,6 +1,6 @@
 """Tests every kind of certificate against every replica and host port, and against their clients.
 
-The table in spec/guide/threats.md says what this test finds.
+The table in spec/guide/threats.md must match the results.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from harness.tools.documents import format_markdown_table
 from tests.support.cart import Cart
 from tests.support.consensus.peers import Group
-from tests.support.replicas import group, host_of, memory_settings, report_of, serving, until
+from tests.support.replicas import make_host, make_report, memory_settings, run_replica, run_replica_group, until
 
 PAGE = REPOSITORY / "spec" / "guide" / "threats.md"
 BEGIN, END = "<!-- certificates: begin -->", "<!-- certificates: end -->"
@@ -71,12 +71,12 @@ SUMMARIES = {
     "a client": {"a client of the namespace", "a client of another namespace"},
     "a host of the namespace": {"that host", "another host of the namespace"},
 }
-NOBODY = "no certificate"
+NO_CERTIFICATE = "no certificate"
 
 
 @frozen
 class Intruder:
-    """Somebody with a certificate. `files`: of a client; `certificate`: None for somebody without."""
+    """A peer that attempts access with one kind of certificate, or with none."""
 
     kind: str
     files: ClientTlsFiles
@@ -88,29 +88,29 @@ class Intruder:
 
 @define
 class Certifier:
-    """Makes the certificates of intruders."""
+    """Issues certificates for the cluster and the intruders."""
 
     directory: Path
     ca: CertificateAuthority = field(factory=CertificateAuthority)
     host: Host | None = None
-    """The host a, once it runs."""
+    """The host named "a", once it has started."""
     numbers: Iterator[int] = field(factory=itertools.count)
 
     def write(self, *names: Name, ca: CertificateAuthority | None = None) -> HostTls:
-        """Files of a new certificate, and the authority that everybody trusts. All have the address of one machine."""
+        """Write a new certificate for the loopback address. Its CA file always holds the cluster's CA."""
         files = (ca or self.ca).write(self.directory / f"tls-{next(self.numbers)}", *names, HERE)
         files.ca.write_bytes(self.ca.certificate_pem)
         return files
 
     def issuing(self, valid: Identity) -> HostTls:
-        """A certificate that says CA:TRUE."""
+        """Write a certificate for `valid` that has CA:TRUE."""
         files, issuing = self.write(valid), CertificateAuthority(valid, HERE, issuer=self.ca)
         files.certificate.write_bytes(issuing.own_pem)
         files.key.write_bytes(issuing.key_pem)
         return files
 
     def intruders(self, valid: Identity) -> Iterator[Intruder]:
-        """One of each kind. `valid`: whose place they want to take; some have a certificate for that, but a bad one."""
+        """Yield an intruder of each kind. `valid` is the authorized identity, which some intruders try to forge."""
         own = next(kind for kind, each in KINDS.items() if type(each) is type(valid))
         certificates = {kind: self.write(valid if kind == own else each) for kind, each in KINDS.items()}
         other = OperatorIdentity("eve") if isinstance(valid, HostIdentity) else HostIdentity(SHOP, "b")
@@ -121,7 +121,7 @@ class Certifier:
         certificates["somebody of another authority"] = self.write(valid, ca=CertificateAuthority())
         for name, files in certificates.items():
             yield Intruder(name, ClientTlsFiles(files.ca, files.certificate, files.key))
-        yield Intruder(NOBODY, ClientTlsFiles(files.ca))
+        yield Intruder(NO_CERTIFICATE, ClientTlsFiles(files.ca))
 
 
 READ = "Read status, members, tables and metrics"
@@ -134,15 +134,15 @@ BE_REPLICA = "Serve hosts and routers"
 BE_HOST = "Serve calls as a host"
 Visit = Callable[[Replica], Awaitable[object]]
 SIDECARS = "/dapr.proto.placement.v1.Placement/ReportDaprStatus"
-Door = Callable[[Intruder], Awaitable[bool]]
-"""Lets an intruder in, or not."""
-Wish = tuple[str, Identity, Door]
-"""What strangers may want, whose place they have to take for that, and a way to try it."""
+Attempt = Callable[[Intruder], Awaitable[bool]]
+"""Attempts an action as an intruder, and returns whether it was allowed."""
+Action = tuple[str, Identity, Attempt]
+"""An action's name in the table, an identity that is authorized for it, and a function that attempts it."""
 
 
-def summary(admitted: set[str]) -> str:
-    """The kinds in a cell of the table."""
-    if NOBODY in admitted:
+def format_cell(admitted: set[str]) -> str:
+    """Format the admitted kinds of certificate as a cell of the table."""
+    if NO_CERTIFICATE in admitted:
         return "none"
     found = []
     for text, kinds in SUMMARIES.items():
@@ -155,10 +155,10 @@ def summary(admitted: set[str]) -> str:
 # -- intruders as clients ----------------------------------------------------------------------------------------------
 
 
-def calling(address: str, method: str, message: Message, expects: ServingIdentity = ANY_REPLICA) -> Door:
-    """A call of a gRPC service."""
+def try_grpc(address: str, method: str, message: Message, expects: ServingIdentity = ANY_REPLICA) -> Attempt:
+    """Return an attempt that calls a gRPC method."""
 
-    async def enter(intruder: Intruder) -> bool:
+    async def attempt(intruder: Intruder) -> bool:
         channel = GrpcTransport().dial(
             address, message_bytes=1 << 20, certificates=intruder.certificates, expects=expects
         )
@@ -174,13 +174,13 @@ def calling(address: str, method: str, message: Message, expects: ServingIdentit
             await channel.close()
         return True
 
-    return enter
+    return attempt
 
 
-def asking(port: int, path: str, *, change: bool = False) -> Door:
-    """A request of HTTP."""
+def try_http(port: int, path: str, *, change: bool = False) -> Attempt:
+    """Return an attempt that sends an HTTP request."""
 
-    async def enter(intruder: Intruder) -> bool:
+    async def attempt(intruder: Intruder) -> bool:
         url = f"https://127.0.0.1:{port}"
         context = intruder.certificates.current().client
         async with ClientSession(connector=TCPConnector(ssl=context)) as http:
@@ -194,20 +194,20 @@ def asking(port: int, path: str, *, change: bool = False) -> Door:
                 return False
             return reply.status != 403
 
-    return enter
+    return attempt
 
 
-def linking(links: Group) -> Door:
-    """Takes part in consensus as replica b."""
+def try_link(links: Group) -> Attempt:
+    """Return an attempt that opens a consensus link as replica b."""
 
-    async def enter(intruder: Intruder) -> bool:
+    async def attempt(intruder: Intruder) -> bool:
         try:
             caller = await links.greet(intruder.certificates.current().client)
             return b"the certificate" not in await caller.frame()
         except (OSError, asyncio.IncompleteReadError):
             return False
 
-    return enter
+    return attempt
 
 
 # -- intruders as servers ----------------------------------------------------------------------------------------------
@@ -215,33 +215,37 @@ def linking(links: Group) -> Door:
 
 @define
 class Impostors:
-    """Servers with the certificates of intruders, and what clients say of them."""
+    """Runs servers with intruders' certificates, and records which ones the clients reject."""
 
     rejections: list[str] = field(factory=list)
-    """Addresses at which clients of this process found somebody else."""
+    """The addresses at which a client rejected the server's certificate."""
 
-    def door(self, visit: Callable[[str], Awaitable[object]]) -> Door:
-        """Somebody dials the intruder, and says something, or refuses to. `visit` makes them dial an address."""
+    def try_serving(self, visit: Callable[[str], Awaitable[object]]) -> Attempt:
+        """Return an attempt that succeeds if a client sends the intruder a request. `visit` makes the client dial."""
 
-        async def enter(intruder: Intruder) -> bool:
-            if intruder.kind == NOBODY:
-                return False  # nobody can serve with TLS and without a certificate
-            heard = asyncio.Event()
+        async def attempt(intruder: Intruder) -> bool:
+            if intruder.kind == NO_CERTIFICATE:
+                return False  # a TLS server needs a certificate
+            received = asyncio.Event()
 
-            async def listen(_call: ServerCall) -> Status:
-                heard.set()
+            async def handle_stream(_call: ServerCall) -> Status:
+                received.set()
                 return Status(Code.UNAVAILABLE, "heard")
 
-            async def hear(_message: bytes, _call: ServerCall) -> bytes:
-                heard.set()
+            async def handle_unary(_message: bytes, _call: ServerCall) -> bytes:
+                received.set()
                 return b""
 
             services = [
-                Service("callboard.host.v1.Placement", streams={"Session": listen, "Watch": listen}, callers=EVERYBODY),
-                Service("callboard.relays.v1.Relays", streams={"Relay": listen}, callers=EVERYBODY),
-                Service("callboard.console.v1.Console", {"Ask": hear}, callers=EVERYBODY),
-                Service("callboard.admin.v1.Admin", {"Status": hear}, callers=EVERYBODY),
-                Service("callboard.actors.v1.Actors", streams={"Exchange": listen}, callers=EVERYBODY),
+                Service(
+                    "callboard.host.v1.Placement",
+                    streams={"Session": handle_stream, "Watch": handle_stream},
+                    callers=ALL_ROLES,
+                ),
+                Service("callboard.relays.v1.Relays", streams={"Relay": handle_stream}, callers=ALL_ROLES),
+                Service("callboard.console.v1.Console", {"Ask": handle_unary}, callers=ALL_ROLES),
+                Service("callboard.admin.v1.Admin", {"Status": handle_unary}, callers=ALL_ROLES),
+                Service("callboard.actors.v1.Actors", streams={"Exchange": handle_stream}, callers=ALL_ROLES),
             ]
             limits = ServerLimits(message_bytes=1 << 20)
             server = GrpcTransport().bind(
@@ -251,24 +255,28 @@ class Impostors:
             visiting = asyncio.ensure_future(visit(f"127.0.0.1:{server.port}"))
             try:
                 address = f":{server.port}"
-                await until(lambda: heard.is_set() or any(address in each for each in self.rejections), intruder.kind)
+                await until(
+                    lambda: received.is_set() or any(address in each for each in self.rejections), intruder.kind
+                )
             finally:
                 visiting.cancel()
                 await asyncio.gather(visiting, return_exceptions=True)
                 await server.stop(0)
-            return heard.is_set()
+            return received.is_set()
 
-        return enter
+        return attempt
 
 
-EVERYBODY = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity, SidecarIdentity)
+ALL_ROLES = (ReplicaIdentity, HostIdentity, ClientIdentity, OperatorIdentity, SidecarIdentity)
 
 
 @pytest.fixture
 def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
     found, dial = Impostors(), GrpcChannel._connect
 
-    async def noted(channel: GrpcChannel, certificates: Certificates, ended: asyncio.Event) -> grpc.aio.Channel:
+    async def connect_and_record(
+        channel: GrpcChannel, certificates: Certificates, ended: asyncio.Event
+    ) -> grpc.aio.Channel:
         try:
             return await dial(channel, certificates, ended)
         except StatusError as error:
@@ -276,17 +284,17 @@ def impostors(monkeypatch: pytest.MonkeyPatch) -> Impostors:
                 found.rejections.append(channel._address)
             raise
 
-    monkeypatch.setattr(GrpcChannel, "_connect", noted)
+    monkeypatch.setattr(GrpcChannel, "_connect", connect_and_record)
     return found
 
 
-def dialled_by_replicas(certifier: Certifier) -> Door:
-    """The replica b dials the intruder for consensus, as replica a."""
+def try_accepting_link(certifier: Certifier) -> Attempt:
+    """Return an attempt in which the intruder poses as replica a, and replica b dials it for consensus."""
 
-    async def enter(intruder: Intruder) -> bool:
-        if intruder.kind == NOBODY:
+    async def attempt(intruder: Intruder) -> bool:
+        if intruder.kind == NO_CERTIFICATE:
             return False
-        links = links_of(certifier)
+        links = make_links(certifier)
         try:
             await links.start("a", lambda options: evolve(options, tls=intruder.certificates))
             b = await links.start("b")
@@ -298,10 +306,10 @@ def dialled_by_replicas(certifier: Certifier) -> Door:
         finally:
             await links.close()
 
-    return enter
+    return attempt
 
 
-def links_of(certifier: Certifier) -> Group:
+def make_links(certifier: Certifier) -> Group:
     directory = certifier.directory / f"links-{next(certifier.numbers)}"
     directory.mkdir()
     links = Group(directory, tls=True)
@@ -309,8 +317,8 @@ def links_of(certifier: Certifier) -> Group:
     return links
 
 
-def relaying(host: HostTls) -> Visit:
-    """Makes a replica relay a host to the leader."""
+def relay_host(host: HostTls) -> Visit:
+    """Return a function that makes a follower relay a host's session to the leader."""
 
     async def visit(follower: Replica) -> None:
         async with open_channel(f"127.0.0.1:{follower.grpc_port}", CertificateReloader(host)) as channel:
@@ -321,8 +329,8 @@ def relaying(host: HostTls) -> Visit:
     return visit
 
 
-def asking_the_leader(operator: HostTls) -> Visit:
-    """Makes a replica ask the leader for a browser."""
+def forward_console_request(operator: HostTls) -> Visit:
+    """Return a function that makes a follower forward a console request to the leader."""
 
     async def visit(follower: Replica) -> None:
         url, tls = f"https://127.0.0.1:{follower.healthz_port}", CertificateReloader(operator).current().client
@@ -332,8 +340,11 @@ def asking_the_leader(operator: HostTls) -> Visit:
     return visit
 
 
-def visiting_the_leader(replicas: list[Replica], visit: Visit) -> Callable[[str], Awaitable[object]]:
-    """Lets replicas that do not lead take the leader to be at an address. Another may lead at any time."""
+def redirect_follower(replicas: list[Replica], visit: Visit) -> Callable[[str], Awaitable[object]]:
+    """Return a function that runs `visit` on a follower whose leader address is overridden.
+
+    The follower is chosen again for each retry, because leadership may change at any time.
+    """
     turn = asyncio.Lock()
 
     async def dial(address: str) -> None:
@@ -351,71 +362,73 @@ def visiting_the_leader(replicas: list[Replica], visit: Visit) -> Callable[[str]
     return dial
 
 
-async def at_ports(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator[Wish]:
-    """What strangers may want of a replica that leads, and of a host."""
+async def list_server_actions(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator[Action]:
+    """Yield the actions in which an intruder connects to the leader or to a host."""
     settings = evolve(
         memory_settings(), tls=certifier.write(replica_identity("r1")), metrics_enabled=True, metrics_port=0
     )
-    leader = await stack.enter_async_context(serving(settings))
+    leader = await stack.enter_async_context(run_replica(settings))
     address, ada = f"127.0.0.1:{leader.grpc_port}", OperatorIdentity("ada")
-    yield "Check a replica's readiness", ada, asking(leader.healthz_port, "/readyz")
-    yield READ, ada, calling(address, "/callboard.admin.v1.Admin/Status", admin_pb2.StatusRequest())
-    yield READ, ada, calling(address, "/callboard.host.v1.Placement/Watch", host_pb2.WatchRequest(namespace="none"))
+    yield "Check a replica's readiness", ada, try_http(leader.healthz_port, "/readyz")
+    yield READ, ada, try_grpc(address, "/callboard.admin.v1.Admin/Status", admin_pb2.StatusRequest())
+    yield READ, ada, try_grpc(address, "/callboard.host.v1.Placement/Watch", host_pb2.WatchRequest(namespace="none"))
     for port, path in ((leader.healthz_port, "/"), (leader.healthz_port, "/metrics"), (leader.metrics_port, "/")):
-        yield READ, ada, asking(port, path)
+        yield READ, ada, try_http(port, path)
     for method, request in (
         ("MarkHost", admin_pb2.MarkHostRequest(namespace="none", host="none")),
         ("Backup", admin_pb2.BackupRequest()),
         ("Restore", admin_pb2.RestoreChunk()),
     ):
-        yield CHANGE, ada, calling(address, f"/callboard.admin.v1.Admin/{method}", request)
-    yield CHANGE, ada, asking(leader.healthz_port, "/console/RemoveHost", change=True)
+        yield CHANGE, ada, try_grpc(address, f"/callboard.admin.v1.Admin/{method}", request)
+    yield CHANGE, ada, try_http(leader.healthz_port, "/console/RemoveHost", change=True)
     sidecar = SidecarIdentity("public", "default", "shop")
-    yield "Join as a Dapr sidecar", sidecar, calling(address, SIDECARS, report_of("10.0.0.1:50002", "Cart"))
-    yield AS_REPLICA, replica_identity("r2"), calling(address, "/callboard.relays.v1.Relays/Relay", relays_pb2.Parts())
+    yield "Join as a Dapr sidecar", sidecar, try_grpc(address, SIDECARS, make_report("10.0.0.1:50002", "Cart"))
+    yield AS_REPLICA, replica_identity("r2"), try_grpc(address, "/callboard.relays.v1.Relays/Relay", relays_pb2.Parts())
     yield (
         AS_REPLICA,
         replica_identity("r2"),
-        calling(address, "/callboard.relays.v1.Upgrade/Report", relays_pb2.KnownLevel()),
+        try_grpc(address, "/callboard.relays.v1.Upgrade/Report", relays_pb2.KnownLevel()),
     )
     yield (
         AS_REPLICA,
         replica_identity("r2"),
-        calling(address, "/callboard.relays.v1.Probes/Probe", relays_pb2.ProbeRequest()),
+        try_grpc(address, "/callboard.relays.v1.Probes/Probe", relays_pb2.ProbeRequest()),
     )
     yield (
         AS_REPLICA,
         replica_identity("r2"),
-        calling(address, "/callboard.console.v1.Console/Ask", console_pb2.Question()),
+        try_grpc(address, "/callboard.console.v1.Console/Ask", console_pb2.Question()),
     )
     usual = HostSettings(metrics="127.0.0.1:0", stop_grace_ms=0, linger_ms=0)
     tls = certifier.write(A)
-    host = host_of(leader, "a", Cart, store=MemoryStore(), namespace=SHOP, tls=tls, settings=usual)
+    host = make_host(leader, "a", Cart, store=MemoryStore(), namespace=SHOP, tls=tls, settings=usual)
     await stack.enter_async_context(host)
     assert host._metrics_port is not None
-    yield READ, ada, asking(host._metrics_port.port, "/")
-    yield READ, ada, calling(host.address, "/callboard.actors.v1.Actors/Health", actors_pb2.HealthRequest(), A)
+    yield READ, ada, try_http(host._metrics_port.port, "/")
+    yield READ, ada, try_grpc(host.address, "/callboard.actors.v1.Actors/Health", actors_pb2.HealthRequest(), A)
     opening = actors_pb2.CallerMessage(
         cluster_id=leader.state.cluster_id, namespace=SHOP, host="a", payload_bytes_max=1000
     )
-    yield CALL, WEB, calling(host.address, "/callboard.actors.v1.Actors/Exchange", opening, A)
+    yield CALL, WEB, try_grpc(host.address, "/callboard.actors.v1.Actors/Exchange", opening, A)
     certifier.host = host
     yield (
         "Join as a host",
         HostIdentity("vault", "a"),
-        calling(address, "/callboard.host.v1.Placement/Session", hello("vault")),
+        try_grpc(address, "/callboard.host.v1.Placement/Session", hello("vault")),
     )
 
 
-async def at_clients(stack: AsyncExitStack, certifier: Certifier, impostors: Impostors) -> AsyncIterator[Wish]:
-    """What strangers may want of those who dial replicas and hosts."""
+async def list_impostor_actions(
+    stack: AsyncExitStack, certifier: Certifier, impostors: Impostors
+) -> AsyncIterator[Action]:
+    """Yield the actions in which an intruder poses as a replica or a host to their clients."""
     host, client = certifier.write(A), certifier.write(WEB)
-    there = certifier.host
+    target = certifier.host
 
     async def call(address: str) -> None:
-        assert there is not None
-        calls = CallSettings(dial={there.address: address})
-        async with Router(cluster=",".join(there._cluster), namespace=SHOP, tls=client, calls=calls) as router:
+        assert target is not None
+        calls = CallSettings(dial={target.address: address})
+        async with Router(cluster=",".join(target._cluster), namespace=SHOP, tls=client, calls=calls) as router:
             while True:  # a call may end before the router has a table
                 with suppress(CallError):
                     await router.client.actor(Cart, "x").add()
@@ -428,52 +441,53 @@ async def at_clients(stack: AsyncExitStack, certifier: Certifier, impostors: Imp
         record = convert.decode_hello(hello().hello)
         await deregister(record, cluster=(address,), certificates=CertificateReloader(host), timeout_ms=600_000)
 
-    yield BE_HOST, A, impostors.door(call)
-    yield BE_REPLICA, replica_identity("r1"), impostors.door(watch)
-    yield BE_REPLICA, replica_identity("r1"), impostors.door(join)
-    replicas = await stack.enter_async_context(group(certifier.directory / "replicas", certifier.ca))
+    yield BE_HOST, A, impostors.try_serving(call)
+    yield BE_REPLICA, replica_identity("r1"), impostors.try_serving(watch)
+    yield BE_REPLICA, replica_identity("r1"), impostors.try_serving(join)
+    replicas = await stack.enter_async_context(run_replica_group(certifier.directory / "replicas", certifier.ca))
     every = replica_identity(*(each.settings.replica_id for each in replicas))
-    for visit in (relaying(host), asking_the_leader(certifier.write(OperatorIdentity("ada")))):
-        yield LEAD, every, impostors.door(visiting_the_leader(replicas, visit))
+    for visit in (relay_host(host), forward_console_request(certifier.write(OperatorIdentity("ada")))):
+        yield LEAD, every, impostors.try_serving(redirect_follower(replicas, visit))
 
 
-async def at_links(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator[Wish]:
-    """Consensus: who may dial, and who may be dialled."""
-    links = links_of(certifier)
+async def list_consensus_actions(stack: AsyncExitStack, certifier: Certifier) -> AsyncIterator[Action]:
+    """Yield the actions in which an intruder opens or accepts a consensus link."""
+    links = make_links(certifier)
     stack.push_async_callback(links.close)
     await links.start("a")
-    yield CONSENSUS, replica_identity("b"), linking(links)
-    yield CONSENSUS, replica_identity("a"), dialled_by_replicas(certifier)
+    yield CONSENSUS, replica_identity("b"), try_link(links)
+    yield CONSENSUS, replica_identity("a"), try_accepting_link(certifier)
 
 
 def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
-    """The first message of the host a."""
+    """Return the hello message of host a."""
     record = HostRecord("a", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
     return host_pb2.HostMessage(hello=convert.encode_hello(Hello(namespace, Policy.EXCLUSIVE, record)))
 
 
 @pytest.mark.slow
 async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors: Impostors) -> None:
-    """Each port of one kind admits the same."""
+    """All endpoints that offer the same action must accept the same certificates."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
-    intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # to read a certificate takes milliseconds
+    intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # loading certificates is slow
     async with AsyncExitStack() as stack:
-        for part in (at_ports(stack, certifier), at_clients(stack, certifier, impostors), at_links(stack, certifier)):
-            async for wish, valid, enter in part:
+        for part in (
+            list_server_actions(stack, certifier),
+            list_impostor_actions(stack, certifier, impostors),
+            list_consensus_actions(stack, certifier),
+        ):
+            async for action, valid, attempt in part:
                 intruders = intruders_for(valid)
-                entered = await asyncio.gather(*map(enter, intruders))
-                admitted = summary({each.kind for each, did in zip(intruders, entered, strict=True) if did})
-                assert found.setdefault(wish, admitted) == admitted, wish
-                assert f"| {wish} | {admitted} |" in page, "the page says something else"
+                allowed = await asyncio.gather(*map(attempt, intruders))
+                admitted = format_cell({each.kind for each, ok in zip(intruders, allowed, strict=True) if ok})
+                assert found.setdefault(action, admitted) == admitted, action
+                assert f"| {action} | {admitted} |" in page, f"threats.md lacks the row {action}: {admitted}"
     table = format_markdown_table(("Action", "Required certificate"), found.items())
-    assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"the page has to say:\n\n{table}"
+    assert f"{BEGIN}\n\n{table}\n\n{END}" in page, f"threats.md must contain:\n\n{table}"
 
 
 @pytest.mark.slow
 @pytest.mark.catches("services_admit_everybody")
-async def test_the_bug_services_admit_everybody_is_caught(tmp_path: Path, impostors: Impostors) -> None:
-    with (
-        inject_bug(BUGS["services_admit_everybody"]),
-        pytest.raises(AssertionError, match="the page says something else"),
-    ):
+async def test_missing_role_check_is_detected(tmp_path: Path, impostors: Impostors) -> None:
+    with inject_bug(BUGS["services_admit_everybody"]), pytest.raises(AssertionError, match="lacks the row"):
         await test_the_threat_model_matches_actual_access(tmp_path, impostors)

@@ -35,11 +35,11 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.claims import catching
-from tests.support.transports import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, answered, served
+from tests.support.transports import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, run_server, wait_for_echo
 
 MESSAGE_BYTES = 1_000_000
 LIMITS = ServerLimits(message_bytes=MESSAGE_BYTES)
-NOBODY = "127.0.0.1:1"
+CLOSED_ADDRESS = "127.0.0.1:1"
 
 
 @pytest.fixture(params=WORLDS, ids=lambda world: str(world.__name__))
@@ -57,8 +57,8 @@ async def serving(
     streams: Mapping[str, StreamMethod] | None = None,
     limits: ServerLimits = LIMITS,
 ) -> AsyncIterator[Channel]:
-    """A channel to a running server with these methods of service S."""
-    async with served(Service("S", unary or {}, streams or {}), transport=world.server, limits=limits) as server:
+    """Start a server with these methods as service S, and yield a channel to it."""
+    async with run_server(Service("S", unary or {}, streams or {}), transport=world.server, limits=limits) as server:
         channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
         yield channel
         await channel.close()
@@ -72,11 +72,11 @@ class Endless:
     """A method that runs until it is cancelled."""
 
     def __init__(self) -> None:
-        self.began = asyncio.Event()
+        self.started = asyncio.Event()
         self.cancelled = asyncio.Event()
 
     async def run(self) -> None:
-        self.began.set()
+        self.started.set()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
@@ -123,9 +123,7 @@ async def test_an_unknown_method_is_unimplemented(world: World, method: str) -> 
     assert rejected.value.status == rejected_stream.value.status == Status(Code.UNIMPLEMENTED, "Method not found!")
 
 
-async def test_an_unexpected_exception_is_logged_and_ends_the_call_as_unknown(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unexpected_exception_is_logged_as_unknown(world: World, caplog: pytest.LogCaptureFixture) -> None:
     async def fail(_message: bytes, _call: ServerCall) -> bytes:
         raise ValueError("five is right out")
 
@@ -138,7 +136,7 @@ async def test_an_unexpected_exception_is_logged_and_ends_the_call_as_unknown(
     assert record.exc_info is not None
 
 
-async def test_a_method_that_awaits_something_cancelled_ends_its_call(world: World) -> None:
+async def test_cancelled_method_ends_its_call(world: World) -> None:
     async def give_up(_message: bytes, _call: ServerCall) -> bytes:
         raise asyncio.CancelledError
 
@@ -158,14 +156,14 @@ async def test_a_method_that_awaits_something_cancelled_ends_its_call(world: Wor
 async def test_a_call_that_takes_too_long_ends_on_both_sides(world: World) -> None:
     endless = Endless()
     async with serving(world, unary={"Endless": endless.unary}) as channel:
-        while not endless.began.is_set():  # it does not on a machine that is too busy
+        while not endless.started.is_set():  # on a busy machine, the call may time out before the method starts
             with pytest.raises(StatusError) as ended:
                 await channel.unary("/S/Endless", b"", timeout_ms=200)
         assert (ended.value.code, ended.value.sent) == (Code.DEADLINE_EXCEEDED, True)
         await endless.cancelled.wait()
 
 
-async def test_a_task_that_is_cancelled_cancels_the_method_that_it_waits_for(world: World) -> None:
+async def test_client_cancellation_reaches_server(world: World) -> None:
     endless = Endless()
 
     async with serving(world, unary={"Endless": endless.unary}) as channel:
@@ -174,7 +172,7 @@ async def test_a_task_that_is_cancelled_cancels_the_method_that_it_waits_for(wor
             await channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS)
 
         waiting = asyncio.ensure_future(wait())
-        await endless.began.wait()
+        await endless.started.wait()
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
@@ -184,7 +182,7 @@ async def test_a_task_that_is_cancelled_cancels_the_method_that_it_waits_for(wor
 # -- streams -------------------------------------------------------------------------------------------------------
 
 
-async def test_messages_arrive_in_order_and_then_the_end(world: World) -> None:
+async def test_stream_preserves_message_order(world: World) -> None:
     async def echo_all(call: ServerCall) -> Status:
         while (message := await call.read()) is not None:
             await call.write(message)
@@ -201,14 +199,14 @@ async def test_messages_arrive_in_order_and_then_the_end(world: World) -> None:
         stream.close()
 
 
-async def two_messages(call: ServerCall) -> Status:
+async def send_two_messages(call: ServerCall) -> Status:
     await call.write(b"1")
     await call.write(b"2")
     return Status(Code.ABORTED, "enough")
 
 
-async def test_a_status_follows_the_last_message_and_stays(world: World) -> None:
-    async with serving(world, streams={"Serve": two_messages}) as channel:
+async def test_final_status_is_raised_repeatedly(world: World) -> None:
+    async with serving(world, streams={"Serve": send_two_messages}) as channel:
         stream = channel.stream("/S/Serve")
         assert [await stream.read(), await stream.read()] == [b"1", b"2"]
         for again in stream.read, stream.read, lambda: stream.write(b""):
@@ -218,9 +216,9 @@ async def test_a_status_follows_the_last_message_and_stays(world: World) -> None
         stream.close()
 
 
-async def test_messages_that_have_arrived_are_read_after_a_write_has_failed(world: World) -> None:
-    """A host's last message says which calls it has not begun, while its callers still write."""
-    async with serving(world, streams={"Serve": two_messages}) as channel:
+async def test_messages_are_readable_after_failed_write(world: World) -> None:
+    """A stopping host's last message identifies the calls it did not start, and callers may still be writing."""
+    async with serving(world, streams={"Serve": send_two_messages}) as channel:
         stream = channel.stream("/S/Serve")
         with suppress(StatusError):
             while True:
@@ -234,7 +232,7 @@ async def test_messages_that_have_arrived_are_read_after_a_write_has_failed(worl
 
 @pytest.mark.parametrize("status", [OK, Status(Code.ABORTED, "enough")], ids=lambda each: each.code)
 async def test_a_call_ends_though_its_last_write_is_interrupted(world: World, status: Status) -> None:
-    """At whichever turn of the event loop, even if it was the first write."""
+    """The stream's only write is cancelled after 0 to 9 event loop iterations, and the status must still arrive."""
     turns = iter(range(10))
 
     async def serve(call: ServerCall) -> Status:
@@ -288,7 +286,7 @@ async def test_a_cancelled_read_ends_the_call(world: World) -> None:
     async with serving(world, streams={"Endless": endless.stream}) as channel:
         stream = channel.stream("/S/Endless")
         reading = asyncio.ensure_future(stream.read())
-        await endless.began.wait()
+        await endless.started.wait()
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
             await reading
@@ -345,7 +343,7 @@ async def test_a_writer_waits_for_a_slow_reader(world: World, writer: str) -> No
                 written.append(number)
 
         writing = asyncio.ensure_future(write() if writer == "client" else asyncio.sleep(0))
-        await asyncio.sleep(0.2)  # time enough for a writer that would not wait
+        await asyncio.sleep(0.2)  # long enough for a writer without backpressure to finish
         assert len(written) < count
         reads.set()
         if writer == "server":
@@ -387,7 +385,7 @@ async def test_a_message_above_the_limit_ends_its_call(world: World, too_large: 
 
 
 async def test_calls_without_a_server_are_definitely_not_sent(world: World) -> None:
-    channel = world.client.dial(NOBODY, message_bytes=MESSAGE_BYTES)
+    channel = world.client.dial(CLOSED_ADDRESS, message_bytes=MESSAGE_BYTES)
     stream = channel.stream("/S/Echo")
     errors = []
     for attempt in (
@@ -426,7 +424,7 @@ async def test_a_server_that_has_not_started_lets_callers_wait(world: World, mon
     await server.stop(0)
 
 
-async def test_a_client_finds_a_server_that_comes_back(world: World) -> None:
+async def test_client_reconnects_after_server_restart(world: World) -> None:
     services = [Service("S", {"Echo": echo})]
     server = world.server.bind("127.0.0.1", 0, services, LIMITS, flag="--port")
     await server.start()
@@ -437,7 +435,7 @@ async def test_a_client_finds_a_server_that_comes_back(world: World) -> None:
         await channel.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
     server = world.server.bind("127.0.0.1", server.port, services, LIMITS, flag="--port")
     await server.start()
-    await answered(channel)
+    await wait_for_echo(channel)
     await channel.close()
     await server.stop(0)
 
@@ -446,14 +444,14 @@ async def test_a_broken_connection_ends_its_calls_and_is_replaced(world: World) 
     endless = Endless()
     async with serving(world, unary={"Echo": echo}, streams={"Endless": endless.stream}) as channel:
         stream = channel.stream("/S/Endless")
-        await endless.began.wait()
+        await endless.started.wait()
         world.reset()
         with pytest.raises(StatusError) as ended:
             await stream.read()
         assert (ended.value.code, ended.value.sent) == (Code.UNAVAILABLE, True)
         await endless.cancelled.wait()
         stream.close()
-        await answered(channel)
+        await wait_for_echo(channel)
 
 
 async def test_a_partition_delays_messages(world: World) -> None:
@@ -482,7 +480,7 @@ async def test_a_server_ends_the_calls_of_an_unresponsive_client(world: World) -
     limits = ServerLimits(MESSAGE_BYTES, keepalive_ms=1000, keepalive_timeout_ms=1000)
     async with serving(world, streams={"Endless": endless.stream}, limits=limits) as channel:
         stream = channel.stream("/S/Endless")
-        await endless.began.wait()
+        await endless.started.wait()
         world.cut()
         async with asyncio.timeout(30):  # gRPC itself waits for a minute
             await endless.cancelled.wait()
@@ -495,7 +493,7 @@ async def test_a_server_ends_the_calls_of_an_unresponsive_client(world: World) -
 
 async def test_a_server_refuses_connections_above_its_limit(world: World) -> None:
     service, limits = Service("S", {"Echo": echo}), ServerLimits(MESSAGE_BYTES, connections=1)
-    async with served(service, transport=world.server, limits=limits) as server:
+    async with run_server(service, transport=world.server, limits=limits) as server:
         address = await world.address(server)
         first, second = (world.client.dial(address, message_bytes=MESSAGE_BYTES) for _ in range(2))
         await first.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
@@ -528,7 +526,7 @@ async def test_a_closed_channel_ends_its_calls_and_rejects_new_ones(world: World
     endless = Endless()
     async with serving(world, unary={"Echo": echo, "Endless": endless.unary}) as channel:
         call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS))
-        await endless.began.wait()
+        await endless.started.wait()
         await channel.close()
         with pytest.raises(StatusError) as ended:
             await call
@@ -542,17 +540,17 @@ async def test_a_closed_channel_ends_its_calls_and_rejects_new_ones(world: World
             assert (error.code, error.sent) == (Code.CANCELLED, False)
 
 
-async def test_calls_get_time_to_end_before_their_channel_closes(world: World) -> None:
-    began, finish = asyncio.Event(), asyncio.Event()
+async def test_channel_close_waits_for_running_calls(world: World) -> None:
+    started, finish = asyncio.Event(), asyncio.Event()
 
     async def work(_message: bytes, _call: ServerCall) -> bytes:
-        began.set()
+        started.set()
         await finish.wait()
         return b"done"
 
     async with serving(world, unary={"Work": work}) as channel:
         call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=LONG_TIMEOUT_MS))
-        await began.wait()
+        await started.wait()
         closing = asyncio.ensure_future(channel.close(LONG_TIMEOUT_MS))
         await asyncio.sleep(0)
         finish.set()
@@ -563,11 +561,11 @@ async def test_calls_get_time_to_end_before_their_channel_closes(world: World) -
 # -- servers -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: World) -> None:
-    began, finish = asyncio.Event(), asyncio.Event()
+async def test_graceful_stop_drains_calls(world: World) -> None:
+    started, finish = asyncio.Event(), asyncio.Event()
 
     async def work(_message: bytes, _call: ServerCall) -> bytes:
-        began.set()
+        started.set()
         await finish.wait()
         return b"done"
 
@@ -577,10 +575,10 @@ async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: Wor
     address = await world.address(server)
     channel = world.client.dial(address, message_bytes=MESSAGE_BYTES)
     call = asyncio.ensure_future(channel.unary("/S/Work", b"", timeout_ms=LONG_TIMEOUT_MS))
-    await began.wait()
+    await started.wait()
     stopping = asyncio.ensure_future(server.stop(LONG_TIMEOUT_MS))
     rejected = None
-    while rejected is None or rejected.sent:  # the server may accept a last one
+    while rejected is None or rejected.sent:  # the server may still accept one more call
         newcomer = world.client.dial(address, message_bytes=MESSAGE_BYTES)
         try:
             await newcomer.unary("/S/Echo", b"", timeout_ms=LONG_TIMEOUT_MS)
@@ -595,12 +593,12 @@ async def test_a_server_that_stops_lets_calls_end_and_accepts_no_more(world: Wor
     await channel.close()
 
 
-async def test_a_server_that_stops_ends_calls_that_take_too_long(world: World) -> None:
+async def test_stop_cancels_calls_after_grace_period(world: World) -> None:
     endless = Endless()
-    async with served(Service("S", {"Endless": endless.unary}), transport=world.server) as server:
+    async with run_server(Service("S", {"Endless": endless.unary}), transport=world.server) as server:
         channel = world.client.dial(await world.address(server), message_bytes=MESSAGE_BYTES)
         call = asyncio.ensure_future(channel.unary("/S/Endless", b"", timeout_ms=LONG_TIMEOUT_MS))
-        await endless.began.wait()
+        await endless.started.wait()
         await server.stop(10)
         with pytest.raises(StatusError) as ended:
             await call
@@ -620,32 +618,32 @@ async def test_an_address_has_one_server_at_a_time(world: World) -> None:
     await second.stop(0)
 
 
-async def who(_message: bytes, call: ServerCall) -> bytes:
+async def identify_peer(_message: bytes, call: ServerCall) -> bytes:
     return str(call.peer).encode()
 
 
 async def test_both_sides_see_the_peer_identity(world: World, tmp_path: Path) -> None:
-    """A server admits the callers of each service, and a client only the server that it expects."""
-    await identities_are_checked(world, tmp_path)
+    """A server accepts only the roles that each service allows, and a client only the server that it expects."""
+    await check_identities(world, tmp_path)
 
 
 @pytest.mark.parametrize("bug", [catching("services_admit_everybody"), catching("callers_compare_addresses")])
 async def test_a_side_that_skips_the_identity_check_is_caught(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()
     with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
-        await identities_are_checked(world, tmp_path)
+        await check_identities(world, tmp_path)
     await world.close()
 
 
-async def identities_are_checked(world: World, tmp_path: Path) -> None:
+async def check_identities(world: World, tmp_path: Path) -> None:
     ca, host, served_host = CertificateAuthority(), HostIdentity("shop", "b"), HostIdentity("shop", "A.1")
     server_files, client_files = (ca.write(tmp_path / each.name, each, "127.0.0.1") for each in (served_host, host))
     services = [
-        Service("S", {"Who": who}, callers=(HostIdentity,)),
-        Service("S", {"Else": who}, callers=(ReplicaIdentity,)),
+        Service("S", {"Who": identify_peer}, callers=(HostIdentity,)),
+        Service("S", {"Else": identify_peer}, callers=(ReplicaIdentity,)),
     ]
     servers, clients = CertificateReloader(server_files), CertificateReloader(client_files)
-    async with served(*services, transport=world.certified("server", served_host), certificates=servers) as server:
+    async with run_server(*services, transport=world.certified("server", served_host), certificates=servers) as server:
         address, client = await world.address(server), world.certified("client", host)
         channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=served_host)
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
@@ -655,20 +653,20 @@ async def identities_are_checked(world: World, tmp_path: Path) -> None:
         await channel.close()
         for expected in (ANY_REPLICA, HostIdentity("shop", "a.1"), HostIdentity("shop.A", "1")):
             channel = client.dial(address, message_bytes=MESSAGE_BYTES, certificates=clients, expects=expected)
-            await _not_connected(channel)
-        await _not_connected(world.client.dial(address, message_bytes=MESSAGE_BYTES))
+            await _assert_cannot_connect(channel)
+        await _assert_cannot_connect(world.client.dial(address, message_bytes=MESSAGE_BYTES))
 
 
 async def test_intermediate_cas_are_accepted(tmp_path: Path) -> None:
-    """Companies do so, and Dapr. The certificates of such authorities say that they are for this."""
-    highest, host = CertificateAuthority(), HostIdentity("shop", "b")
-    between = CertificateAuthority(issuer=highest)
+    """Dapr and many corporate PKIs issue certificates from an intermediate CA."""
+    root_ca, host = CertificateAuthority(), HostIdentity("shop", "b")
+    intermediate = CertificateAuthority(issuer=root_ca)
     servers, clients = (
-        CertificateReloader(between.write(tmp_path / name, each))
+        CertificateReloader(intermediate.write(tmp_path / name, each))
         for name, each in (("r1", replica_identity("r1")), ("b", host))
     )
-    service = Service("S", {"Who": who}, callers=(HostIdentity,))
-    async with served(service, certificates=servers) as server:
+    service = Service("S", {"Who": identify_peer}, callers=(HostIdentity,))
+    async with run_server(service, certificates=servers) as server:
         address = f"127.0.0.1:{server.port}"
         channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES, certificates=clients)
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
@@ -686,17 +684,17 @@ async def test_the_ca_of_a_cluster_need_not_be_a_root(tmp_path: Path) -> None:
         files.ca.write_bytes(ours.own_pem)
         return CertificateReloader(files)
 
-    service, host = Service("S", {"Who": who}, callers=(HostIdentity,)), HostIdentity("shop", "b")
-    async with served(service, certificates=certificates("r1", ours, replica_identity("r1"))) as server:
+    service, host = Service("S", {"Who": identify_peer}, callers=(HostIdentity,)), HostIdentity("shop", "b")
+    async with run_server(service, certificates=certificates("r1", ours, replica_identity("r1"))) as server:
         dial = partial(GrpcTransport().dial, f"127.0.0.1:{server.port}", message_bytes=MESSAGE_BYTES)
         channel = dial(certificates=certificates("b", ours, host))
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"host shop/b"
         await channel.close()
-        await _not_connected(dial(certificates=certificates("eve", theirs, host)))
+        await _assert_cannot_connect(dial(certificates=certificates("eve", theirs, host)))
 
 
 class _Unreadable(CertificateAuthority):
-    """Its certificates have an extension that OpenSSL does not look at, with nonsense in it."""
+    """A CA whose certificates have a malformed extension that OpenSSL ignores."""
 
     def _builder(self, *args: Any, **kwargs: Any) -> x509.CertificateBuilder:
         nonsense = x509.UnrecognizedExtension(ExtensionOID.AUTHORITY_INFORMATION_ACCESS, b"nonsense")
@@ -704,9 +702,9 @@ class _Unreadable(CertificateAuthority):
 
 
 async def test_servers_with_an_unverifiable_identity_are_not_called(tmp_path: Path) -> None:
-    """Callers get a StatusError, whether the certificate cannot be read or no server can have the host name."""
+    """An unparsable certificate and an invalid host name both raise StatusError."""
     certificates = CertificateReloader(_Unreadable().write(tmp_path, replica_identity("r1")))
-    async with served(Service("S", {"Who": who}), certificates=certificates) as server:
+    async with run_server(Service("S", {"Who": identify_peer}), certificates=certificates) as server:
         for address, reason in (
             (f"127.0.0.1:{server.port}", "its certificate has an extension that cannot be read"),
             ("a..b:1", "invalid host name"),
@@ -714,10 +712,10 @@ async def test_servers_with_an_unverifiable_identity_are_not_called(tmp_path: Pa
             channel = GrpcTransport().dial(address, message_bytes=MESSAGE_BYTES, certificates=certificates)
             with pytest.raises(StatusError, match=reason):
                 await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
-            await _not_connected(channel)
+            await _assert_cannot_connect(channel)
 
 
-async def _not_connected(channel: Channel) -> None:
+async def _assert_cannot_connect(channel: Channel) -> None:
     with pytest.raises(StatusError) as rejected:
         await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
     assert (rejected.value.code, rejected.value.sent) == (Code.UNAVAILABLE, False)
@@ -725,5 +723,5 @@ async def _not_connected(channel: Channel) -> None:
 
 
 async def test_a_client_without_a_certificate_has_no_identity(world: World) -> None:
-    async with serving(world, unary={"Who": who}) as channel:
+    async with serving(world, unary={"Who": identify_peer}) as channel:
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == b"None"

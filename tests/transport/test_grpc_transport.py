@@ -16,17 +16,15 @@ from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
 from harness.cluster.processes import wait_until
-from tests.support.transports import Relay, answered, served
+from tests.support.transports import Relay, run_server, wait_for_echo
 
 
 async def echo(message: bytes, _call: ServerCall) -> bytes:
     return message
 
 
-async def test_connections_ignore_proxies_and_name_a_server_without_tls(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Companies set these variables on all their machines, and gRPC obeys them."""
+async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """gRPC obeys proxy variables by default. The test also checks the error for dialing a plaintext server with TLS."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
 
@@ -47,7 +45,7 @@ async def test_connections_ignore_proxies_and_name_a_server_without_tls(
     await server.stop(0)
 
 
-async def test_a_server_has_stopped_only_when_the_methods_of_its_cancelled_calls_have_ended() -> None:
+async def test_stop_waits_for_cancelled_handlers() -> None:
     """gRPC logs a traceback for a method that outlasts the event loop, as when a replica stops while cut off."""
     running = asyncio.Queue[asyncio.Task[object] | None]()
 
@@ -60,7 +58,7 @@ async def test_a_server_has_stopped_only_when_the_methods_of_its_cancelled_calls
                 await asyncio.sleep(0)
         return OK
 
-    async with served(Service("S", streams={"Endless": endless})) as server:
+    async with run_server(Service("S", streams={"Endless": endless})) as server:
         channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
         stream = channel.stream("/S/Endless")
         task = await running.get()
@@ -71,8 +69,8 @@ async def test_a_server_has_stopped_only_when_the_methods_of_its_cancelled_calls
     assert has_ended
 
 
-async def test_nothing_is_left_of_a_closed_call_whose_write_failed_and_whose_messages_are_unread() -> None:
-    """A host that was frozen for long has such a call when it wakes up."""
+async def test_failed_call_leaks_no_tasks() -> None:
+    """A host that resumes after a long pause has such a call: its write failed, and messages remain unread."""
     before = asyncio.all_tasks()
 
     async def serve(call: ServerCall) -> Status:
@@ -80,7 +78,7 @@ async def test_nothing_is_left_of_a_closed_call_whose_write_failed_and_whose_mes
         await call.write(b"2")
         return Status(Code.ABORTED, "enough")
 
-    async with served(Service("S", streams={"Serve": serve})) as server:
+    async with run_server(Service("S", streams={"Serve": serve})) as server:
         channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
         stream = channel.stream("/S/Serve")
         with suppress(StatusError):
@@ -92,18 +90,18 @@ async def test_nothing_is_left_of_a_closed_call_whose_write_failed_and_whose_mes
 
 
 @pytest.mark.parametrize("loss", ["renewed certificates", "reset"])
-async def test_a_client_replaces_its_connection_more_often_than_it_may_have_connections(
+async def test_replaced_connections_do_not_count_toward_limit(
     loss: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(grpc_transport, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(tls, "POLL_INTERVAL_S", 0)
     ca = CertificateAuthority()
     own, theirs = (CertificateReloader(ca.write(tmp_path / name, replica_identity(name))) for name in "ab")
-    async with served(Service("S", {"Echo": echo}, callers=(ReplicaIdentity,)), certificates=theirs) as server:
+    async with run_server(Service("S", {"Echo": echo}, callers=(ReplicaIdentity,)), certificates=theirs) as server:
         relay = Relay(server.port)
         channel = GrpcTransport().dial(f"127.0.0.1:{await relay.start()}", message_bytes=1000, certificates=own)
         for _ in range(4):
-            await answered(channel)
+            await wait_for_echo(channel)
             assert len(channel._open) == 1
             if loss == "reset":
                 relay.reset()
@@ -113,7 +111,7 @@ async def test_a_client_replaces_its_connection_more_often_than_it_may_have_conn
         await relay.close()
 
 
-async def test_a_server_lets_streams_wait_beyond_the_limit_of_their_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_above_connection_limit_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_transport, "STREAMS_PER_CONNECTION_MAX", 2)
     running = list[ServerCall]()
 
@@ -124,9 +122,9 @@ async def test_a_server_lets_streams_wait_beyond_the_limit_of_their_connection(m
         running.remove(call)
         return OK
 
-    async with served(Service("S", {"Echo": echo}, {"Count": count})) as server:
+    async with run_server(Service("S", {"Echo": echo}, {"Count": count})) as server:
         channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000)
-        await answered(channel)  # now the client knows the limit
+        await wait_for_echo(channel)  # now the client knows the limit
         streams = [channel.stream("/S/Count") for _ in range(3)]
         assert [await stream.read() for stream in streams[:2]] == [b"\1", b"\2"]
         await streams[0].end_writing()
@@ -136,8 +134,8 @@ async def test_a_server_lets_streams_wait_beyond_the_limit_of_their_connection(m
         await channel.close()
 
 
-async def test_a_channel_keeps_no_connection_that_its_server_has_rejected(tmp_path: Path) -> None:
-    """gRPC would dial it again each second, with the expired certificate, also after the files were renewed."""
+async def test_rejected_connection_is_discarded(tmp_path: Path) -> None:
+    """gRPC would otherwise reconnect every second with the expired certificate, even after it was renewed."""
     ca, rejections = CertificateAuthority(), []
     own = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r")))
     expired = CertificateReloader(ca.write(tmp_path / "client", replica_identity("c"), valid=-DAY / 2))
@@ -163,8 +161,8 @@ async def test_a_channel_keeps_no_connection_that_its_server_has_rejected(tmp_pa
     await server.stop(0)
 
 
-async def test_a_connection_that_ends_during_the_handshake_has_a_reason(tmp_path: Path) -> None:
-    """A proxy ends connections so when the replica behind it is dead."""
+async def test_close_during_handshake_is_explained(tmp_path: Path) -> None:
+    """A proxy closes connections during the handshake when the replica behind it is down."""
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1 << 16)
@@ -180,7 +178,7 @@ async def test_a_connection_that_ends_during_the_handshake_has_a_reason(tmp_path
 
 
 async def test_private_grpc_attributes_exist() -> None:
-    """The workarounds silently do nothing without them, so an upgrade of grpcio must fail here."""
+    """Our workarounds silently do nothing if grpcio drops these attributes, so such an upgrade must fail here."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.stream_stream("/S/Any")()
         grpc_transport.cancel_finished(call)

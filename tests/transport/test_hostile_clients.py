@@ -35,8 +35,8 @@ from callboard.transport.identity import ANY_REPLICA, HostIdentity
 from callboard.transport.listener import raise_descriptor_limit
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
-from tests.support.consensus.peers import framed
-from tests.support.replicas import METHOD, ending, report_of, streamed
+from tests.support.consensus.peers import encode_frame
+from tests.support.replicas import METHOD, make_report, open_stream, read_status
 from tests.transport.attack_target import FILES, Port
 
 pytestmark = pytest.mark.process
@@ -51,16 +51,16 @@ QUOTED = re.compile(r"""(?<!\w)(['"])(?:\\.|(?!\1).)*\1""")
 
 
 def hello(replica_id: str, cluster_id: str = "") -> bytes:
-    """The first frame at a consensus port."""
-    return framed(
+    """Encode the first frame of a consensus connection."""
+    return encode_frame(
         msgspec.msgpack.encode(
             [PROTOCOL_NAME, PROTOCOL_VERSION, replica_id, cluster_id, ["a", "b", "c"], 1, cluster_id, ""]
         )
     )
 
 
-def garbage(text: str) -> dict[str, bytes]:
-    """What strangers send over a connection, with `text` wherever a server may repeat it."""
+def make_garbage(text: str) -> dict[str, bytes]:
+    """Return malformed payloads by name, with `text` in every field that a server might log."""
     return {
         "nothing": b"",
         "random bytes": Random(text).randbytes(2000),
@@ -75,14 +75,14 @@ def garbage(text: str) -> dict[str, bytes]:
         "half a body": f"{POST}Content-Length: 900\r\n\r\n{text}".encode(),
         "a forged replica": hello(f"A{text}"),
         "a peer of a forged cluster": hello("b", text),
-        "a forged refusal": framed(msgspec.msgpack.encode(["refused", text])),
+        "a forged refusal": encode_frame(msgspec.msgpack.encode(["refused", text])),
     }
 
 
-def first_messages(text: str) -> dict[str, bytes]:
-    """What strangers send to gRPC services, by method."""
+def make_first_messages(text: str) -> dict[str, bytes]:
+    """Return a hostile first message containing `text` for each gRPC method."""
     messages = {
-        METHOD: report_of(text, "dapr.internal.x.y.workflow", id=text, namespace=text),
+        METHOD: make_report(text, "dapr.internal.x.y.workflow", id=text, namespace=text),
         "/callboard.host.v1.Placement/Session": host_pb2.HostMessage(hello=host_pb2.Hello(namespace=text, name=text)),
         "/callboard.host.v1.Placement/Watch": host_pb2.WatchRequest(namespace=text),
         "/callboard.admin.v1.Admin/RemoveHost": admin_pb2.RemoveHostRequest(namespace=text, host=text),
@@ -92,15 +92,15 @@ def first_messages(text: str) -> dict[str, bytes]:
 
 
 @frozen
-class Besieged:
+class AttackTarget:
     """The process of attack_target.py."""
 
     pid: int
     ports: list[Port]
     directory: Path
 
-    def patient(self) -> list[Port]:
-        return [port for port in self.ports if not port.hurried]
+    def list_long_timeout_ports(self) -> list[Port]:
+        return [port for port in self.ports if not port.has_short_timeouts]
 
     def log(self) -> str:
         return (self.directory / "log").read_bytes().decode()
@@ -110,7 +110,7 @@ class Besieged:
         return CertificateReloader(ClientTlsFiles(*files))
 
     def dial(self, port: Port) -> Channel | None:
-        """A channel, if the port is one of gRPC."""
+        """Return a channel to `port`, or None if the port does not serve gRPC."""
         kind, _, name = port.name.partition(" ")
         if kind not in {"replica", "host"}:
             return None
@@ -123,7 +123,7 @@ class Besieged:
 
 
 @pytest.fixture(scope="module")
-def besieged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Besieged]:
+def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackTarget]:
     raise_descriptor_limit()
     directory = tmp_path_factory.mktemp("besieged")
     command, pipe = [sys.executable, "-m", "tests.transport.attack_target", str(directory)], subprocess.PIPE
@@ -134,7 +134,7 @@ def besieged(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Besieged]:
         assert process.stdout is not None
         ports = process.stdout.readline()
         assert ports, (directory / "log").read_text()
-        yield Besieged(process.pid, msgspec.json.decode(ports, type=list[Port]), directory)
+        yield AttackTarget(process.pid, msgspec.json.decode(ports, type=list[Port]), directory)
 
 
 def connect(port: Port, tls: ssl.SSLContext | None = None, machine: str = "127.0.0.1") -> socket.socket:
@@ -143,7 +143,7 @@ def connect(port: Port, tls: ssl.SSLContext | None = None, machine: str = "127.0
 
 
 def at_most_open(count: int, connections: list[socket.socket]) -> bool:
-    """Whether the server has ended all connections but `count`."""
+    """Return whether the server has left at most `count` of the connections open."""
     ends = select.poll()
     for connection in connections:
         ends.register(connection, select.POLLRDHUP)
@@ -151,101 +151,101 @@ def at_most_open(count: int, connections: list[socket.socket]) -> bool:
 
 
 @pytest.mark.slow
-def test_every_port_is_covered(besieged: Besieged) -> None:
-    """A new port of replicas or hosts belongs into attack_target.py."""
-    process, own = Path(f"/proc/{besieged.pid}"), set()
+def test_every_port_is_covered(target: AttackTarget) -> None:
+    """Any new replica or host port must be added to attack_target.py."""
+    process, own = Path(f"/proc/{target.pid}"), set()
     for descriptor in (process / "fd").iterdir():
         with suppress(FileNotFoundError):
             own.add(os.fspath(descriptor.readlink()))
     sockets = [line.split() for table in (process / "net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
     listening = {int(each[1][-4:], 16) for each in sockets if each[3] == "0A" and f"socket:[{each[9]}]" in own}
-    assert listening == {port.number for port in besieged.ports}
+    assert listening == {port.number for port in target.ports}
 
 
 @pytest.mark.slow
-async def test_a_flood_uses_at_most_half_the_descriptors_and_blocks_no_other_machine(besieged: Besieged) -> None:
-    for port in besieged.patient():
+async def test_connection_flood_is_contained(target: AttackTarget) -> None:
+    for port in target.list_long_timeout_ports():
         with ExitStack() as stack:
             flood = [stack.enter_context(connect(port, machine="127.0.0.2")) for _ in range(FILES // 2 + 10)]
             await wait_until(partial(at_most_open, FILES // 2, flood), what=f"{port} ends connections")
             if port.tls:
-                connect(port, besieged.certificates().current().client).close()
+                connect(port, target.certificates().current().client).close()
             for connection in flood:  # the next port needs the files
                 with suppress(OSError):
                     connection.shutdown(socket.SHUT_WR)
             await wait_until(partial(at_most_open, 0, flood), what=f"{port} closes connections")
-    assert "Too many open files" not in besieged.log()
-    assert "can serve only 37 concurrent clients: raise the open file limit" in besieged.log()
+    assert "Too many open files" not in target.log()
+    assert "can serve only 37 concurrent clients: raise the open file limit" in target.log()
 
 
 @pytest.mark.slow
-async def test_a_silent_unauthenticated_client_is_disconnected(besieged: Besieged) -> None:
-    hurried = [port for port in besieged.ports if port.hurried]
-    client = besieged.certificates().current().client
+async def test_a_silent_unauthenticated_client_is_disconnected(target: AttackTarget) -> None:
+    short_timeout_ports = [port for port in target.ports if port.has_short_timeouts]
+    client = target.certificates().current().client
     with ExitStack() as stack:
         connections = []
-        for port in hurried:
+        for port in short_timeout_ports:
             for tls in {None, client if port.tls else None}:
-                for said in (b"", b"\x16", PREFACE, f"{POST}Content-Length: 9\r\n\r\n".encode()):
-                    with suppress(OSError):  # the time was over during the handshake
+                for prefix in (b"", b"\x16", PREFACE, f"{POST}Content-Length: 9\r\n\r\n".encode()):
+                    with suppress(OSError):  # the server timed out during the handshake
                         connections.append(stack.enter_context(connect(port, tls)))
-                        connections[-1].sendall(said)
+                        connections[-1].sendall(prefix)
         await wait_until(partial(at_most_open, 0, connections), what="all connections are ended")
-    for port in hurried:
-        if not port.tls and (channel := besieged.dial(port)) is not None:
-            streams = [channel.stream(method) for method in first_messages("")]
+    for port in short_timeout_ports:
+        if not port.tls and (channel := target.dial(port)) is not None:
+            streams = [channel.stream(method) for method in make_first_messages("")]
             async with asyncio.timeout(DEADLINE_S):
-                assert Code.OK not in {(await ending(stream)).code for stream in streams}
+                assert Code.OK not in {(await read_status(stream)).code for stream in streams}
             await channel.close()
 
 
 def send(port: Port, tls: ssl.SSLContext | None, payload: bytes, *, reset: bool) -> None:
-    """Send the payload, and reset the connection, or end it and wait for the server's end."""
+    """Send the payload. Then either reset the connection, or half-close it and wait for the server to close."""
     with suppress(OSError), connect(port, tls) as connection:
         connection.sendall(payload)
         if reset:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         else:
-            select.select([connection], [], [], 0.002)  # most servers drop a request whose end has arrived with it
+            select.select([connection], [], [], 0.002)  # most servers drop a request that arrives with EOF
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(1 << 16):
                 pass
 
 
-async def attack(besieged: Besieged, port: Port, *, reset: bool) -> None:
-    """Send all garbage to a port: if it has TLS, also with a certificate that gives no right there."""
-    client = besieged.certificates().current().client if port.tls else None
+async def attack(target: AttackTarget, port: Port, *, reset: bool) -> None:
+    """Send every malformed payload to a port. On a TLS port, also send each with an unauthorized certificate."""
+    client = target.certificates().current().client if port.tls else None
     for text in TEXTS[:1] if reset else TEXTS:
-        for payload in garbage(text).values():
+        for payload in make_garbage(text).values():
             for tls in {None, client}:
                 send(port, tls, payload, reset=reset)
     for number in range(10):
         send(port, client, hello("b", str(number)), reset=False)
-    if (channel := besieged.dial(port)) is not None:
+    if (channel := target.dial(port)) is not None:
         for text in TEXTS:
-            for method, message in first_messages(text).items():
+            for method, message in make_first_messages(text).items():
                 with suppress(StatusError):
-                    await ending(await streamed(channel, method, message))
+                    await read_status(await open_stream(channel, method, message))
         await channel.close()
 
 
 @pytest.mark.slow
-async def test_garbage_and_resets_leave_few_lines_in_the_log(besieged: Besieged) -> None:
-    for port in besieged.patient():
-        before, began_s = len(besieged.log()), time.monotonic()
-        await attack(besieged, port, reset=True)
-        lines = besieged.log()[before:].splitlines()
+async def test_garbage_and_resets_leave_few_lines_in_the_log(target: AttackTarget) -> None:
+    for port in target.list_long_timeout_ports():
+        before, began_s = len(target.log()), time.monotonic()
+        await attack(target, port, reset=True)
+        lines = target.log()[before:].splitlines()
         assert len(lines) <= 3 * (1 + time.monotonic() - began_s), (port, lines)
         assert not [line for line in lines if "[error" in line]
 
 
 @pytest.mark.slow
-async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged: Besieged) -> None:
-    (besieged.directory / "verbose").touch()
-    for port in besieged.patient():
-        await attack(besieged, port, reset=False)
-    (besieged.directory / "verbose").unlink()
-    log = besieged.log()
+async def test_untrusted_input_is_quoted_in_logs(target: AttackTarget) -> None:
+    (target.directory / "verbose").touch()
+    for port in target.list_long_timeout_ports():
+        await attack(target, port, reset=False)
+    (target.directory / "verbose").unlink()
+    log = target.log()
     assert MARK in log
     assert "the peer is not a callboard replica" in log
     assert "Traceback" not in log
@@ -254,9 +254,9 @@ async def test_untrusted_input_is_logged_quoted_and_without_a_traceback(besieged
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["evil.example", "localhost", "127.0.0.1:1", socket.gethostname()])
-def test_pages_of_other_sites_read_no_metrics(name: str, besieged: Besieged) -> None:
-    """A site can let its own name point to 127.0.0.1."""
-    for port in besieged.patient():
+def test_metrics_reject_dns_rebinding(name: str, target: AttackTarget) -> None:
+    """A malicious site can point its own name at 127.0.0.1, so the server must check the Host header."""
+    for port in target.list_long_timeout_ports():
         if not port.tls and port.name.startswith(("health", "metrics")):
             with connect(port) as connection:
                 connection.sendall(f"GET /metrics HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())

@@ -34,14 +34,17 @@ def _identity(*names: str) -> Identity:
 
 @given(IDENTITIES)
 def test_certificate_names_determine_the_identity(identity: ReplicaIdentity | HostIdentity) -> None:
-    """Also beside names for browsers, and where somebody wrote capitals or a final dot."""
+    """Unrelated names, uppercase letters and a trailing dot do not change the identity."""
     assert _identity(*identity.names) == identity
     assert _identity(*(f"{name.upper()}." for name in identity.names), "console.example.org", "10.0.0.1") == identity
 
 
 @given(IDENTITIES, IDENTITIES)
 def test_a_certificate_with_two_identities_has_none(one: HostIdentity, other: HostIdentity) -> None:
-    """So no two identities have the same name, however their names are written. Replicas may share a certificate."""
+    """This also proves that distinct identities never encode to the same name.
+
+    Only replicas may share a certificate.
+    """
     if one == other or (isinstance(one, ReplicaIdentity) and isinstance(other, ReplicaIdentity)):
         return
     with pytest.raises(CertificateError, match="has 2 identities instead of one: it names "):
@@ -67,13 +70,13 @@ def test_a_certificate_with_two_identities_has_none(one: HostIdentity, other: Ho
     ],
 )
 def test_unrelated_names_give_no_identity(names: tuple[str, ...], reason: str) -> None:
-    """The error says which names the certificate has."""
+    """The error lists the names in the certificate."""
     with pytest.raises(CertificateError, match=reason):
         _identity(*names)
 
 
 def test_a_ca_certificate_has_no_identity() -> None:
-    """Its owner could make one for any identity."""
+    """The holder of a CA certificate could issue a certificate for any identity."""
     ca = CertificateAuthority()
     with pytest.raises(CertificateError, match="is a CA certificate"):
         read_certificate(ca.certificate_pem).identity()
@@ -89,6 +92,6 @@ def test_sidecars_have_the_names_that_dapr_gives_them() -> None:
 
 
 def test_a_name_that_is_too_long_for_tls_is_an_error() -> None:
-    """One line names the host and the limit."""
+    """The error message names the host and the limit."""
     with pytest.raises(ValueError, match=r"^host shop/é+: its name in a certificate would have \d+ bytes, and 255 is"):
         _ = HostIdentity("shop", "é" * 50).names

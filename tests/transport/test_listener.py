@@ -20,7 +20,7 @@ from tests.support.replicas import memory_settings, until
 
 
 class Echo(asyncio.Protocol):
-    """Answers with what it gets."""
+    """Echoes all received data."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -31,7 +31,7 @@ class Echo(asyncio.Protocol):
 
 
 async def exchange(client: socket.socket) -> bytes:
-    """One word there and back; nothing if the connection is closed."""
+    """Send a word and return its echo, or b"" if the connection is closed."""
     loop = asyncio.get_running_loop()
     try:
         async with asyncio.timeout(DEADLINE_S):
@@ -41,7 +41,7 @@ async def exchange(client: socket.socket) -> bytes:
         return b""
 
 
-async def test_the_oldest_caller_makes_room_and_trusted_ones_stay() -> None:
+async def test_oldest_untrusted_connection_is_evicted() -> None:
     listener = Listener(Echo, callers_max=3, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = []
@@ -68,7 +68,7 @@ async def test_the_oldest_caller_makes_room_and_trusted_ones_stay() -> None:
         listener.listen("--port", "a..b", 0)
 
 
-async def test_callers_from_one_machine_do_not_displace_another_machines() -> None:
+async def test_flood_does_not_evict_other_machines() -> None:
     listener = Listener(Echo, callers_max=4, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = []
@@ -84,8 +84,8 @@ async def test_callers_from_one_machine_do_not_displace_another_machines() -> No
 
 
 @contextmanager
-def no_descriptor_left() -> Iterator[None]:
-    """Inside, nothing can be opened in this process."""
+def exhaust_descriptors() -> Iterator[None]:
+    """Use up all of this process's file descriptors for the duration of the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 512), hard))
@@ -102,17 +102,15 @@ def no_descriptor_left() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_process_without_descriptors_reports_it_once_and_accepts_later(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_listener_recovers_from_descriptor_exhaustion(caplog: pytest.LogCaptureFixture) -> None:
     listener = Listener(Echo, callers_max=100, caller_s=DEADLINE_S)
     listener.listen("--port", "127.0.0.1", 0)
     clients = [socket.socket() for _ in range(20)]
-    with no_descriptor_left():
+    with exhaust_descriptors():
         for client in clients:
             client.setblocking(False)
             client.connect_ex(("127.0.0.1", listener.port))
-        await until(lambda: "cannot accept" in caplog.text, "it is reported")
+        await until(lambda: "cannot accept" in caplog.text, "the failure is logged")
     assert [await exchange(client) for client in clients] == [b"hello"] * 20
     assert [record.message for record in caplog.records] == [
         f"port {listener.port} cannot accept connections for now: Too many open files"
@@ -122,9 +120,7 @@ async def test_a_process_without_descriptors_reports_it_once_and_accepts_later(
     listener.close()
 
 
-async def test_a_port_without_permission_ends_a_process_and_one_in_use_does_not(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_denied_port_is_fatal_but_busy_port_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     def reject(_: socket.socket, address: object) -> None:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 

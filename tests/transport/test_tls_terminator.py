@@ -25,13 +25,13 @@ from callboard.transport.identity import OperatorIdentity, SidecarIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tls_terminator import TlsTerminator
 from harness.cluster.certificates import DAY, KEYS, CertificateAuthority, replica_identity
-from tests.support.stalled_client import LARGE_WINDOW, connect_and_fall_silent
-from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, Relay, answered, served
+from tests.support.stalled_client import LARGE_WINDOW, connect_and_stall
+from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, Relay, run_server, wait_for_echo
 
 BLOCK = bytes(1_000_000)
 
 
-async def who(_message: bytes, call: ServerCall) -> bytes:
+async def identify_peer(_message: bytes, call: ServerCall) -> bytes:
     return str(call.peer).encode()
 
 
@@ -40,7 +40,7 @@ async def echo(message: bytes, _call: ServerCall) -> bytes:
 
 
 SIDECAR = SidecarIdentity("shop", "default", "h1")
-SERVICE = Service("S", {"Who": who, "Echo": echo}, callers=(SidecarIdentity, OperatorIdentity))
+SERVICE = Service("S", {"Who": identify_peer, "Echo": echo}, callers=(SidecarIdentity, OperatorIdentity))
 
 
 def serving(
@@ -51,7 +51,7 @@ def serving(
     limits: ServerLimits = LIMITS,
 ) -> AbstractAsyncContextManager[Server]:
     certificates = CertificateReloader(ca.write(directory / "server", replica_identity("r1"), kind=kind))
-    return served(service, limits=limits, certificates=certificates)
+    return run_server(service, limits=limits, certificates=certificates)
 
 
 def client_context(directory: Path, ca: CertificateAuthority, kind: str) -> ssl.SSLContext:
@@ -62,8 +62,8 @@ def client_context(directory: Path, ca: CertificateAuthority, kind: str) -> ssl.
 
 
 @asynccontextmanager
-async def dialled(directory: Path, ca: CertificateAuthority, kind: str, port: int) -> AsyncIterator[Channel]:
-    """A channel with a client's key of this kind. gRPC refuses some, so that Python's ssl speaks for the client."""
+async def dial_with_key(directory: Path, ca: CertificateAuthority, kind: str, port: int) -> AsyncIterator[Channel]:
+    """Yield a channel whose client key has type `kind`. gRPC rejects some types, so a Python relay handles TLS."""
     relay = Relay(port, client_context(directory, ca, kind))
     channel = GrpcTransport().dial(f"127.0.0.1:{await relay.start()}", message_bytes=2_000_000)
     yield channel
@@ -74,14 +74,15 @@ async def dialled(directory: Path, ca: CertificateAuthority, kind: str, port: in
 @pytest.mark.parametrize("kind", KEYS)
 async def test_clients_and_servers_may_have_keys_of_every_kind(kind: str, tmp_path: Path) -> None:
     ca = CertificateAuthority()
-    async with serving(tmp_path, ca, kind) as server, dialled(tmp_path / "client", ca, kind, server.port) as channel:
+    async with (
+        serving(tmp_path, ca, kind) as server,
+        dial_with_key(tmp_path / "client", ca, kind, server.port) as channel,
+    ):
         assert await channel.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS) == str(SIDECAR).encode()
         assert await channel.unary("/S/Echo", BLOCK, timeout_ms=LONG_TIMEOUT_MS) == BLOCK
 
 
-async def test_a_client_of_another_ca_reads_the_reason_and_the_server_logs_it_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_unknown_ca_is_reported_on_both_sides(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with serving(tmp_path, CertificateAuthority()) as server:
         context = CertificateAuthority().context(tmp_path / "stranger", "h1")
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -95,12 +96,12 @@ async def test_a_client_of_another_ca_reads_the_reason_and_the_server_logs_it_on
 
 
 @pytest.mark.slow
-def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path) -> None:
+def test_failed_handshake_spares_other_connections(tmp_path: Path) -> None:
     """OpenSSL keeps its errors for each thread, not for each connection."""
     ca = CertificateAuthority()
     server = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r1"))).current()
 
-    def greeted(name: str, valid: timedelta) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+    def handshake(name: str, valid: timedelta) -> tuple[ssl.SSLObject, ssl.SSLObject]:
         client = CertificateReloader(ca.write(tmp_path / name, SIDECAR, valid=valid)).current().client
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         sides = client.wrap_bio(down, up), server.requires.wrap_bio(up, down, server_side=True)
@@ -109,10 +110,10 @@ def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path
                 side.do_handshake()
         return sides
 
-    _, bystander = greeted("welcome", DAY)
+    _, bystander = handshake("welcome", DAY)
     steps = list(itertools.product((0, 1), ("read", "unwrap")))
     for order in itertools.permutations(steps):
-        rejected = greeted("expired", -DAY / 2)
+        rejected = handshake("expired", -DAY / 2)
         for side, step in order:
             with suppress(ssl.SSLError):
                 getattr(rejected[side], step)()
@@ -121,7 +122,7 @@ def test_a_refused_connection_breaks_no_other_one_however_it_ends(tmp_path: Path
 
 
 async def test_a_client_that_keeps_sending_gets_the_final_responses(tmp_path: Path) -> None:
-    """A bare Unix socket stands for the gRPC server: it fills every buffer, and leaves without reading."""
+    """A Unix socket stands in for the gRPC server. It fills every buffer, and then closes without reading."""
     ca = CertificateAuthority()
     terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
     loop = asyncio.get_running_loop()
@@ -136,7 +137,7 @@ async def test_a_client_that_keeps_sending_gets_the_final_responses(tmp_path: Pa
     sent = 0
     with connection, suppress(TimeoutError):
         while True:
-            async with asyncio.timeout(0.2):  # nobody reads, so that this ends whenever it ends
+            async with asyncio.timeout(0.2):  # the client is not reading, so the buffers fill up
                 await loop.sock_sendall(connection, bytes(1000))
             sent += 1000
     writer.write(b"more")
@@ -154,7 +155,7 @@ async def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeyp
     monkeypatch.setattr(tls_terminator, "STALLED_S", 0.1)
     cancelled = asyncio.Event()
 
-    async def say_much(call: ServerCall) -> Status:
+    async def write_forever(call: ServerCall) -> Status:
         try:
             while True:
                 await call.write(BLOCK)
@@ -162,17 +163,17 @@ async def test_a_client_that_never_reads_is_disconnected(tmp_path: Path, monkeyp
             cancelled.set()
 
     ca = CertificateAuthority()
-    service = Service("S", streams={"Listen": say_much}, callers=(SidecarIdentity,))
+    service = Service("S", streams={"Listen": write_forever}, callers=(SidecarIdentity,))
     async with serving(tmp_path, ca, service=service) as server:
         context = client_context(tmp_path / "client", ca, "ECDSA")
-        deaf = await asyncio.to_thread(connect_and_fall_silent, server.port, b"", b"/S/Listen", context)
-        deaf.sendall(LARGE_WINDOW)
+        stalled = await asyncio.to_thread(connect_and_stall, server.port, b"", b"/S/Listen", context)
+        stalled.sendall(LARGE_WINDOW)
         async with asyncio.timeout(LONG_TIMEOUT_MS / 1000):
             await cancelled.wait()
-        deaf.close()
+        stalled.close()
 
 
-async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_count_is_limited_by_descriptors(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ca = CertificateAuthority()
     certificates = CertificateReloader(ca.write(tmp_path, OperatorIdentity("h1")))
 
@@ -187,25 +188,27 @@ async def test_no_more_clients_are_connected_than_files_allow(tmp_path: Path, ca
             await third.unary("/S/Who", b"", timeout_ms=LONG_TIMEOUT_MS)
         assert "dropped a client because 2 are already connected" in caplog.text
         await first.close()
-        await answered(third)
+        await wait_for_echo(third)
         await second.close()
         await third.close()
 
 
-# -- ends and pauses at any moment -------------------------------------------------------------------------------------
+# -- disconnects and backpressure --------------------------------------------------------------------------------------
 
 
 @frozen
-class Bare:
-    """A terminator with a Unix socket in the place of the gRPC server. No time-out ends anything unless a test shortens
-    it, so a timer that is left shows."""
+class BareTerminator:
+    """A TLS terminator with a Unix socket in place of the gRPC server.
+
+    Timeouts last an hour unless a test shortens them, so a leaked timer stays visible.
+    """
 
     terminator: TlsTerminator
     listening: socket.socket
     context: ssl.SSLContext
 
     async def connect(self) -> tuple[ssl.SSLSocket, socket.socket]:
-        """The client's end of a new connection, and the server's. Neither blocks."""
+        """Open a connection, and return its non-blocking client and server sockets."""
         client = socket.socket()
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.connect(("127.0.0.1", self.terminator.port))
@@ -216,28 +219,28 @@ class Bare:
             side.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 * 1024)
         return secure, server
 
-    def holds(self) -> tuple[int, int, int]:
-        """The timers of the event loop, the sockets in the terminator's directory, and its clients."""
+    def count_resources(self) -> tuple[int, int, int]:
+        """Count the event loop's timers, the sockets in the terminator's directory, and the terminator's clients."""
         directory = self.terminator._sockets._directory
-        return timers(), len(list(directory.path.glob("*"))) if directory else 0, len(self.terminator._clients)
+        return count_timers(), len(list(directory.path.glob("*"))) if directory else 0, len(self.terminator._clients)
 
 
-def timers() -> int:
+def count_timers() -> int:
     return sum(not each.cancelled() for each in cast("Any", asyncio.get_running_loop())._scheduled)
 
 
-async def soon(condition: Callable[[], bool]) -> None:
-    """Wait for a condition without a timer of our own."""
+async def spin_until(condition: Callable[[], bool]) -> None:
+    """Wait for a condition without setting a timer, which would distort the timer count."""
     deadline_s = time.monotonic() + LONG_TIMEOUT_MS / 1000
     while not condition():
-        assert time.monotonic() < deadline_s, "it never happened"
+        assert time.monotonic() < deadline_s, "timed out waiting for the condition"
         await asyncio.sleep(0)
 
 
-async def hold_up(server: socket.socket) -> int:
+async def fill_buffers(server: socket.socket) -> int:
     """Send until the terminator waits for its client to read. Returns the number of bytes."""
     sent = 0
-    while not timers():
+    while not count_timers():
         with suppress(BlockingIOError):
             sent += server.send(bytes(1 << 15))
         await asyncio.sleep(0)
@@ -245,7 +248,7 @@ async def hold_up(server: socket.socket) -> int:
 
 
 @pytest.fixture
-async def bare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bare]:
+async def bare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[BareTerminator]:
     for name in ("STALLED_S", "LAST_BYTES_S", "HANDSHAKE_S"):
         monkeypatch.setattr(tls_terminator, name, 3600)
     ca, errors = CertificateAuthority(), list[object]()
@@ -256,14 +259,14 @@ async def bare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         listening.listen()
         listening.setblocking(False)
         terminator.listen("--port", "127.0.0.1", 0)
-        yield Bare(terminator, listening, client_context(tmp_path / "client", ca, "ECDSA"))
+        yield BareTerminator(terminator, listening, client_context(tmp_path / "client", ca, "ECDSA"))
     monkeypatch.undo()
     await terminator.close()
     assert errors == []
 
 
 def close(client: ssl.SSLSocket) -> None:
-    """With unread bytes the kernel would reset the connection."""
+    """Drain the socket and then close it, because unread bytes would make the kernel send a reset."""
     with suppress(OSError):
         while client.recv(1 << 16):
             pass
@@ -282,40 +285,40 @@ def break_tls(client: ssl.SSLSocket) -> None:
 
 @pytest.mark.parametrize("backlog", [False, True])
 @pytest.mark.parametrize("leave", [close, reset, break_tls])
-async def test_nothing_is_left_of_a_connection_whoever_ends_it_first(
-    leave: Callable[[ssl.SSLSocket], None], backlog: bool, bare: Bare
+async def test_closed_connection_leaks_nothing(
+    leave: Callable[[ssl.SSLSocket], None], backlog: bool, bare: BareTerminator
 ) -> None:
-    """The second end comes in each iteration of the event loop in which the terminator acts on the first."""
-    before = bare.holds()
+    """One side closes, and the other follows 0 to 5 event loop iterations later, during the terminator's cleanup."""
+    before = bare.count_resources()
     for order, iterations in itertools.product((1, -1), range(6)):
         client, server = await bare.connect()
         if backlog:
-            await hold_up(server)
+            await fill_buffers(server)
         first, second = (partial(leave, client), server.close)[::order]
         first()
         for _ in range(iterations):
             await asyncio.sleep(0)
         second()
-        await soon(lambda: not bare.terminator._clients)
-        assert bare.holds() == before
+        await spin_until(lambda: not bare.terminator._clients)
+        assert bare.count_resources() == before
 
 
-async def test_a_repeatedly_pausing_client_receives_everything(bare: Bare) -> None:
+async def test_a_repeatedly_pausing_client_receives_everything(bare: BareTerminator) -> None:
     client, server = await bare.connect()
     with client, server:
         for _ in range(3):
-            unread = await hold_up(server)
+            unread = await fill_buffers(server)
             while unread:
                 with suppress(ssl.SSLWantReadError):
                     unread -= len(client.recv(1 << 16))
                 await asyncio.sleep(0)
-            assert timers() == 0, "a client that has read everything would be cut off"
+            assert count_timers() == 0, "a client that has read everything would be cut off"
 
 
-async def test_a_lingering_client_is_disconnected(bare: Bare, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lingering_client_is_disconnected(bare: BareTerminator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_terminator, "LAST_BYTES_S", 0.01)
-    before = bare.holds()
+    before = bare.count_resources()
     client, server = await bare.connect()
     with client:
         server.close()
-        await soon(lambda: bare.holds() == before)
+        await spin_until(lambda: bare.count_resources() == before)

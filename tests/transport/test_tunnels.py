@@ -37,7 +37,7 @@ from callboard.transport.private_files import PrivateDirectory, PrivateSockets
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.replicas import until
-from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, served
+from tests.support.transports import LIMITS, LONG_TIMEOUT_MS, run_server
 
 pytestmark = pytest.mark.also_on_uvloop
 
@@ -90,7 +90,7 @@ async def call(port: int, certificates: CertificateReloader | None, *messages: b
 
 @pytest.mark.slow
 async def test_stream_survives_a_blocked_loop(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ends ping, and would close the connection after 4 s. The client has a thread and event loop of its own."""
+    """The client blocks its own event loop for 6 s, and either end would disconnect after 4 s of unanswered pings."""
     monkeypatch.setattr(grpc_transport, "KEEPALIVE_S", 2)
 
     async def pause_between_calls(port: int) -> None:
@@ -105,14 +105,14 @@ async def test_stream_survives_a_blocked_loop(own: CertificateReloader, monkeypa
         with asyncio.Runner(loop_factory=loop_class) as runner:
             runner.run(pause_between_calls(port))
 
-    async with served(ECHO, limits=ServerLimits(1000, keepalive_timeout_ms=2000), certificates=own) as server:
+    async with run_server(ECHO, limits=ServerLimits(1000, keepalive_timeout_ms=2000), certificates=own) as server:
         await asyncio.to_thread(run_client, server.port, type(asyncio.get_running_loop()))
 
 
 @pytest.mark.slow
 async def test_standby_thread_keeps_the_order(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tunnels, "STANDBY_S", 0.0001)
-    async with served(ECHO, certificates=own) as server:
+    async with run_server(ECHO, certificates=own) as server:
         await call(server.port, own, *[os.urandom(1_500_000), b"short"] * 40)
 
 
@@ -145,7 +145,7 @@ async def test_close_while_connecting(own: CertificateReloader) -> None:
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_authority_is_the_name(own: CertificateReloader, has_tls: bool) -> None:
+async def test_authority_header_is_dialed_name(own: CertificateReloader, has_tls: bool) -> None:
     authority = asyncio.Future[bytes]()
 
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -170,12 +170,14 @@ async def test_unusable_temporary_directory(
     (temporary / "file").touch()
     (temporary / ("long" * 25)).mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(temporary / name))
-    async with served(ECHO, certificates=own) as server:
+    async with run_server(ECHO, certificates=own) as server:
         await call(server.port, own)
     assert not list_files(temporary, "*/*")
 
 
-async def test_directory_fills_up(own: CertificateReloader, temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_directory_uses_fallback(
+    own: CertificateReloader, temporary: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     bind = socket.socket.bind
 
     def bind_elsewhere(self: socket.socket, address: str) -> None:
@@ -183,7 +185,7 @@ async def test_directory_fills_up(own: CertificateReloader, temporary: Path, mon
             raise OSError(errno.ENOSPC, "No space left on device")
         bind(self, address)
 
-    async with served(ECHO, certificates=own) as server:
+    async with run_server(ECHO, certificates=own) as server:
         await call(server.port, own)
         monkeypatch.setattr(socket.socket, "bind", bind_elsewhere)  # mounting a small file system would need root
         await call(server.port, own)
@@ -206,9 +208,9 @@ async def test_error_names_the_directories(own: CertificateReloader, monkeypatch
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-async def test_cleanup_job_is_survived(own: CertificateReloader, temporary: Path, is_replaced: bool) -> None:
+async def test_tunnels_survive_tmp_cleanup(own: CertificateReloader, temporary: Path, is_replaced: bool) -> None:
     strangers = set[Path]()
-    async with served(ECHO, certificates=own) as server:
+    async with run_server(ECHO, certificates=own) as server:
         for _ in range(3):
             await call(server.port, own)
             ours = set(list_files(temporary)) - strangers
@@ -224,9 +226,9 @@ async def test_cleanup_job_is_survived(own: CertificateReloader, temporary: Path
 
 
 async def test_ended_tunnel_is_not_redialed(own: CertificateReloader, temporary: Path) -> None:
-    """After a cleanup job, another user can listen at its path."""
+    """Once a cleanup job has deleted the directory, another user could listen at the tunnel's socket path."""
     async with AsyncExitStack() as stack:
-        server = await stack.enter_async_context(served(ECHO, certificates=own))
+        server = await stack.enter_async_context(run_server(ECHO, certificates=own))
         async with dial(server.port, own) as channel:
             with closing(channel.stream("/S/Echo")) as stream, socket.socket(socket.AF_UNIX) as stranger:
                 await stream.write(b"hello")
@@ -248,7 +250,7 @@ async def test_ended_tunnel_is_not_redialed(own: CertificateReloader, temporary:
 
 
 async def test_tunnels_share_one_directory(own: CertificateReloader, temporary: Path) -> None:
-    async with served(ECHO, certificates=own) as server:
+    async with run_server(ECHO, certificates=own) as server:
         users = [tunnels.Tunnels(), tunnels.Tunnels()]
         addresses = [await each.open("127.0.0.1", server.port, own.current().client, own.identity()) for each in users]
         assert len({Path(each).parent for each in addresses}) == 1

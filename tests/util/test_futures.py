@@ -10,7 +10,7 @@ from callboard.util.futures import TimeLimit
 
 
 @pytest.mark.parametrize("cancelled_again", [False, True])
-async def test_a_time_limit_ends_a_wait_in_a_task_that_cleans_up(cancelled_again: bool) -> None:
+async def test_time_limit_works_in_cancelled_task(cancelled_again: bool) -> None:
     task = asyncio.current_task()
     assert task is not None
     task.cancel()

@@ -11,7 +11,7 @@ from callboard.util import log_throttle
 from callboard.util.log_throttle import LogThrottle, RejectionThrottle
 
 
-def test_the_first_warning_waits_and_the_next_come_once_a_minute() -> None:
+def test_warnings_are_delayed_then_repeat_each_minute() -> None:
     problem = LogThrottle(after_s=2)
     assert [second for second in range(130) if problem.record_failure(second)] == [2, 62, 122]
 
@@ -19,12 +19,12 @@ def test_the_first_warning_waits_and_the_next_come_once_a_minute() -> None:
 def test_a_success_or_a_long_pause_resets_the_throttle() -> None:
     problem = LogThrottle(after_s=2)
     assert not problem.record_failure(0)
-    assert not problem.record_success(), "nobody was warned"
+    assert not problem.record_success(), "a recovery was reported without an earlier warning"
     assert not problem.record_failure(3)
-    assert not problem.record_failure(100), "nobody tried for 97 s"
+    assert not problem.record_failure(100), "97 s without attempts did not reset the throttle"
     assert problem.record_failure(102)
     assert problem.record_success()
-    assert not problem.record_success(), "the end was logged"
+    assert not problem.record_success(), "the recovery was reported twice"
 
 
 def test_a_permanent_failure_is_logged_immediately() -> None:

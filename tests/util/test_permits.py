@@ -1,4 +1,4 @@
-"""Permits are never exceeded, fair, and safe to cancel."""
+"""Tests that `Permits` respects its limit, serves waiters in order and survives cancellation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def use(window: Permits, size: int, noise: random.Random, peak: list[int])
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_never_exceeds_its_limit_and_ends_empty_whatever_is_cancelled(seed: int) -> None:
+async def test_cancellation_neither_exceeds_limit_nor_leaks_permits(seed: int) -> None:
     noise, window = random.Random(seed), Permits("bytes", 100)
     peak: list[int] = []
     tasks = [asyncio.ensure_future(use(window, noise.randrange(1, 100), noise, peak)) for _ in range(60)]
@@ -32,7 +32,7 @@ async def test_never_exceeds_its_limit_and_ends_empty_whatever_is_cancelled(seed
     assert window.held == 0
 
 
-async def test_a_message_larger_than_the_window_goes_alone() -> None:
+async def test_oversized_reservation_runs_alone() -> None:
     window, peak = Permits("bytes", 10), list[int]()
     noise = random.Random(1)
     await asyncio.gather(*(use(window, size, noise, peak) for size in (4, 50, 4)))
@@ -52,14 +52,14 @@ async def test_first_come_first_served() -> None:
     assert order == ["a", "large", "small"], "a small message overtook one that waited longer"
 
 
-async def test_seeded_bug_without_turns_is_caught() -> None:
-    """A window that admits everybody fails the first test's check."""
+async def test_seeded_bug_unlimited_permits_is_caught() -> None:
+    """Permits that admit every request must exceed the limit, which proves that `peak` can detect a violation."""
 
-    class Open(Permits):
+    class UnlimitedPermits(Permits):
         def _fits(self, count: int) -> bool:
             return True
 
-    window, peak = Open("bytes", 100), list[int]()
+    window, peak = UnlimitedPermits("bytes", 100), list[int]()
     noise = random.Random(3)
     await asyncio.gather(*(use(window, 60, noise, peak) for _ in range(5)))
     assert max(peak) > 100

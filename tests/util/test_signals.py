@@ -11,15 +11,13 @@ import pytest
 from callboard.util.signals import REPEATED_S, on_signal
 
 
-async def test_all_hosts_of_a_program_hear_a_signal_once_though_a_launcher_passes_it_on(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    loop, now, handlers, heard = asyncio.get_running_loop(), [0.0], dict[int, Callable[[], None]](), list[float]()
+async def test_forwarded_signal_reaches_each_handler_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, now, handlers, received = asyncio.get_running_loop(), [0.0], dict[int, Callable[[], None]](), list[float]()
     monkeypatch.setattr(loop, "add_signal_handler", handlers.__setitem__)
-    on_signal(signal.SIGINT, lambda: heard.append(now[0]))
-    on_signal(signal.SIGINT, lambda: heard.append(-now[0]))
+    on_signal(signal.SIGINT, lambda: received.append(now[0]))
+    on_signal(signal.SIGINT, lambda: received.append(-now[0]))
     with monkeypatch.context() as clock:
         clock.setattr(loop, "time", lambda: now[0])
         for now[0] in (5.0, 5.0 + REPEATED_S / 2, 6.0 + REPEATED_S):
             handlers[signal.SIGINT]()
-    assert heard == [5.0, -5.0, 6.0 + REPEATED_S, -6.0 - REPEATED_S]
+    assert received == [5.0, -5.0, 6.0 + REPEATED_S, -6.0 - REPEATED_S]

@@ -50,25 +50,28 @@ from harness.cluster.hosts import HostProcess, demo_host
 from harness.cluster.processes import Cluster, PortLease, ServerProcess, wait_until
 from harness.faults.nemesis.disk import mount_small_disk
 from tests.support.cart import Cart
-from tests.support.doctor import OF_A_BUSY_MACHINE, diagnose, run, says
-from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, join, memory_settings, serving, until
+from tests.support.doctor import BUSY_MACHINE_FINDINGS, diagnose, run, wait_for_findings
+from tests.support.replicas import LONG_TIMEOUTS, callboard, join, make_host, memory_settings, run_replica, until
 
 pytestmark = pytest.mark.process
 
 
 @pytest.fixture(autouse=True)
 def check_rewording(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also diagnose every report from a real cluster with reworded messages."""
+    """Check that no diagnosis changes when the error messages in its report are reworded."""
     monkeypatch.setattr("callboard.cli.doctor.command.diagnose", diagnose)
 
 
 async def reports_blocked_port(cluster: Cluster, blocked: ServerProcess) -> bool:
-    """Return whether doctor reports only that it cannot reach `blocked`. If that one leads, the status is unknown."""
+    """Return whether doctor's only finding is that `blocked` is unreachable.
+
+    If `blocked` is the leader, the exit code must report the cluster's status as unknown.
+    """
     addresses = ["127.0.0.1:1" if each is blocked else each.address for each in cluster.servers]
     result = await run("doctor", "--output=json", f"--address={','.join(addresses)}")
     print(result.output)
     findings = [each["what"] for each in json.loads(result.stdout)["findings"]]
-    findings = [each.partition(": ")[0] for each in findings if not re.search(OF_A_BUSY_MACHINE, each)]
+    findings = [each.partition(": ")[0] for each in findings if not re.search(BUSY_MACHINE_FINDINGS, each)]
     expected = f"Replica {blocked.name} at 127.0.0.1:1 is connected to its peers, but its client port is unreachable"
     return (result.exit_code, findings) == (3 if blocked is await cluster.leader() else 1, [expected])
 
@@ -81,11 +84,11 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
     try:
         first.start()
         second.start()
-        await says(cluster.addresses, 3, r"replica-3 at \S+ is not running")
+        await wait_for_findings(cluster.addresses, 3, r"replica-3 at \S+ is not running")
         result = await run("doctor", f"--address={','.join(cluster.addresses)}")
         assert "it is new, and starts once all 3 replicas are running" in " ".join(result.stdout.split())
         third.start()
-        await says(cluster.addresses, 0)
+        await wait_for_findings(cluster.addresses, 0)
 
         for server in cluster.servers:
             await wait_until(partial(reports_blocked_port, cluster, server), what=f"{server.name} is reported")
@@ -94,15 +97,22 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         not_running = (
             r"replica-3 at \S+ is not running or has not finished starting: .* -> Start it \(`callboard serve`\)"
         )
-        await says(cluster.addresses, 1, not_running)
+        await wait_for_findings(cluster.addresses, 1, not_running)
         assert await find_firing(cluster.servers) == {"CallboardReplicaDown"}
-        await says(one_known, 1, r"replica-3 was not queried, and no other replica is connected to it \(.+\)")
+        await wait_for_findings(
+            one_known, 1, r"replica-3 was not queried, and no other replica is connected to it \(.+\)"
+        )
 
         await second.suspend()
         frozen = r"at \S+ accepts connections but does not respond: it is frozen, overloaded or still starting\."
-        await says(cluster.addresses, 3, frozen, r"is not running or has not finished starting: connection refused")
-        for addresses, begin in ((cluster.addresses, "The cluster is not serving"), (one_known, "No quorum responded")):
-            assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(begin)
+        await wait_for_findings(
+            cluster.addresses, 3, frozen, r"is not running or has not finished starting: connection refused"
+        )
+        for addresses, prefix in (
+            (cluster.addresses, "The cluster is not serving"),
+            (one_known, "No quorum responded"),
+        ):
+            assert (await run("doctor", f"--address={','.join(addresses)}")).stdout.startswith(prefix)
         without_quorum = {"CallboardNoLeader", "CallboardReplicaDown", "CallboardReplicaIsolated"}
         assert await find_firing(cluster.servers) == {*without_quorum, "CallboardReplicaDegraded"}
         second.resume()
@@ -110,25 +120,25 @@ async def test_doctor_reports_single_and_combined_replica_faults(tmp_path: Path)
         shutil.rmtree(third.data_dir)
         third.start()
         lost = r"replica-3 restarted with a different data directory.* If its disk was lost: callboard replica replace"
-        await says(cluster.addresses, 1, lost)
+        await wait_for_findings(cluster.addresses, 1, lost)
         assert await find_firing(cluster.servers) == {"CallboardReplicaDegraded", "CallboardReplicaIsolated"}
         await second.suspend()
-        await says(cluster.addresses, 3, lost, f"replica-2 {frozen}")
+        await wait_for_findings(cluster.addresses, 3, lost, f"replica-2 {frozen}")
         second.resume()
-        await says(cluster.addresses, 1, lost)
+        await wait_for_findings(cluster.addresses, 1, lost)
 
         third.kill()
         shutil.rmtree(third.data_dir)
-        ticket, everybody = str(tmp_path / "ticket"), f"--address={','.join(cluster.addresses)}"
-        unwritten = await run("replica", "replace", "replica-3", str(tmp_path / "nowhere" / "ticket"), everybody)
+        ticket, all_addresses = str(tmp_path / "ticket"), f"--address={','.join(cluster.addresses)}"
+        unwritten = await run("replica", "replace", "replica-3", str(tmp_path / "nowhere" / "ticket"), all_addresses)
         assert (unwritten.exit_code, "cannot write" in unwritten.output) == (1, True)
         for _ in range(2):  # an operator may repeat the command, with the same file
-            replaced = await run("replica", "replace", "replica-3", ticket, everybody)
+            replaced = await run("replica", "replace", "replica-3", ticket, all_addresses)
             assert "replica-1, replica-2 now reject the old directory of replica-3" in replaced.output
         created = await run("replica", "create", f"--data-dir={third.data_dir}", ticket)
         assert created.exit_code == 0, created.output
         third.start()
-        await says(cluster.addresses, 0)
+        await wait_for_findings(cluster.addresses, 0)
     finally:
         await cluster.close()
 
@@ -139,14 +149,18 @@ async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> Non
         (tmp_path / "replica-1" / "data" / "lost+found").write_bytes(bytes(39 << 19))  # half a MiB stays free
         cluster = Cluster(1, directory=tmp_path)
         server = cluster.servers[0]
-        flags = certify(CertificateAuthority(), tmp_path / "tls", replica_identity("replica-1"), valid=-DAY / 2)
+        flags = write_certificates(
+            CertificateAuthority(), tmp_path / "tls", replica_identity("replica-1"), valid=-DAY / 2
+        )
         server.command += [flag.replace("--tls-", "--raft-tls-") for flag in flags]
         async with cluster:
             files = psutil.Process(server.pid).num_fds()
             resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (files + 5, files + 5))
             full = r"The disk of replica replica-1 is nearly full: [01] MiB are free"
             many = r"replica-1 is using \d+ of \d+ file descriptors"
-            await says(cluster.addresses, 1, full, many, r"replica-1 for links between replicas, \S+, expired")
+            await wait_for_findings(
+                cluster.addresses, 1, full, many, r"replica-1 for links between replicas, \S+, expired"
+            )
             assert await find_firing([server]) == {
                 "CallboardDiskNearlyFull",
                 "CallboardManyOpenFiles",
@@ -155,21 +169,23 @@ async def test_doctor_reports_three_faults_on_one_replica(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-async def test_a_data_directory_that_is_deleted_while_its_replica_runs(tmp_path: Path) -> None:
+async def test_doctor_reports_deleted_data_directory(tmp_path: Path) -> None:
     async with Cluster(1, directory=tmp_path) as cluster:
         shutil.rmtree(cluster.servers[0].data_dir)
-        await says(cluster.addresses, 1, r"will lose its data when it exits, .*/journal\. -> .* callboard backup FILE")
+        await wait_for_findings(
+            cluster.addresses, 1, r"will lose its data when it exits, .*/journal\. -> .* callboard backup FILE"
+        )
         assert await find_firing(cluster.servers) == {"CallboardFailingWork"}
 
 
-def certify(
+def write_certificates(
     ca: CertificateAuthority,
     directory: Path,
     *names: Name,
     valid: dt.timedelta = DAY,
     server: ServerProcess | None = None,
 ) -> list[str]:
-    """Write TLS files into `directory`, and give them to `server`. Returns the flags of a command that uses them."""
+    """Write TLS files into `directory`, configure `server` with them, and return the matching command-line flags."""
     files = ca.write(directory, *names, valid=valid)
     paths = {"ca": files.ca, "cert": files.certificate, "key": files.key}
     flags = [f"--tls-{kind}-file={path}" for kind, path in paths.items()]
@@ -181,25 +197,31 @@ def certify(
 @pytest.mark.slow
 async def test_doctor_reports_certificate_faults(tmp_path: Path) -> None:
     ca, cluster = CertificateAuthority(), Cluster(3, directory=tmp_path)
-    flags = certify(ca, tmp_path / "operator", OperatorIdentity("ops"))
+    flags = write_certificates(ca, tmp_path / "operator", OperatorIdentity("ops"))
     first, second, third = cluster.servers
-    certify(ca, tmp_path / "tls1", replica_identity("replica-1"), server=first)
-    certify(ca, tmp_path / "tls2", HostIdentity("default", "h1"), server=second)
-    certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=-DAY / 2, server=third)
+    write_certificates(ca, tmp_path / "tls1", replica_identity("replica-1"), server=first)
+    write_certificates(ca, tmp_path / "tls2", HostIdentity("default", "h1"), server=second)
+    write_certificates(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=-DAY / 2, server=third)
     other = r"presents a certificate that identifies host default/h1, not a replica: issue a new one"
     expired = r"presents a certificate that expired on .* -> Write a new certificate and its key to the same files"
     try:
         cluster.start()
-        await says(cluster.addresses, 3, other, expired, flags=flags)
-        await says(cluster.addresses, 3, *(3 * [r"requires TLS\. -> Pass --tls-ca-file"]))
-        certify(ca, tmp_path / "tls3", replica_identity("replica-3"), valid=dt.timedelta(hours=1), server=third)
+        await wait_for_findings(cluster.addresses, 3, other, expired, flags=flags)
+        await wait_for_findings(cluster.addresses, 3, *(3 * [r"requires TLS\. -> Pass --tls-ca-file"]))
+        write_certificates(
+            ca, tmp_path / "tls3", replica_identity("replica-3"), valid=dt.timedelta(hours=1), server=third
+        )
         soon = r"replica-3 .*, expires on \d{4}-"
-        await says(cluster.addresses, 3, other, soon, flags=flags)
-        certify(ca, tmp_path / "tls2", replica_identity("replica-2"), server=second)
-        await says(cluster.addresses, 1, soon, flags=flags)  # nobody was restarted
-        await says(cluster.addresses[:1], 3, r"requires a client certificate\. -> Pass --tls-cert", flags=flags[:1])
-        foreign = certify(CertificateAuthority(), tmp_path / "foreign", OperatorIdentity("ops"))
-        await says(cluster.addresses[:1], 3, r"certificate is rejected: .* -> Check that --tls-ca-file", flags=foreign)
+        await wait_for_findings(cluster.addresses, 3, other, soon, flags=flags)
+        write_certificates(ca, tmp_path / "tls2", replica_identity("replica-2"), server=second)
+        await wait_for_findings(cluster.addresses, 1, soon, flags=flags)  # without a restart
+        await wait_for_findings(
+            cluster.addresses[:1], 3, r"requires a client certificate\. -> Pass --tls-cert", flags=flags[:1]
+        )
+        foreign = write_certificates(CertificateAuthority(), tmp_path / "foreign", OperatorIdentity("ops"))
+        await wait_for_findings(
+            cluster.addresses[:1], 3, r"certificate is rejected: .* -> Check that --tls-ca-file", flags=foreign
+        )
     finally:
         await cluster.close()
 
@@ -224,13 +246,13 @@ async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
     ):
         server = cluster.servers[0]
 
-        async def joined() -> bool:
+        async def has_slots() -> bool:
             return any(member.slots for member in await server.members())
 
-        await wait_until(joined, what="the host has slots")
+        await wait_until(has_slots, what="the host has slots")
         created = await run("namespace", "create", "sidecars", "--policy=barrier", f"--address={server.address}")
         assert created.exit_code == 0, created.output
-        await says(cluster.addresses, 0)
+        await wait_for_findings(cluster.addresses, 0)
         typo = Host(
             listen="127.0.0.1:0",
             advertise="127.0.0.1:1",
@@ -241,11 +263,11 @@ async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
         )
         async with typo:
             unreachable = r"typo has renewed .* this machine cannot connect to .* 127\.0\.0\.1:1\. -> Correct"
-            await says(cluster.addresses, 1, unreachable)
+            await wait_for_findings(cluster.addresses, 1, unreachable)
             await frozen.suspend()
             silent = rf"Host frozen .* has not renewed its lease .* it is frozen, .* -> .* -p {frozen.pid}`"
-            await says(cluster.addresses, 1, unreachable, silent, flags=["--timeout=2s"])
-        await says(
+            await wait_for_findings(cluster.addresses, 1, unreachable, silent, flags=["--timeout=2s"])
+        await wait_for_findings(
             cluster.addresses,
             1,
             silent,
@@ -254,10 +276,8 @@ async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
         )
 
 
-async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_printed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """In another namespace than the default one."""
+async def test_doctor_limits_host_queries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The suggested commands must also work as printed, even outside the default namespace."""
     calling, concurrency = set[str](), list[int]()
 
     async def health(host: HostReport, _options: object) -> HostReport:
@@ -269,7 +289,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
 
     for name, value in (("HOSTS_MAX", 3), ("HOST_CONCURRENCY", 2), ("_fetch_health", health)):
         monkeypatch.setattr(f"callboard.cli.doctor.command.{name}", value)
-    async with serving(
+    async with run_replica(
         evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     ) as replica:
         await callboard(replica, "namespace", "create", "carts")
@@ -285,7 +305,7 @@ async def test_doctor_calls_a_bounded_number_of_hosts_and_its_commands_work_as_p
             assert done.exit_code == 0, done.output
 
 
-async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_retry_slow_connection_until_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     real, attempts = GrpcChannel.unary, Counter[GrpcChannel]()
 
     async def slow(channel: GrpcChannel, method: str, message: bytes, *, timeout_ms: int) -> bytes:
@@ -294,7 +314,7 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
             raise StatusError(Code.UNAVAILABLE, NO_CONNECTION, sent=False, failure=ConnectFailure.TIMEOUT)
         return await real(channel, method, message, timeout_ms=timeout_ms)
 
-    async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore()):
+    async with run_replica() as replica, make_host(replica, "h", Cart, store=MemoryStore()):
         monkeypatch.setattr(GrpcChannel, "unary", slow)
         assert (await callboard(replica, "namespace", "create", "carts")).exit_code == 0
         assert "1 of 1 hosts responded" in (await callboard(replica, "doctor")).stdout
@@ -316,19 +336,19 @@ async def test_commands_wait_for_a_slow_connection_as_long_as_their_timeout(monk
         (3, "etcd has to run", 2, 1, True),
     ],
 )
-def test_doctor_reports_an_outage_only_if_unreached_replicas_cannot_serve(
+def test_outage_is_reported_only_when_certain(
     *, size: int, engine_needs: str, answering: int, down: int, is_known: bool
 ) -> None:
     health = admin_pb2.Health(peers=[admin_pb2.Peer(replica_id=f"r{number}") for number in range(size)])
     replies = [admin_pb2.StatusReply(replica_id=f"r{n}", health=health, engine_needs=engine_needs) for n in range(size)]
     reports = [ReplicaReport("h:1", reply) for reply in replies[:answering]]
     reports += [ReplicaReport("h:2", is_down=number < down) for number in range(size - answering)]
-    said = summarize(DiagnosticReport(reports, "no quorum"))
-    assert said.startswith("The cluster is not serving: " if is_known else "No quorum responded: ")
+    summary = summarize(DiagnosticReport(reports, "no quorum"))
+    assert summary.startswith("The cluster is not serving: " if is_known else "No quorum responded: ")
 
 
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
-def test_one_replica_awaiting_a_restore_does_not_determine_group_status(epoch: int, applied: int) -> None:
+def test_leader_determines_restore_status(epoch: int, applied: int) -> None:
     follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
     follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
@@ -342,7 +362,7 @@ def test_one_replica_awaiting_a_restore_does_not_determine_group_status(epoch: i
     assert diagnose(found)[0].command == "callboard restore --take-store FILE"
 
 
-def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_restore() -> None:
+def test_no_restore_advice_before_leader_contact() -> None:
     reason = restore_awaited(ReplicatedState(), evolve(memory_settings(), await_restore=True))
     assert reason
     peers = [admin_pb2.Peer(replica_id=name, code=LinkCode.DIRECTORY_CHANGED) for name in ("r1", "r2")]
@@ -355,14 +375,14 @@ def test_a_replica_that_no_leader_has_reached_admits_nobody_and_advises_no_resto
     assert "if the cluster is new" in summarize(found)
 
 
-def test_the_failed_writes_of_a_former_leader_are_not_an_outage() -> None:
+def test_former_leader_write_failures_are_not_an_outage() -> None:
     health = admin_pb2.Health(failing_work=["ConfirmEpoch: not committed"], epoch_writes_fail=True)
     former = admin_pb2.StatusReply(replica_id="r1", leader="r2", health=health)
     leader = admin_pb2.StatusReply(replica_id="r2", leader="r2", leading=True)
     assert is_serving(DiagnosticReport([ReplicaReport("h:1", former), ReplicaReport("h:2", leader)]))
 
 
-def test_doctor_names_the_replica_that_dials_and_the_address_that_it_dials() -> None:
+def test_broken_link_finding_names_dialer_and_address() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name) for name in ("r1", "r2", "r3")]
     for reply, other in permutations(replies, 2):
         name, connected = other.replica_id, "r2" in {reply.replica_id, other.replica_id}
@@ -394,7 +414,7 @@ async def test_a_stopped_replica_with_two_names_is_reported_once() -> None:
     assert len(json.loads(result.stdout)["findings"]) == 2
 
 
-def test_a_missing_quorum_comes_first_unless_a_finding_about_replicas_explains_it() -> None:
+def test_unexplained_quorum_loss_is_listed_first() -> None:
     report = ReplicaReport("h:1", admin_pb2.StatusReply(replica_id="r1", engine_needs="etcd has to run"))
     departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)])
     found = DiagnosticReport([report], "no", hosts=[HostReport("default", "h", "h:1", True, departed=departed)])
@@ -419,7 +439,7 @@ def test_rejected_operator_commands_are_not_findings(caller: str, role: str, *, 
     assert (len(diagnose(found)), len(list_recent_events(found))) == (is_finding, not is_finding)
 
 
-def test_one_attempt_rejected_by_every_replica_is_not_a_finding() -> None:
+def test_single_rejected_attempt_is_not_a_finding() -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leading=name == "r1") for name in ("r1", "r2", "r3")]
     for reply in replies:
         reply.health.rejections.add(caller="host default/h1", reason="it has another store", role="host", count=1)
@@ -428,41 +448,41 @@ def test_one_attempt_rejected_by_every_replica_is_not_a_finding() -> None:
 
 
 def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
-    for work, begin in (("ConfirmEpoch", "The cluster is not serving"), ("RaiseFences", "The cluster is serving")):
+    for work, prefix in (("ConfirmEpoch", "The cluster is not serving"), ("RaiseFences", "The cluster is serving")):
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
         reply.health.epoch_writes_fail = work == "ConfirmEpoch"
-        assert summarize(DiagnosticReport([ReplicaReport("h:1", reply)])).startswith(begin)
+        assert summarize(DiagnosticReport([ReplicaReport("h:1", reply)])).startswith(prefix)
 
 
 @pytest.mark.parametrize(
     ("alarms", "command"), [("NOSPACE", "etcdctl alarm disarm"), ("CORRUPT", ""), ("NOSPACE CORRUPT", "")]
 )
-def test_doctor_never_says_to_clear_the_alarm_of_a_damaged_etcd(alarms: str, command: str) -> None:
+def test_no_disarm_advice_for_corrupt_etcd(alarms: str, command: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     assert [each.command for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))] == [command]
 
 
 @pytest.mark.parametrize(
-    ("alarms", "begin"), [("", "No replica leads"), ("NOSPACE", "etcd has raised the alarm NOSPACE")]
+    ("alarms", "prefix"), [("", "No replica leads"), ("NOSPACE", "etcd has raised the alarm NOSPACE")]
 )
-def test_on_etcd_a_linearizable_read_does_not_show_that_a_replica_leads(alarms: str, begin: str) -> None:
+def test_missing_leader_is_reported_on_etcd(alarms: str, prefix: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     found = DiagnosticReport([ReplicaReport("h:1", reply)])
     assert summarize(found).startswith("The cluster is not serving: no replica leads")
-    assert [each.what[: len(begin)] for each in diagnose(found)] == [begin]
+    assert [each.what[: len(prefix)] for each in diagnose(found)] == [prefix]
     assert summarize(evolve(found, handoff=admin_pb2.HandoffReply())).startswith("The cluster is serving")
 
 
-@pytest.mark.parametrize(("leader", "begin"), [("r1", "The cluster is serving"), ("r3", "The cluster's status")])
-def test_a_quorum_does_not_show_that_hosts_reach_the_leader(leader: str, begin: str) -> None:
+@pytest.mark.parametrize(("leader", "prefix"), [("r1", "The cluster is serving"), ("r3", "The cluster's status")])
+def test_status_is_unknown_if_leader_is_unreachable(leader: str, prefix: str) -> None:
     replies = [admin_pb2.StatusReply(replica_id=name, leader=leader, peers_connected=["r3"]) for name in ("r1", "r2")]
     found = DiagnosticReport([*(ReplicaReport(each.replica_id, each) for each in replies), ReplicaReport("r3")])
-    assert summarize(found).startswith(begin)
+    assert summarize(found).startswith(prefix)
     assert is_serving(found) is (leader == "r1")
 
 
-def test_slots_that_wait_for_several_former_leases_count_once() -> None:
+def test_waiting_slots_are_counted_once() -> None:
     handoff = admin_pb2.HandoffReply()
     waiting = handoff.waiting.add(namespace="shop", count=16, waited_ms=60_000)
     for remaining_ms in (9000, 0):
@@ -472,7 +492,7 @@ def test_slots_that_wait_for_several_former_leases_count_once() -> None:
     assert "16 slots wait" in finding.what
 
 
-def test_on_etcd_doctor_blames_no_link_between_replicas() -> None:
+def test_doctor_ignores_replica_links_on_etcd() -> None:
     replies = [
         admin_pb2.StatusReply(replica_id=name, engine_needs="etcd", leading=name == "r1") for name in ("r1", "r2")
     ]
@@ -499,8 +519,8 @@ def test_separate_clusters_are_not_mistaken_for_one(needs: str, second: str, its
         return ReplicaReport(address, reply)
 
     found = DiagnosticReport([report("h:1", "r1", "a"), report("h:2", second, its_cluster)])
-    said = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
-    assert [each.what for each in diagnose(found)] == [said] * (its_cluster == "b")
+    summary = f"The replicas belong to different clusters: r1 at h:1 to a, {second} at h:2 to b."
+    assert [each.what for each in diagnose(found)] == [summary] * (its_cluster == "b")
     assert is_serving(found) is (its_cluster != "b")
     if (needs, second) == ("", "r2"):
         found.replies["r1"].health.peers.add(
@@ -512,7 +532,7 @@ def test_separate_clusters_are_not_mistaken_for_one(needs: str, second: str, its
 
 
 @pytest.mark.virtual_time
-async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it_knows() -> None:
+async def test_follower_reports_persistent_relay_failure() -> None:
     contact = LeaderContact()
     for contact.address in ("", "r1:50099"):
         for _ in range(20):
@@ -529,31 +549,31 @@ async def test_a_follower_reports_that_it_cannot_relay_hosts_to_a_leader_that_it
 def test_doctor_reports_only_what_it_observed() -> None:
     leader = ReplicaReport("r1:1", admin_pb2.StatusReply(replica_id="r1", leading=True))
     found = DiagnosticReport([leader], handoff=admin_pb2.HandoffReply())
-    well = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
+    healthy = HostReport("a", "h", "h:1", True, health=actors_pb2.HostHealth(has_lease=True), unanswered=None)
     assert list_skipped_checks(evolve(found, lacks_members=True)) == ["all hosts: no replica listed them"]
 
     empty = admin_pb2.StatusReply(replica_id="r1", leading=True)
     empty.namespaces.add(name="a")
-    assert not diagnose(evolve(found, reports=[ReplicaReport("r1:1", empty)], hosts=[well])), "it joined meanwhile"
+    assert not diagnose(evolve(found, reports=[ReplicaReport("r1:1", empty)], hosts=[healthy])), "a host has joined"
 
-    (clock,) = diagnose(evolve(found, hosts=[evolve(well, clock_ms=(9000, 9000)), evolve(well, namespace="b")]))
+    (clock,) = diagnose(evolve(found, hosts=[evolve(healthy, clock_ms=(9000, 9000)), evolve(healthy, namespace="b")]))
     assert clock.what.startswith("The clock of host h of namespace a is 9 s ahead")
 
     for unanswered in (Unanswered.CERTIFICATE, Unanswered.NO_ROUTE):  # the cause may be at the operator's machine
-        (finding,) = diagnose(evolve(found, hosts=[evolve(well, health=None, unanswered=unanswered)]))
+        (finding,) = diagnose(evolve(found, hosts=[evolve(healthy, health=None, unanswered=unanswered)]))
         assert "this machine" in finding.what
 
     lost = HostReport("a", "g", "g:1", False, departed=admin_pb2.HostDepartures(has_vanished=True))
-    assert summarize(evolve(found, hosts=[well, lost])).endswith(
+    assert summarize(evolve(found, hosts=[healthy, lost])).endswith(
         "1 of 1 hosts responded. In addition, one host has vanished."
     )
     silent = [ReplicaReport(f"{host}:1") for host in "xy"]
     assert [_guess_id(each, silent, {"r2": "x", "r3": "y"}) for each in silent] == ["r2", "r3"]
     for losses in (FLAPS - 1, FLAPS):
         departed = admin_pb2.HostDepartures(departures=[admin_pb2.Departure(is_loss=True)] * losses)
-        findings = diagnose(evolve(found, hosts=[evolve(well, departed=departed)]))
+        findings = diagnose(evolve(found, hosts=[evolve(healthy, departed=departed)]))
         assert any("is flapping" in each.what for each in findings) is (losses == FLAPS)
-    assert host_rules.FAILURES.keys() == set(FAILURES.values()), "each reason of failed calls has its own remedy"
+    assert host_rules.FAILURES.keys() == set(FAILURES.values()), "each failure reason needs its own remedy"
 
 
 class Report(Actor):
@@ -562,13 +582,13 @@ class Report(Actor):
 
 async def test_doctor_reports_reminders_that_crash_hosts() -> None:
     store = MemoryStore()
-    deadly = Reminder(ActorKey("default", "Report", "r"), "build", 0, None, b"", "t", unfinished=3)
-    await store.save_reminder(deadly, fence=0)
-    async with serving() as replica, host_of(replica, "h", Report, store=store):
+    crashing = Reminder(ActorKey("default", "Report", "r"), "build", 0, None, b"", "t", unfinished=3)
+    await store.save_reminder(crashing, fence=0)
+    async with run_replica() as replica, make_host(replica, "h", Report, store=store):
         problem = (
             "Host h of namespace default: reminder 'build' of Report/r has lost its host 3 times while its handler"
         )
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
 
 
 async def test_doctor_reports_a_database_outage_without_traffic(
@@ -584,30 +604,30 @@ async def test_doctor_reports_a_database_outage_without_traffic(
 
     monkeypatch.setattr("callboard.host.driver.POLLS_PER_LEASE", 600)
     store = Database()
-    async with serving() as replica, host_of(replica, "h", Cart, store=store):
+    async with run_replica() as replica, make_host(replica, "h", Cart, store=store):
         store.is_down = True
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "state store .* has failed .*no connection")
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, "state store .* has failed .*no connection")
         store.is_down = False
-        await says([f"127.0.0.1:{replica.grpc_port}"], 0)
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 0)
     assert (caplog.text.count("store is not responding"), caplog.text.count("responding again")) == (1, 1)
 
 
 @pytest.mark.slow
 async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
     store = MemoryStore()
-    async with serving() as replica, host_of(replica, "h", Cart, store=store):
+    async with run_replica() as replica, make_host(replica, "h", Cart, store=store):
         ours = await store.get_ownership("default")
         await store.set_ownership("default", StoreOwnership("another", ours.fence + 2**32), replaces=ours.owner)
         problem = "belongs to another placement cluster .* callboard namespace take-store default"
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, problem, "has no host")
 
 
 @pytest.mark.slow
 async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before the host's next poll, only the failed calls show it."""
+    """Until the host next polls the store, failed calls are the only evidence of the takeover."""
     monkeypatch.setattr("callboard.host.driver.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
-    async with serving() as replica, host_of(replica, "h", Cart, store=store) as host:
+    async with run_replica() as replica, make_host(replica, "h", Cart, store=store) as host:
         cart = host.client.actor(Cart, "a")
         await cart.add()
         ours = await store.get_ownership("default")
@@ -616,10 +636,10 @@ async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pyte
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()
         problem = "belongs to another cluster and rejects h. -> .* callboard namespace take-store default$"
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, problem)
         await (await replica.wait_for_leader_epoch()).proposer.propose(TakeStore("default"))
         await until(lambda: not host.runtime.stats.store_error[1], "doctor advises no second take-store")
-        await says([f"127.0.0.1:{replica.grpc_port}"], 1, "check again in a minute")
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 1, "check again in a minute")
         await cart.add()
 
 
@@ -632,10 +652,10 @@ class LateClock(SystemClock):
 
 async def test_doctor_reports_clock_skew() -> None:
     late = Replica(evolve(memory_settings(), replica_id="r2"), System(clock=LateClock()))
-    async with serving() as grant:
+    async with run_replica() as accurate:
         await late.start()
         try:
-            result = await run("doctor", f"--address=127.0.0.1:{late.grpc_port},127.0.0.1:{grant.grpc_port}")
+            result = await run("doctor", f"--address=127.0.0.1:{late.grpc_port},127.0.0.1:{accurate.grpc_port}")
         finally:
             await late.stop()
     assert result.exit_code == 1
@@ -672,7 +692,7 @@ async def test_connection_errors_are_classified_by_code(
 
 
 async def test_a_replica_reports_failing_epoch_writes_by_code() -> None:
-    async with serving() as replica:
+    async with run_replica() as replica:
         for work in ("RaiseFences", "ConfirmEpoch"):
 
             def fail(work: str = work) -> bool:

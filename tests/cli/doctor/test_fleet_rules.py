@@ -26,12 +26,12 @@ def examine(*namespaces: admin_pb2.NamespaceStatus, types: tuple[str, ...] = ())
     ("hosts", "lease_s", "advice"),
     [(300, 4, None), (301, 6, "12s"), (1000, 12, None), (1001, 12, "30s"), (5000, 30, "1m0s"), (9000, 60, None)],
 )
-def test_lease_follows_the_fleet(hosts: int, lease_s: int, advice: str | None) -> None:
+def test_advised_lease_grows_with_fleet(hosts: int, lease_s: int, advice: str | None) -> None:
     commands = [each.command for each in examine(namespace(hosts, lease_s))]
     assert commands == ([f"callboard namespace set shop --lease {advice}"] if advice else [])
 
 
-def test_hosts_of_all_namespaces_count() -> None:
+def test_fleet_size_spans_namespaces() -> None:
     assert not examine(namespace(200), namespace(200, name="dapr", policy="barrier"))
     (finding,) = examine(namespace(200), namespace(200, name="lamps", policy="eventual"))
     assert "Namespace shop has a lease of 6s, but the cluster has 400 hosts" in finding.what
@@ -44,7 +44,7 @@ def test_slots_are_counted_per_type() -> None:
     assert "--slot-bits 11" in finding.remedy
 
 
-def test_loopback_beside_network_hosts() -> None:
+def test_loopback_host_among_remote_hosts_is_reported() -> None:
     local, remote, elsewhere, sidecar = (
         admin_pb2.Member(namespace=space, name=name, host=host_pb2.HostDescription(address=address))
         for space, name, address in (

@@ -14,13 +14,13 @@ from harness.cluster.etcd import EtcdCluster
 
 @pytest.fixture(scope="module")
 def etcd1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    """One member."""
+    """Run an etcd cluster with one member."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd1"), 1) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def etcd3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    """Three members."""
+    """Run an etcd cluster with three members."""
     with EtcdCluster(tmp_path_factory.mktemp("etcd3"), 3) as cluster:
         yield cluster

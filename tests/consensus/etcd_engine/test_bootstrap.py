@@ -20,21 +20,21 @@ from callboard.transport.tls import ClientTlsFiles
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import PortLease, wait_until
-from tests.support.consensus.conformance import TIMEOUT_MS, settled
+from tests.support.consensus.conformance import TIMEOUT_MS, wait_for_agreement
 from tests.support.consensus.etcd_replicas import EtcdReplicas
 from tests.support.consensus.state_machine import ListMachine
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
-def engine_on(etcd: EtcdCluster, directory: Path, replica_id: str = "a", **more: Any) -> EtcdEngine:
-    """An engine without links between."""
+def make_engine(etcd: EtcdCluster, directory: Path, replica_id: str = "a", **more: Any) -> EtcdEngine:
+    """Return an engine that connects to `etcd` directly, without fault-injection proxies."""
     settings = EtcdSettings(data_dir=directory, endpoints=",".join(etcd.endpoints), lease_ms=1000, **more)
     return EtcdEngine(ListMachine(), replica_id=replica_id, settings=settings)
 
 
-async def rejection(engine: EtcdEngine) -> str:
-    """The one line with which it refuses to start."""
+async def get_start_error(engine: EtcdEngine) -> str:
+    """Check that the engine fails to start with a one-line error, and return that error."""
     with pytest.raises(EngineStartError) as rejected:
         await engine.start()
     await engine.stop()
@@ -42,66 +42,78 @@ async def rejection(engine: EtcdEngine) -> str:
     return str(rejected.value)
 
 
-async def test_a_directory_of_another_cluster_replica_or_prefix_is_rejected(
-    etcd1: EtcdCluster, etcd3: EtcdCluster, tmp_path: Path
-) -> None:
+async def test_mismatched_data_directory_is_rejected(etcd1: EtcdCluster, etcd3: EtcdCluster, tmp_path: Path) -> None:
     for etcd, name in ((etcd1, "one"), (etcd3, "three")):
-        engine = engine_on(etcd, tmp_path / name, prefix="/joining/a")
+        engine = make_engine(etcd, tmp_path / name, prefix="/joining/a")
         await engine.start()
         await engine.stop()
-    assert "the directory has cluster id" in await rejection(engine_on(etcd3, tmp_path / "one", prefix="/joining/a"))
-    assert "belongs to replica a, not b" in await rejection(
-        engine_on(etcd1, tmp_path / "one", "b", prefix="/joining/a")
+    assert "the directory has cluster id" in await get_start_error(
+        make_engine(etcd3, tmp_path / "one", prefix="/joining/a")
     )
-    assert "belongs to etcd prefix /joining/a" in await rejection(engine_on(etcd1, tmp_path / "one", prefix="/other"))
+    assert "belongs to replica a, not b" in await get_start_error(
+        make_engine(etcd1, tmp_path / "one", "b", prefix="/joining/a")
+    )
+    assert "belongs to etcd prefix /joining/a" in await get_start_error(
+        make_engine(etcd1, tmp_path / "one", prefix="/other")
+    )
 
 
 async def test_a_known_directory_never_starts_on_an_empty_prefix(etcd1: EtcdCluster, tmp_path: Path) -> None:
-    engine = engine_on(etcd1, tmp_path, prefix="/joining/lost")
+    engine = make_engine(etcd1, tmp_path, prefix="/joining/lost")
     await engine.start()
     await engine.stop()
     await asyncio.to_thread(etcd1.delete, b"/joining/lost/")
-    assert "etcd has no cluster under prefix /joining/lost" in await rejection(
-        engine_on(etcd1, tmp_path, prefix="/joining/lost")
+    assert "etcd has no cluster under prefix /joining/lost" in await get_start_error(
+        make_engine(etcd1, tmp_path, prefix="/joining/lost")
     )
 
 
 async def test_a_prefix_with_foreign_keys_is_rejected(etcd1: EtcdCluster, tmp_path: Path) -> None:
     await asyncio.to_thread(etcd1.put, b"/joining/strange/thing", b"x")
-    assert "holds /joining/strange/thing" in await rejection(engine_on(etcd1, tmp_path, prefix="/joining/strange"))
+    assert "holds /joining/strange/thing" in await get_start_error(
+        make_engine(etcd1, tmp_path, prefix="/joining/strange")
+    )
 
 
 async def test_damaged_locked_and_foreign_directories_are_rejected(etcd1: EtcdCluster, tmp_path: Path) -> None:
-    engine = engine_on(etcd1, tmp_path / "used", prefix="/joining/used")
+    engine = make_engine(etcd1, tmp_path / "used", prefix="/joining/used")
     await engine.start()
-    assert "is used by another process" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "is used by another process" in await get_start_error(
+        make_engine(etcd1, tmp_path / "used", prefix="/joining/used")
+    )
     await engine.stop()
     identity = tmp_path / "used" / "identity.json"
     text = identity.read_text()
     identity.write_text(text.replace('"etcd"', '"other"'))
-    assert "belongs to engine 'other'" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "belongs to engine 'other'" in await get_start_error(
+        make_engine(etcd1, tmp_path / "used", prefix="/joining/used")
+    )
     identity.write_text(text[:20])
-    assert "identity.json: damaged" in await rejection(engine_on(etcd1, tmp_path / "used", prefix="/joining/used"))
+    assert "identity.json: damaged" in await get_start_error(
+        make_engine(etcd1, tmp_path / "used", prefix="/joining/used")
+    )
     (tmp_path / "strange").mkdir()
     (tmp_path / "strange" / "journal").write_text("another engine's")
-    assert "holds journal but no file identity.json" in await rejection(engine_on(etcd1, tmp_path / "strange"))
+    assert "holds journal but no file identity.json" in await get_start_error(make_engine(etcd1, tmp_path / "strange"))
     (tmp_path / "strange" / "identity").write_text("")
-    assert "with --engine pysyncobj" in await rejection(engine_on(etcd1, tmp_path / "strange"))
+    assert "with --engine pysyncobj" in await get_start_error(make_engine(etcd1, tmp_path / "strange"))
     (tmp_path / "file").write_text("")
-    assert f"directory {tmp_path / 'file'} cannot be created" in await rejection(engine_on(etcd1, tmp_path / "file"))
+    assert f"directory {tmp_path / 'file'} cannot be created" in await get_start_error(
+        make_engine(etcd1, tmp_path / "file")
+    )
 
 
 async def test_unreachable_etcd_is_reported(tmp_path: Path) -> None:
     lease = PortLease(1)
     endpoint = f"127.0.0.1:{lease.ports[0]}"
     settings = EtcdSettings(data_dir=tmp_path, endpoints=endpoint, start_timeout_ms=300)
-    message = await rejection(EtcdEngine(ListMachine(), replica_id="a", settings=settings))
+    message = await get_start_error(EtcdEngine(ListMachine(), replica_id="a", settings=settings))
     assert endpoint in message
     assert "within 300 ms" in message
     lease.release()
 
 
-async def test_calls_go_to_the_endpoint_that_answers(etcd1: EtcdCluster) -> None:
+async def test_client_skips_unreachable_endpoint(etcd1: EtcdCluster) -> None:
     lease = PortLease(1)
     client = EtcdClient((f"127.0.0.1:{lease.ports[0]}", *etcd1.endpoints))
     await client.open()
@@ -131,22 +143,24 @@ async def test_password_authentication(tmp_path: Path) -> None:
         async with cluster:
             await cluster.append(b"one")
             etcd.members[0].kill()
-            etcd.members[0].start()  # which forgets the tokens that it gave out
+            etcd.members[0].start()  # the restart invalidates all authentication tokens
             await asyncio.to_thread(etcd.wait_healthy)
             await cluster.append(b"two")
             assert await cluster.engine(await cluster.leader()).write_snapshot()
-            assert await settled(cluster) == [b"one", b"two"]
-            wrong = engine_on(etcd, tmp_path / "w", "w", prefix=cluster.prefix, user="keeper", password_file=unknown)
-            assert "authentication failed" in await rejection(wrong)
-            assert "user name is empty" in await rejection(engine_on(etcd, tmp_path / "n", "n", prefix=cluster.prefix))
-            elsewhere = engine_on(etcd, tmp_path / "e", "e", prefix="/elsewhere", user="keeper", password_file=known)
-            assert "permission denied" in await rejection(elsewhere)
+            assert await wait_for_agreement(cluster) == [b"one", b"two"]
+            wrong = make_engine(etcd, tmp_path / "w", "w", prefix=cluster.prefix, user="keeper", password_file=unknown)
+            assert "authentication failed" in await get_start_error(wrong)
+            assert "user name is empty" in await get_start_error(
+                make_engine(etcd, tmp_path / "n", "n", prefix=cluster.prefix)
+            )
+            elsewhere = make_engine(etcd, tmp_path / "e", "e", prefix="/elsewhere", user="keeper", password_file=known)
+            assert "permission denied" in await get_start_error(elsewhere)
 
 
 async def test_a_leader_steps_down_if_etcd_accepts_only_renewals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So it is when the leader's user is deleted: etcd checks no permission for the renewal of a lease."""
+    """This happens when the leader's etcd user is deleted, because etcd checks no permissions for lease renewals."""
     with EtcdCluster(tmp_path / "etcd", 1) as etcd:
         async with EtcdReplicas(["a", "b"], etcd, tmp_path) as cluster:
             former = await cluster.leader()
@@ -156,7 +170,7 @@ async def test_a_leader_steps_down_if_etcd_accepts_only_renewals(
             await wait_until(lambda: other.leadership().is_local, what="the other replica leads")
 
 
-async def test_a_leader_whose_renewals_arrive_but_go_unanswered_steps_down(
+async def test_leader_steps_down_if_renewal_replies_are_lost(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with EtcdReplicas(["a", "b"], etcd1, tmp_path) as cluster:
@@ -172,19 +186,19 @@ async def test_a_leader_whose_renewals_arrive_but_go_unanswered_steps_down(
 
 
 async def test_the_password_is_used_once_etcd_enables_authentication() -> None:
-    asks = False
+    requires_auth = False
 
-    def rejected(code: grpc.StatusCode, text: str) -> Exception:
+    def make_error(code: grpc.StatusCode, text: str) -> Exception:
         return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), f"etcdserver: {text}")
 
     def unary(path: str, reply: Any) -> Any:
         async def call(_request: object, *, metadata: object = (), **_: object) -> Any:
             if path.endswith("Authenticate"):
-                if not asks:
-                    raise rejected(grpc.StatusCode.FAILED_PRECONDITION, "authentication is not enabled")
+                if not requires_auth:
+                    raise make_error(grpc.StatusCode.FAILED_PRECONDITION, "authentication is not enabled")
                 return reply(token="given")
-            if metadata != ((("token", "given"),) if asks else ()):
-                raise rejected(grpc.StatusCode.INVALID_ARGUMENT, "user name is empty")
+            if metadata != ((("token", "given"),) if requires_auth else ()):
+                raise make_error(grpc.StatusCode.INVALID_ARGUMENT, "user name is empty")
             return reply()
 
         return call
@@ -193,26 +207,26 @@ async def test_the_password_is_used_once_etcd_enables_authentication() -> None:
     endpoint: Any = SimpleNamespace(address="a:1", unary=unary)
     client._endpoints = [endpoint]
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
-    asks = True
+    requires_auth = True
     await client.range(b"x", timeout_ms=TIMEOUT_MS)
 
 
-def certified(directory: Path) -> ClientTlsFiles:
-    """Files of a new authority."""
+def write_certificates(directory: Path) -> ClientTlsFiles:
+    """Write TLS files issued by a new certificate authority."""
     files = CertificateAuthority().write(directory, "127.0.0.1", "localhost")
     return ClientTlsFiles(files.ca, files.certificate, files.key)
 
 
-def flags(files: ClientTlsFiles) -> dict[str, Any]:
+def make_tls_settings(files: ClientTlsFiles) -> dict[str, Any]:
     return {"ca_file": files.ca, "cert_file": files.certificate, "key_file": files.key}
 
 
-async def test_tls_rejects_unauthenticated_clients_and_supports_rotation(tmp_path: Path) -> None:
-    ours, theirs = certified(tmp_path / "ours"), certified(tmp_path / "theirs")
+async def test_mutual_tls_and_certificate_rotation(tmp_path: Path) -> None:
+    ours, theirs = write_certificates(tmp_path / "ours"), write_certificates(tmp_path / "theirs")
     with EtcdCluster(tmp_path / "etcd", 1, tls=ours) as etcd:
-        async with EtcdReplicas(["a"], etcd, tmp_path, **flags(ours)) as cluster:
+        async with EtcdReplicas(["a"], etcd, tmp_path, **make_tls_settings(ours)) as cluster:
             await cluster.append(b"one")
-            assert await settled(cluster) == [b"one"]
+            assert await wait_for_agreement(cluster) == [b"one"]
             for name, files in {
                 "no certificate": ClientTlsFiles(ca=ours.ca),
                 "another authority's server": theirs,
@@ -220,17 +234,21 @@ async def test_tls_rejects_unauthenticated_clients_and_supports_rotation(tmp_pat
                     ca=ours.ca, certificate=theirs.certificate, key=theirs.key
                 ),
             }.items():
-                engine = engine_on(etcd, tmp_path / name, "x", **flags(files), start_timeout_ms=700)
-                assert etcd.endpoints[0] in await rejection(engine), name
-            assert etcd.endpoints[0] in await rejection(engine_on(etcd, tmp_path / "plain", "p", start_timeout_ms=700))
+                engine = make_engine(etcd, tmp_path / name, "x", **make_tls_settings(files), start_timeout_ms=700)
+                assert etcd.endpoints[0] in await get_start_error(engine), name
+            assert etcd.endpoints[0] in await get_start_error(
+                make_engine(etcd, tmp_path / "plain", "p", start_timeout_ms=700)
+            )
             missing = ClientTlsFiles(ca=tmp_path / "missing.pem")
-            assert "missing.pem" in await rejection(engine_on(etcd, tmp_path / "m", "m", **flags(missing)))
+            assert "missing.pem" in await get_start_error(
+                make_engine(etcd, tmp_path / "m", "m", **make_tls_settings(missing))
+            )
             etcd.members[0].kill()
-            certified(tmp_path / "ours")  # a new authority's, which the running engine finds
+            write_certificates(tmp_path / "ours")  # the running engine must pick up the new CA's files
             etcd.members[0].start()
             etcd.wait_healthy()
             await cluster.append(b"two")
-            assert list(dict.fromkeys(await settled(cluster))) == [b"one", b"two"]
+            assert list(dict.fromkeys(await wait_for_agreement(cluster))) == [b"one", b"two"]
 
 
 @pytest.mark.parametrize(

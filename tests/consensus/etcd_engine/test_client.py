@@ -12,7 +12,7 @@ from callboard.consensus.etcd_engine.errors import EtcdUnreachable
 
 
 @pytest.mark.virtual_time
-async def test_other_calls_avoid_an_endpoint_of_etcd_as_soon_as_one_call_has_failed_there() -> None:
+async def test_failed_call_switches_endpoint_for_all_calls() -> None:
     client = EtcdClient([])
     client._endpoints = [Mock(), working := Mock()]
     failing = AsyncMock(side_effect=EtcdUnreachable("down"))

@@ -15,10 +15,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 
 class TestThreeMembers(EngineConformance):
-    """The suite with three replicas on three etcd members."""
+    """Runs the conformance suite with three replicas on three etcd members."""
 
     @pytest.fixture
     async def cluster(self, etcd3: EtcdCluster, tmp_path: Path) -> AsyncIterator[Cluster]:
-        """A started cluster."""
         async with EtcdReplicas(["a", "b", "c"], etcd3, tmp_path) as cluster:
             yield cluster

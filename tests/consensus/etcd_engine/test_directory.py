@@ -15,7 +15,7 @@ def test_failure_to_record_a_lease_logs_a_warning(tmp_path: Path, caplog: pytest
     assert "cannot be written" in caplog.text
 
 
-def test_a_directory_that_cannot_be_read_is_not_mistaken_for_a_new_one(tmp_path: Path) -> None:
+def test_unreadable_directory_is_not_treated_as_new(tmp_path: Path) -> None:
     assert (ReplicaDirectory(tmp_path).read_identity(), ReplicaDirectory(tmp_path).read_lease()) == (None, 0)
     (tmp_path / IDENTITY_FILE).mkdir()
     with pytest.raises(EngineStartError, match="Is a directory"):

@@ -13,7 +13,7 @@ from callboard.consensus.etcd_engine.layout import Keys
 
 
 @pytest.mark.virtual_time
-async def test_the_election_watch_resumes_from_a_new_list_after_compaction() -> None:
+async def test_election_watch_resumes_after_compaction() -> None:
     client = Mock(watch=Mock(side_effect=HistoryCompacted("forgotten")))
     election = Election(
         client, Keys("/test"), "me", ttl_s=3, on_lease=Mock(), on_change=Mock(), on_head=Mock(), applied_index=int

@@ -25,7 +25,14 @@ from callboard.consensus.interface import (
 )
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.processes import DEADLINE_S
-from tests.support.consensus.conformance import TIMEOUT_MS, Clients, assert_outcomes, eventually, outcome, settled
+from tests.support.consensus.conformance import (
+    TIMEOUT_MS,
+    Clients,
+    assert_outcomes,
+    capture_outcome,
+    eventually,
+    wait_for_agreement,
+)
 from tests.support.consensus.etcd_replicas import EtcdReplicas
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
@@ -33,19 +40,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 @pytest.fixture
 async def three(etcd3: EtcdCluster, tmp_path: Path) -> AsyncIterator[EtcdReplicas]:
-    """Three replicas on three members."""
+    """Run three replicas on a three-member etcd cluster."""
     async with EtcdReplicas(["a", "b", "c"], etcd3, tmp_path) as cluster:
         yield cluster
 
 
 @pytest.fixture
 async def two(etcd1: EtcdCluster, tmp_path: Path) -> AsyncIterator[EtcdReplicas]:
-    """Two replicas on one member."""
+    """Run two replicas on a single etcd member."""
     async with EtcdReplicas(["a", "b"], etcd1, tmp_path) as cluster:
         yield cluster
 
 
-async def test_kill_of_etcd_members_under_load(three: EtcdReplicas) -> None:
+async def test_clients_survive_etcd_member_crashes(three: EtcdReplicas) -> None:
     clients = Clients(three)
     await clients.progress()
     for victim in ("leader", "follower"):
@@ -59,28 +66,28 @@ async def test_kill_of_etcd_members_under_load(three: EtcdReplicas) -> None:
     await clients.stop()
 
 
-async def test_a_leader_whose_etcd_hangs_stops_leading_and_confirms_nothing(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_leader_steps_down_when_etcd_hangs(etcd1: EtcdCluster, tmp_path: Path) -> None:
     async with EtcdReplicas(["a"], etcd1, tmp_path) as cluster:
         engine = cluster.engine(await cluster.leader())
         await etcd1.members[0].suspend()
         try:
-            end = await outcome(engine.propose(b"doubtful", timeout_ms=300))
+            end = await capture_outcome(engine.propose(b"doubtful", timeout_ms=300))
             assert isinstance(end, OutcomeUnknown | NotLeader)
             with pytest.raises(ReadFailed):
                 await engine.read_barrier(timeout_ms=300)
-            await eventually(lambda: not engine.leadership().is_local, "leadership ends by the own clock")
+            await eventually(lambda: not engine.leadership().is_local, "the leader's lease expires on its own clock")
             assert engine.leadership().leader is None
             with pytest.raises(NotLeader):
                 await engine.propose(b"late", timeout_ms=300)
         finally:
             etcd1.members[0].resume()
         await cluster.append(b"after")
-        commands = await settled(cluster)
+        commands = await wait_for_agreement(cluster)
         assert commands.count(b"doubtful") <= 1
         assert b"late" not in commands
 
 
-async def test_leadership_ends_by_the_clock_without_any_timer(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_leadership_expires_without_timer_callback(etcd1: EtcdCluster, tmp_path: Path) -> None:
     leap_s = 0.0
     async with EtcdReplicas(["a"], etcd1, tmp_path, clock=lambda: read_boot_clock() + leap_s) as cluster:
         engine = cluster.engine(await cluster.leader())
@@ -88,11 +95,11 @@ async def test_leadership_ends_by_the_clock_without_any_timer(etcd1: EtcdCluster
         assert not engine.leadership().is_local
         with pytest.raises(NotLeader):
             await engine.propose(b"late", timeout_ms=TIMEOUT_MS)
-        await cluster.leader()  # the lease is renewed, the key is still ours: leading again
-        assert await settled(cluster) == []
+        await cluster.leader()  # the replica still owns its election key, so it leads again after a renewal
+        assert await wait_for_agreement(cluster) == []
 
 
-async def test_a_watch_resumes_over_compaction_by_others(two: EtcdReplicas) -> None:
+async def test_watch_resumes_after_external_compaction(two: EtcdReplicas) -> None:
     leader = await two.leader()
     follower = next(name for name in two.replica_ids if name != leader)
     await two.isolate(follower)
@@ -101,14 +108,14 @@ async def test_a_watch_resumes_over_compaction_by_others(two: EtcdReplicas) -> N
         await two.append(command, [leader])
     await asyncio.to_thread(two.etcd.compact)
     await two.heal()
-    assert await settled(two) == before
-    assert two.state_machines[follower].restores == 0, "the log was all there, only the history was gone"
+    assert await wait_for_agreement(two) == before
+    assert two.state_machines[follower].restores == 0, "the follower restored a snapshot although the log was complete"
 
 
 async def test_the_leader_writes_chunked_snapshots_and_cleans_up(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # A leader that loses its lease, or gets no answer, leaves the log to the next snapshot. No pause may cause that.
+    # A lost lease or a timeout would postpone log cleanup to the next snapshot, so both limits are long.
     monkeypatch.setattr(engine_module, "CALL_TIMEOUT_MS", 60_000)
     replicas = EtcdReplicas(
         ["a", "b"], etcd1, tmp_path, snapshot_commands=20, snapshot_chunk_bytes=1024, lease_ms=60_000
@@ -120,20 +127,20 @@ async def test_the_leader_writes_chunked_snapshots_and_cleans_up(
         follower = cluster.engine("a" if await cluster.leader() == "b" else "b")
         await eventually(lambda: follower._follower.snapshot_index >= 40, "several snapshots are written")
 
-        async def counts() -> tuple[int, int]:
+        async def count_keys() -> tuple[int, int]:
             return await asyncio.to_thread(etcd1.count_keys, keys.log), await asyncio.to_thread(
                 etcd1.count_keys, keys.chunks
             )
 
         await cluster.compact(await cluster.leader())
-        log, chunks = await counts()
+        log, chunks = await count_keys()
         assert log == 0
-        assert 10 < chunks < 30, "one snapshot of 70 commands, in parts of 1 KiB"
-        before = await settled(cluster)
+        assert 10 < chunks < 30, f"{chunks} chunks of 1 KiB do not match one snapshot of 70 commands"
+        before = await wait_for_agreement(cluster)
         await cluster.stop("a")
         await cluster.start("a")
         assert cluster.state_machines["a"].restores == 1
-        assert await settled(cluster) == before
+        assert await wait_for_agreement(cluster) == before
 
 
 async def test_concurrent_snapshots_do_not_delete_each_other(
@@ -155,15 +162,15 @@ async def test_concurrent_snapshots_do_not_delete_each_other(
             await clearing.wait()
         await cluster.append(b"two")
         second = asyncio.ensure_future(engine.write_snapshot())
-        await asyncio.wait({second}, timeout=0.5)  # it waits for the first one; or it would be complete by now
+        await asyncio.wait({second}, timeout=0.5)  # long enough to finish, unless it waits for the first snapshot
         may_continue.set()
         assert all(await asyncio.gather(first, second))
         await cluster.stop("a")
         await cluster.start("a")
-        assert await settled(cluster) == [b"one", b"two"]
+        assert await wait_for_agreement(cluster) == [b"one", b"two"]
 
 
-async def test_requests_of_an_earlier_snapshot_that_arrive_late_do_not_harm_a_later_one(
+async def test_delayed_snapshot_requests_spare_newer_snapshot(
     etcd1: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with EtcdReplicas(["a"], etcd1, tmp_path, lease_ms=60_000) as cluster:
@@ -175,14 +182,14 @@ async def test_requests_of_an_earlier_snapshot_that_arrive_late_do_not_harm_a_la
             assert await engine.write_snapshot()
         await cluster.append(b"two")
         assert await engine.write_snapshot()
-        for call in sent.call_args_list:  # first attempts, which the network or a member of etcd has held up
+        for call in sent.call_args_list:  # replay the requests, as if the network or etcd had delayed them
             await engine._snapshots._write_fenced(*call.args)
         await cluster.stop("a")
         await cluster.start("a")
-        assert await settled(cluster) == [b"one", b"two"]
+        assert await wait_for_agreement(cluster) == [b"one", b"two"]
 
 
-async def test_a_lost_lease_costs_the_leadership_and_no_command(two: EtcdReplicas) -> None:
+async def test_revoked_lease_starts_new_term_without_data_loss(two: EtcdReplicas) -> None:
     leader = await two.leader()
     engine = two.engine(leader)
     term = engine.leadership().term
@@ -195,7 +202,7 @@ async def test_a_lost_lease_costs_the_leadership_and_no_command(two: EtcdReplica
 
 
 async def test_a_gracefully_stopped_replica_withdraws_its_candidacy(two: EtcdReplicas) -> None:
-    """So its successor need not wait for its lease."""
+    """The replica revokes its etcd lease, so the next leader need not wait for the lease to expire."""
     leader = await two.leader()
     for name in sorted(two.engines, key=leader.__eq__):
         lease_id = two.engine(name)._election.lease_id
@@ -204,9 +211,7 @@ async def test_a_gracefully_stopped_replica_withdraws_its_candidacy(two: EtcdRep
         assert int(left["TTL"]) < 0
 
 
-async def test_an_etcd_without_space_rejects_changes_and_serves_reads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_etcd_rejects_writes_and_serves_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_module, "ETCD_POLL_S", 0.05)
     quota = "--quota-backend-bytes=1000000"
     with EtcdCluster(tmp_path / "etcd", 1, arguments=(quota,)) as etcd:
@@ -215,19 +220,21 @@ async def test_an_etcd_without_space_rejects_changes_and_serves_reads(
             ends: list[ApplyResult | NotApplied | OutcomeUnknown] = []
             commands: list[bytes] = []
             while not ends or isinstance(ends[-1], ApplyResult):
-                assert len(commands) < 20_000, "80 MB fit into a quota of 1 MB"
+                assert len(commands) < 20_000, "etcd accepted 80 MB despite a quota of 1 MB"
                 batch = [b"%d" % number + b"x" * 4000 for number in range(len(commands), len(commands) + 30)]
                 commands += batch
-                ends += await asyncio.gather(*(outcome(engine.propose(each, timeout_ms=TIMEOUT_MS)) for each in batch))
+                ends += await asyncio.gather(
+                    *(capture_outcome(engine.propose(each, timeout_ms=TIMEOUT_MS)) for each in batch)
+                )
             assert isinstance(ends[-1], NotApplied)
             assert "database space exceeded" in str(ends[-1])
-            log = await settled(cluster)
+            log = await wait_for_agreement(cluster)
             assert_outcomes(log, commands, ends)
-            await eventually(lambda: "NOSPACE" in dict(engine.status().details)["etcd alarms"], "the alarm is shown")
+            await eventually(lambda: "NOSPACE" in dict(engine.status().details)["etcd alarms"], "the alarm is reported")
             assert dict(engine.status().details)["etcd version"].startswith("3.")
 
 
-async def test_damaged_entries_stop_the_engine_loudly(two: EtcdReplicas) -> None:
+async def test_corrupt_entry_stops_engine(two: EtcdReplicas) -> None:
     await two.append(b"good")
     failure = asyncio.ensure_future(two.engines["a"].wait_failed())
     await asyncio.to_thread(two.etcd.put, Keys(two.prefix).entry(2), b"\xff\xff")
@@ -251,10 +258,10 @@ async def test_an_etcd_rollback_stops_the_engine(two: EtcdReplicas) -> None:
     assert "has no log head" in str(await asyncio.wait_for(failure, DEADLINE_S))
 
 
-async def test_a_log_rollback_under_a_higher_revision_stops_every_engine(two: EtcdReplicas) -> None:
+async def test_log_rollback_with_higher_revision_stops_engines(two: EtcdReplicas) -> None:
     for command in (b"one", b"two"):
         await two.append(command)
-    await settled(two)
+    await wait_for_agreement(two)
     failures = asyncio.gather(*(engine.wait_failed() for engine in two.engines.values()))
     await asyncio.to_thread(two.etcd.put, f"{two.prefix}/head".encode(), encode(Head(1, b"old")))
     assert all("etcd's log ends at position 1," in str(each) for each in await asyncio.wait_for(failures, DEADLINE_S))
@@ -275,7 +282,7 @@ async def test_no_replica_starts_on_a_shorter_log(etcd1: EtcdCluster, tmp_path: 
             with pytest.raises(ReadFailed):
                 await one.engines["a"].read_barrier(timeout_ms=TIMEOUT_MS)
         await one.stop("a")
-        for index in (0, 9):  # a replica that has noticed nothing extends the old log
+        for index in (0, 9):  # 9: another replica missed the rollback and extended the old log
             await asyncio.to_thread(etcd1.put, Keys(one.prefix).head, encode(Head(index, b"old")))
             with pytest.raises(EngineStartError, match="etcd's log ends at position 0, but 1 was applied here"):
                 await one.start("a")
@@ -292,7 +299,7 @@ async def test_two_processes_cannot_run_with_one_id(etcd1: EtcdCluster, tmp_path
             await first.append(b"unharmed")
 
 
-async def test_an_outage_of_etcd_is_logged_but_not_each_attempt_to_watch(
+async def test_etcd_outage_is_logged_without_flooding(
     etcd1: EtcdCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "callboard.consensus.etcd_engine")
@@ -300,14 +307,12 @@ async def test_an_outage_of_etcd_is_logged_but_not_each_attempt_to_watch(
         await cluster.leader()
         etcd1.members[0].kill()
         try:
-            await eventually(
-                lambda: caplog.text.count("watch failed, resuming") >= 6, "the watches fail again and again"
-            )
+            await eventually(lambda: caplog.text.count("watch failed, resuming") >= 6, "the watches fail repeatedly")
             await eventually(lambda: "cannot renew the etcd lease" in caplog.text, "the outage is logged")
         finally:
             etcd1.members[0].start()
             await asyncio.to_thread(etcd1.wait_healthy)
-        await eventually(lambda: "etcd lease renewal has recovered" in caplog.text, "its end is logged")
+        await eventually(lambda: "etcd lease renewal has recovered" in caplog.text, "the recovery is logged")
         assert {record.levelname for record in caplog.records if "watch failed, resuming" in record.message} == {
             "DEBUG"
         }

@@ -20,7 +20,7 @@ from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.consensus.interface import ApplyResult, EngineLimits, NotApplied, OutcomeUnknown
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
 from harness.cluster.processes import DEADLINE_S
-from tests.support.consensus.conformance import assert_outcomes, outcome
+from tests.support.consensus.conformance import assert_outcomes, capture_outcome
 from tests.support.consensus.etcd_store import KEYS, Store
 
 SCHEDULES = 150
@@ -28,14 +28,14 @@ Outcomes = dict[bytes, ApplyResult | NotApplied | OutcomeUnknown]
 
 
 class UnreliableClient:
-    """Has the part of `EtcdClient` that the proposer uses, over a store and a network that misbehave at random."""
+    """A fake `EtcdClient` that randomly rejects, drops and delays the proposer's transactions."""
 
     def __init__(self, store: Store, chance: random.Random, alter: Callable[[rpc.TxnRequest], None]) -> None:
         self._store = store
         self._chance = chance
         self._alter = alter
         self.delayed: list[rpc.TxnRequest] = []
-        self.calm = False
+        self.is_reliable = False
 
     async def txn(
         self,
@@ -45,11 +45,15 @@ class UnreliableClient:
         *,
         timeout_ms: int,
     ) -> rpc.TxnResponse:
-        """Run it, or lose it, or lose the answer, or run it later."""
+        """Run the transaction, or randomly reject it, drop it, delay it or drop its response."""
         request = rpc.TxnRequest(compare=compare, success=success, failure=failure)
         self._alter(request)
         await asyncio.sleep(0)
-        fate = "answer" if self.calm else self._chance.choice(["answer", "answer", "lose", "mute", "delay", "refuse"])
+        fate = (
+            "answer"
+            if self.is_reliable
+            else self._chance.choice(["answer", "answer", "lose", "mute", "delay", "refuse"])
+        )
         if fate == "refuse":
             raise EtcdRejected("not now")
         if fate == "lose":
@@ -63,14 +67,14 @@ class UnreliableClient:
             raise EtcdUnreachable("answer lost", may_have_run=True)
         return reply
 
-    def run_a_delayed_one(self) -> None:
-        """An old request arrives at last."""
+    def deliver_delayed_request(self) -> None:
+        """Apply one randomly chosen delayed request, if there is any."""
         if self.delayed:
             self._store.txn(self.delayed.pop(self._chance.randrange(len(self.delayed))))
 
 
 class Leader:
-    """A proposer with just enough around it: its entries are applied when it learns that they are committed."""
+    """A minimal leader around a proposer. It applies each entry as soon as the proposer reports the commit."""
 
     def __init__(self, name: str, store: Store, chance: random.Random, alter: Callable[[rpc.TxnRequest], None]) -> None:
         self.key = KEYS.candidate(name)
@@ -86,7 +90,7 @@ class Leader:
         self.proposer.on_entry(entry, list(positions))
 
     async def start_term(self) -> None:
-        """As the engine does: when nothing is in doubt, and the head was read under the fence."""
+        """Start a term as the engine does: wait for pending outcomes, then read the log head under the election key."""
         self.store.put(self.key, b"")
         await self.proposer.settled.wait()
         found = self.store.keys.get(self.key)
@@ -96,29 +100,29 @@ class Leader:
             self.proposer.open(LeaderTerm(fence, decode(Head, KEYS.head, head.value), head.mod_revision))
 
     def depose(self) -> None:
-        """Its candidacy is gone; it need not notice."""
+        """Delete the leader's election key without notifying the leader."""
         self.store.delete(self.key)
 
 
 def unaltered(request: rpc.TxnRequest) -> None:
-    """No mutant: leave the transaction as it is."""
+    """Leave the transaction unchanged, for runs without a mutant."""
 
 
-async def calm_down(leaders: Sequence[Leader], chance: random.Random) -> None:
-    """Stop one or the other, let the network work, wait until nothing is in doubt, deliver what is delayed."""
+async def heal_and_settle(leaders: Sequence[Leader], chance: random.Random) -> None:
+    """Randomly stop leaders, heal the network, wait for all outcomes and deliver the delayed requests."""
     for leader in leaders:
         if chance.random() < 0.3:
             leader.proposer.abandon("the engine stopped")
-        leader.client.calm = True
+        leader.client.is_reliable = True
     await asyncio.wait_for(asyncio.gather(*(leader.proposer.settled.wait() for leader in leaders)), DEADLINE_S)
     for leader in leaders:
         leader.proposer.close()
         while leader.client.delayed:
-            leader.client.run_a_delayed_one()
+            leader.client.deliver_delayed_request()
 
 
 async def run_schedule(seed: int, alter: Callable[[rpc.TxnRequest], None] = unaltered) -> tuple[list[bytes], Outcomes]:
-    """Two leaders take turns while clients propose. Returns the log and what the clients were told."""
+    """Alternate between two leaders while clients propose. Return the log and the outcomes that clients received."""
     chance = random.Random(seed)
     store = Store()
     store.put(KEYS.head, encode(Head(index=0, token=b"")))
@@ -127,7 +131,7 @@ async def run_schedule(seed: int, alter: Callable[[rpc.TxnRequest], None] = unal
     outcomes: Outcomes = {}
 
     async def propose(leader: Leader, command: bytes) -> None:
-        outcomes[command] = await outcome(leader.proposer.propose(command, timeout_ms=chance.choice([5, 5000])))
+        outcomes[command] = await capture_outcome(leader.proposer.propose(command, timeout_ms=chance.choice([5, 5000])))
 
     proposals = []
     current: Leader | None = None
@@ -147,8 +151,8 @@ async def run_schedule(seed: int, alter: Callable[[rpc.TxnRequest], None] = unal
             proposals.append(asyncio.ensure_future(propose(leader, b"%d.%d" % (step, number))))
         for _ in range(chance.randrange(4)):
             await asyncio.sleep(0)
-        chance.choice(leaders).client.run_a_delayed_one()
-    await calm_down(leaders, chance)
+        chance.choice(leaders).client.deliver_delayed_request()
+    await heal_and_settle(leaders, chance)
     await asyncio.gather(*proposals)
     for run in runs:
         run.cancel()
@@ -174,21 +178,21 @@ async def test_outcomes_are_correct_in_random_schedules() -> None:
 
 
 def forget_the_head(request: rpc.TxnRequest) -> None:
-    """Mutant: the transaction does not compare the head."""
+    """Mutate the transaction so that it does not check the log head."""
     kept = [compare for compare in request.compare if compare.key != KEYS.head]
     del request.compare[:]
     request.compare.extend(kept)
 
 
 def forget_the_fence(request: rpc.TxnRequest) -> None:
-    """Mutant: the transaction does not compare the candidacy."""
+    """Mutate the transaction so that it does not check the leader's election key."""
     kept = [compare for compare in request.compare if compare.key == KEYS.head]
     del request.compare[:]
     request.compare.extend(kept)
 
 
 async def fails_within_schedules(alter: Callable[[rpc.TxnRequest], None]) -> bool:
-    """Return whether some schedule shows a wrong outcome."""
+    """Return whether any schedule produces a wrong outcome."""
     for seed in range(SCHEDULES):
         log, outcomes = await run_schedule(seed, alter)
         try:
@@ -198,12 +202,12 @@ async def fails_within_schedules(alter: Callable[[rpc.TxnRequest], None]) -> boo
     return False
 
 
-async def test_a_mutant_without_the_head_is_caught() -> None:
+async def test_mutant_without_head_check_is_caught() -> None:
     assert await fails_within_schedules(forget_the_head)
 
 
-async def test_a_mutant_that_reports_unknown_outcomes_as_rejected_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def hasty(self: EtcdProposer, batch: Any) -> None:
+async def test_mutant_reporting_unknown_as_rejected_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def settle_without_retry(self: EtcdProposer, batch: Any) -> None:
         try:
             verdict = self._determine_outcome(batch, await self._send(batch))
         except (EtcdRejected, EtcdUnreachable) as error:
@@ -215,29 +219,27 @@ async def test_a_mutant_that_reports_unknown_outcomes_as_rejected_is_caught(monk
             batch.reject(NotApplied("no"))
         self.close()
 
-    monkeypatch.setattr(EtcdProposer, "_settle", hasty)
+    monkeypatch.setattr(EtcdProposer, "_settle", settle_without_retry)
     assert await fails_within_schedules(unaltered)
 
 
 @pytest.mark.parametrize("alter", [unaltered, forget_the_fence])
-async def test_a_transaction_of_a_deposed_leader_changes_nothing_unless_it_forgets_the_fence(
-    alter: Callable[[rpc.TxnRequest], None],
-) -> None:
+async def test_deposed_leader_is_fenced(alter: Callable[[rpc.TxnRequest], None]) -> None:
     store = Store()
     store.put(KEYS.head, encode(Head(index=0, token=b"")))
     leader = Leader("a", store, random.Random(0), alter)
-    leader.client.calm = True
+    leader.client.is_reliable = True
     await leader.start_term()
     leader.depose()
     run = asyncio.ensure_future(leader.proposer.run())
-    rejected = isinstance(await outcome(leader.proposer.propose(b"late", timeout_ms=5000)), NotApplied)
+    rejected = isinstance(await capture_outcome(leader.proposer.propose(b"late", timeout_ms=5000)), NotApplied)
     assert rejected is (alter is unaltered)
     assert leader.proposer.is_open is not rejected
     assert store.log() == ([] if rejected else [b"late"])
     run.cancel()
 
 
-async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> None:
+async def test_command_written_despite_quota_error_is_applied() -> None:
     store = Store()
     store.put(KEYS.head, encode(Head(index=0, token=b"")))
 
@@ -248,10 +250,10 @@ async def test_a_command_that_etcd_writes_as_its_space_runs_out_is_applied() -> 
             raise EtcdRejected("etcdserver: mvcc: database space exceeded")
 
     leader = Leader("a", store, random.Random(0), without_space)
-    leader.client.calm = True
+    leader.client.is_reliable = True
     await leader.start_term()
     running = asyncio.ensure_future(leader.proposer.run())
-    ends = [await outcome(leader.proposer.propose(each, timeout_ms=5000)) for each in (b"written", b"refused")]
+    ends = [await capture_outcome(leader.proposer.propose(each, timeout_ms=5000)) for each in (b"written", b"refused")]
     running.cancel()
     assert store.log() == [b"written"]
     assert [type(each) for each in ends] == [ApplyResult, NotApplied]

@@ -13,5 +13,5 @@ from callboard.consensus.etcd_engine.settings import EtcdSettings
     "settings",
     [{"endpoints": "etcd.example:2379", "allow_plaintext": True}, {"endpoints": "[::1]:1", "prefix": "/" + "p" * 199}],
 )
-def test_settings_at_the_edge_are_accepted(settings: dict[str, Any]) -> None:
+def test_boundary_settings_are_accepted(settings: dict[str, Any]) -> None:
     EtcdSettings(**settings)

@@ -44,10 +44,10 @@ def test_mutated_messages_decode_or_are_rejected() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        ["append", 9, 3, 6, 7, 1, [[b"\x00a", 9, 2]]],  # a hole
+        ["append", 9, 3, 6, 7, 1, [[b"\x00a", 9, 2]]],  # a gap in the indexes
         ["append", 9, 3, 6, 7, 1, [[b"\x00a", 8, 4]]],  # an entry of a later term
-        ["append", 9, 3, 6, 7, 2, [[b"\x00a", 8, 1]]],  # terms go down
-        ["append", 9, 3, 6, 7, 1, [[b"", 8, 2]]],  # no kind
+        ["append", 9, 3, 6, 7, 2, [[b"\x00a", 8, 1]]],  # decreasing terms
+        ["append", 9, 3, 6, 7, 1, [[b"", 8, 2]]],  # an entry without a type byte
         ["append", 9, 3, 6, 7, 1, [[b"\x02a", 8, 2]]],  # a change of membership
         ["append", 9, 3, 6, 7, 1, [[b"\x03a", 8, 2]]],  # a change of code version
         ["append", 9, 0, 6, 7, 1, []],  # no such term

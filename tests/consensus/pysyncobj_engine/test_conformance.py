@@ -14,10 +14,9 @@ pytestmark = pytest.mark.virtual_time
 
 @pytest.fixture(params=[1, 3, 5], ids=["one", "three", "five"])
 async def cluster(request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
-    """A started cluster."""
     async with EngineCluster([f"r{number}" for number in range(1, request.param + 1)]) as cluster:
         yield cluster
 
 
 class TestPysyncobj(EngineConformance):
-    """The suite, on virtual time."""
+    """Runs the conformance suite on virtual time."""

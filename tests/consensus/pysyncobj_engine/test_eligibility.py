@@ -18,7 +18,7 @@ from tests.support.consensus.state_machine import ListMachine
 
 
 @pytest.mark.parametrize("peer_is_eligible", [True, False])
-def test_an_ineligible_replica_gives_eligible_peers_one_election_timeout(peer_is_eligible: bool) -> None:
+def test_ineligible_replica_delays_its_campaign(peer_is_eligible: bool) -> None:
     now_ms, campaigns_ms, disk = 0, [], SimDisk()
 
     def send(_peer_id: str, payload: bytes) -> bool:
@@ -48,7 +48,7 @@ def test_an_ineligible_replica_gives_eligible_peers_one_election_timeout(peer_is
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("size", [3, 5])
-async def test_a_slow_leader_stays_until_a_follower_has_a_fast_majority(size: int) -> None:
+async def test_slow_leader_stays_until_faster_quorum_exists(size: int) -> None:
     async with EngineCluster([f"r{n}" for n in range(size)], settings=CoreSettings()) as cluster:
         leader = await cluster.leader()
         await cluster.append(b"before")

@@ -24,7 +24,7 @@ from tests.support.consensus.conformance import TIMEOUT_MS
 from tests.support.consensus.state_machine import ListMachine
 
 
-def options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
+def make_options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
     return PysyncobjOptions(
         data_dir=tmp_path / "r1", replica_id="r1", peers=tuple(Peer(peer_id, "127.0.0.1", 1) for peer_id in peer_ids)
     )
@@ -43,25 +43,25 @@ def options(tmp_path: Path, *peer_ids: str) -> PysyncobjOptions:
 )
 async def test_impossible_groups_are_rejected(tmp_path: Path, peer_ids: tuple[str, ...], reason: str) -> None:
     with pytest.raises(EngineStartError, match=reason):
-        await PysyncobjEngine(options(tmp_path, *peer_ids), ListMachine()).start()
+        await PysyncobjEngine(make_options(tmp_path, *peer_ids), ListMachine()).start()
     assert not (tmp_path / "r1").exists()
 
 
-async def test_a_wrong_library_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unsupported_library_version_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_library, "VERSION", "0.4.0")
     with pytest.raises(EngineStartError, match=r"0\.4\.0 is installed"):
-        await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+        await PysyncobjEngine(make_options(tmp_path), ListMachine()).start()
 
 
-async def test_other_users_of_the_library_in_the_process_do_not_get_our_journal(tmp_path: Path) -> None:
-    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+async def test_engine_leaves_library_journal_factory_unpatched(tmp_path: Path) -> None:
+    engine = PysyncobjEngine(make_options(tmp_path), ListMachine())
     await engine.start()
     await engine.stop()
     assert syncobj.createJournal is library_journal.createJournal
 
 
-async def test_damage_is_reported_with_its_directory_and_frees_the_lock(tmp_path: Path) -> None:
-    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+async def test_corrupt_journal_is_reported_and_lock_released(tmp_path: Path) -> None:
+    engine = PysyncobjEngine(make_options(tmp_path), ListMachine())
     await engine.start()
     await engine.stop()
     journal = tmp_path / "r1" / JOURNAL_FILE
@@ -69,18 +69,18 @@ async def test_damage_is_reported_with_its_directory_and_frees_the_lock(tmp_path
     journal.write_bytes(good[:30] + b"!" + good[31:])
     for _ in range(2):
         with pytest.raises(EngineStartError, match=r"the journal is damaged at byte 0: .* to recover, see .*/r1\]$"):
-            await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+            await PysyncobjEngine(make_options(tmp_path), ListMachine()).start()
     journal.unlink()
     with pytest.raises(EngineStartError, match="the journal is missing"):
-        await PysyncobjEngine(options(tmp_path), ListMachine()).start()
+        await PysyncobjEngine(make_options(tmp_path), ListMachine()).start()
     journal.write_bytes(good)
-    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+    engine = PysyncobjEngine(make_options(tmp_path), ListMachine())
     await engine.start()
     await engine.stop()
 
 
-async def test_an_engine_whose_task_dies_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = PysyncobjEngine(options(tmp_path), ListMachine())
+async def test_crashed_engine_task_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = PysyncobjEngine(make_options(tmp_path), ListMachine())
     await engine.start()
     failed = asyncio.ensure_future(engine.wait_failed())
 
@@ -109,7 +109,7 @@ def test_settings_that_cannot_work_are_rejected(change: dict[str, int], reason: 
 
 
 @pytest.mark.parametrize(("error", "passes"), [(AddressNotYetError("taken"), True), (AddressError("forbidden"), False)])
-async def test_a_listen_failure_reports_retryability_and_releases_the_directory(
+async def test_listen_failure_reports_whether_to_retry(
     error: Exception, passes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Listener, "listen", Mock(side_effect=error))
@@ -120,21 +120,21 @@ async def test_a_listen_failure_reports_retryability_and_releases_the_directory(
                 PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=peers), ListMachine()
             ).start()
         assert isinstance(rejected.value, EngineNotYetError) is passes
-    assert salvage(tmp_path, ListMachine()) == (0, False), "a group that never met has no log"
+    assert salvage(tmp_path, ListMachine()) == (0, False), "a group that never formed has a log"
 
 
-def test_links_share_the_certificate_of_the_services_if_they_have_the_same_files(tmp_path: Path) -> None:
+def test_peer_links_share_certificate_reloader(tmp_path: Path) -> None:
     certificates = Mock()
     settings = PysyncobjSettings(data_dir=tmp_path, tls=certificates.files)
     engine: Any = settings.build("r1", ListMachine(), certificates=certificates, random=Mock(), trace=None)
     assert engine._options.tls is certificates
 
 
-async def test_salvage_applies_each_command_once_when_log_and_snapshot_overlap(tmp_path: Path) -> None:
+async def test_salvage_applies_overlapping_entries_once(tmp_path: Path) -> None:
     live, salvaged, settings = ListMachine(), ListMachine(), CoreSettings(snapshot_entries=6, keep_entries=3)
     engine = PysyncobjEngine(PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=(), settings=settings), live)
     await engine.start()
-    await wait_until(lambda: engine.leadership().is_local, what="it leads")
+    await wait_until(lambda: engine.leadership().is_local, what="the replica leads")
     while (view := engine.inspect()) is None or not view.snapshot_index:
         await engine.propose(b"command", timeout_ms=60_000)
     await engine.stop()

@@ -1,7 +1,7 @@
 """Tests the embedded engine with faults at exact messages and writes.
 
-V1 to D4 are the defects of DEFECTS.md that a test here would show if the engine did not guard the library against them.
-The last test repeats the scenarios with seeded bugs.
+Labels such as V1 and D4 refer to the PySyncObj defects in DEFECTS.md, which the engine guards against. The last test
+repeats the scenarios with seeded bugs.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from harness.seeded_bugs import BUGS, inject_bug
 from harness.simulation.disk import no_fault
 from tests.support.claims import catching
 from tests.support.consensus import conformance
-from tests.support.consensus.conformance import EngineConformance, assert_outcomes, eventually, settled
+from tests.support.consensus.conformance import EngineConformance, assert_outcomes, eventually, wait_for_agreement
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.support.consensus.state_machine import ListMachine
 
 pytestmark = pytest.mark.virtual_time
 
 SMALL = evolve(SETTINGS, snapshot_entries=20, keep_entries=3, chunk_bytes=64, batch_bytes=600)
-Story = Callable[[], Coroutine[Any, Any, None]]
+Scenario = Callable[[], Coroutine[Any, Any, None]]
 
 
-def numbered(count: int, name: bytes = b"") -> list[bytes]:
-    """Commands of 40 bytes, so that a few of them fill a batch."""
+def make_commands(count: int, name: bytes = b"") -> list[bytes]:
+    """Return numbered commands of 40 bytes each, so that a few of them fill a batch."""
     return [(b"%s%d" % (name, number)).ljust(40) for number in range(count)]
 
 
 @pytest.mark.slow
-async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages() -> None:
-    """V1: the library's leader sends accepted entries again, and the first of them cuts the log of the follower."""
+async def test_acknowledged_commands_survive_leader_crash() -> None:
+    """PySyncObj's leader resends accepted entries, which would truncate the follower's log (defect V1)."""
     for messages in range(1, 30, 4):
         async with EngineCluster(settings=evolve(SMALL, batch_bytes=200)) as cluster:
             leader = await cluster.leader()
@@ -53,7 +53,7 @@ async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_
             cluster.links.cut(leader, slow, one_way=True)
             cluster.links.set_latency(leader, follower, (30, 30))
             cluster.links.cut_after(messages, leader, follower)
-            commands, proposals = numbered(40), []
+            commands, proposals = make_commands(40), []
             for start in range(0, 40, 10):
                 proposals += cluster.propose(leader, commands[start : start + 10])
                 await asyncio.sleep(0.02)
@@ -62,7 +62,9 @@ async def test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_
             await cluster.append(b"after")
             await cluster.start(leader)
             await cluster.heal()
-            assert_outcomes(await settled(cluster), commands, await asyncio.gather(*proposals), others=[b"after"])
+            assert_outcomes(
+                await wait_for_agreement(cluster), commands, await asyncio.gather(*proposals), others=[b"after"]
+            )
 
 
 async def test_a_split_vote_is_retried_before_an_election_timeout() -> None:
@@ -74,8 +76,8 @@ async def test_a_split_vote_is_retried_before_an_election_timeout() -> None:
         cluster.links.set_latency(rivals[0], rivals[1], (10, 10))
         for name in rivals:
             cluster.links.cut(leader, name)
-            cluster.hear(name, leader, codec.Eligibility(eligible=False))
-            cluster.hear(name, leader, codec.TimeoutNow(term))
+            cluster.inject_message(name, leader, codec.Eligibility(eligible=False))
+            cluster.inject_message(name, leader, codec.TimeoutNow(term))
         await asyncio.sleep(1.5)
         assert sorted(cluster.view(name).role for name in rivals) == ["follower", "leader"]
         assert cluster.view(rivals[0]).term > term + 1, "the first vote was not split"
@@ -88,26 +90,26 @@ async def test_a_split_vote_lasts_without_the_retry(monkeypatch: pytest.MonkeyPa
         await test_a_split_vote_is_retried_before_an_election_timeout()
 
 
-async def test_a_deposed_leader_gives_up_its_entries_for_a_snapshot() -> None:
-    """V2: the library takes entries for committed that no message has compared."""
+async def test_snapshot_replaces_entries_of_deposed_leader() -> None:
+    """PySyncObj would commit a follower's entries without checking them against the leader's log (defect V2)."""
     async with EngineCluster(settings=SMALL) as cluster:
         old = await cluster.leader()
         await cluster.isolate(old)
-        lost = numbered(5, b"lost")
+        lost = make_commands(5, b"lost")
         proposals = cluster.propose(old, lost)
-        await asyncio.sleep(3)  # longer than a silent link is kept, or the others' messages would arrive later
-        for command in numbered(40):
+        await asyncio.sleep(3)  # let the silent links time out, so that no delayed messages arrive later
+        for command in make_commands(40):
             await cluster.append(command, cluster.others(old))
         for name in cluster.others(old):
             await cluster.compact(name)
         await cluster.heal()
-        assert await settled(cluster) == numbered(40)
+        assert await wait_for_agreement(cluster) == make_commands(40)
         assert all(isinstance(end, OutcomeUnknown) for end in await asyncio.gather(*proposals))
         assert cluster.state_machines[old].restores == 1
 
 
 async def test_stale_or_out_of_range_acknowledgements_are_ignored() -> None:
-    """V3."""
+    """PySyncObj would count an acknowledgement from an earlier term towards a commit (defect V3)."""
     async with EngineCluster() as cluster:
         await cluster.kill(await cluster.leader())
         leader = await cluster.leader()
@@ -117,54 +119,60 @@ async def test_stale_or_out_of_range_acknowledgements_are_ignored() -> None:
         await asyncio.sleep(0.1)
         view = cluster.view(leader)
         next_index = view.log[-1][1] + 1
-        cluster.hear(leader, follower, codec.Acknowledge(10**6, view.term - 1, next_index, reset=False, success=True))
-        cluster.hear(leader, follower, codec.Acknowledge(10**6, view.term, 10**6, reset=False, success=True))
+        cluster.inject_message(
+            leader, follower, codec.Acknowledge(10**6, view.term - 1, next_index, reset=False, success=True)
+        )
+        cluster.inject_message(leader, follower, codec.Acknowledge(10**6, view.term, 10**6, reset=False, success=True))
         await asyncio.sleep(0.1)
         assert cluster.state_machines[leader].commands == []
-        cluster.hear(leader, follower, codec.Acknowledge(10**6, view.term, next_index, reset=False, success=True))
+        cluster.inject_message(
+            leader, follower, codec.Acknowledge(10**6, view.term, next_index, reset=False, success=True)
+        )
         assert isinstance(await proposal, ApplyResult)
 
 
-async def test_an_old_snapshot_replaces_nothing() -> None:
-    """V4."""
+async def test_stale_snapshot_is_not_installed() -> None:
+    """PySyncObj would install a snapshot that the follower's log already covers (defect V4)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
-        for command in numbered(5):
+        for command in make_commands(5):
             await cluster.append(command)
-        await settled(cluster)
+        await wait_for_agreement(cluster)
         follower, view = cluster.others(leader)[0], cluster.view(leader)
         _, index, term = view.log[-3]
-        cluster.hear(follower, leader, codec.SnapshotChunk(10**6, view.term, index, term, 0, last=True, data=b"old"))
-        assert await settled(cluster) == numbered(5)
+        cluster.inject_message(
+            follower, leader, codec.SnapshotChunk(10**6, view.term, index, term, 0, last=True, data=b"old")
+        )
+        assert await wait_for_agreement(cluster) == make_commands(5)
         assert cluster.state_machines[follower].restores == 0
 
 
 async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
-    """V8: the tail of a deposed leader is longer than a batch."""
+    """The conflicting entries of a deposed leader exceed one batch, and must be replaced in few steps (defect V8)."""
     async with EngineCluster(settings=evolve(SMALL, snapshot_entries=1000), limits=EngineLimits()) as cluster:
         old = await cluster.leader()
         await cluster.isolate(old)
-        cluster.propose(old, numbered(120, b"lost"))
+        cluster.propose(old, make_commands(120, b"lost"))
         leader = await cluster.leader(cluster.others(old))
-        await asyncio.gather(*cluster.propose(leader, numbered(130)))
+        await asyncio.gather(*cluster.propose(leader, make_commands(130)))
         await cluster.stop(leader)
         await cluster.start(leader)
-        leader = await cluster.leader(cluster.others(old))  # which begins to compare at the end of its log
-        await asyncio.sleep(30)  # its connections time out, so that no delayed entries replace the tail
+        leader = await cluster.leader(cluster.others(old))  # a new leader searches back from the end of its log
+        await asyncio.sleep(30)  # the old leader's connections time out, so that no delayed entries replace the tail
         cluster.links.set_latency(leader, old, (50, 50))
         await cluster.heal()
-        await eventually(lambda: old in cluster.engines[leader].status().peers_connected, "they are connected")
+        await eventually(lambda: old in cluster.engines[leader].status().peers_connected, "the old leader reconnects")
         await asyncio.sleep(1)  # ten round trips
-        assert cluster.state_machines[old].commands == numbered(130)
+        assert cluster.state_machines[old].commands == make_commands(130)
 
 
-async def test_a_leader_stays_while_its_only_follower_receives_a_snapshot() -> None:
-    """V9: the library's follower answers nothing before the last chunk."""
+async def test_leader_keeps_quorum_during_snapshot_transfer() -> None:
+    """PySyncObj's follower would not respond until the last chunk, so the leader would step down (defect V9)."""
     async with EngineCluster(settings=SMALL, link_buffer_bytes=1000) as cluster:
         leader = await cluster.leader()
         lagging, third = cluster.others(leader)
         await cluster.kill(lagging)
-        for command in numbered(100):
+        for command in make_commands(100):
             await cluster.append(command)
         term = cluster.view(leader).term
         await cluster.kill(third)
@@ -176,8 +184,8 @@ async def test_a_leader_stays_while_its_only_follower_receives_a_snapshot() -> N
         assert cluster.view(leader).term == term
 
 
-async def test_a_replica_that_was_cut_off_deposes_nobody() -> None:
-    """V10: the library has no pre-votes, so its term rises with each election that nobody hears of."""
+async def test_partitioned_follower_does_not_depose_leader() -> None:
+    """PySyncObj has no pre-vote, so a partitioned replica would raise its term at each election (defect V10)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         term = cluster.view(leader).term
@@ -200,7 +208,7 @@ async def test_the_same_replicas_elect_each_other_repeatedly() -> None:
 
 
 async def test_outcome_callbacks_may_raise() -> None:
-    """V6: the library applies the command a second time."""
+    """PySyncObj would apply a command again if its callback raises (defect V6)."""
 
     def broken(_outcome: object) -> None:
         raise RuntimeError("on purpose")
@@ -211,22 +219,22 @@ async def test_outcome_callbacks_may_raise() -> None:
         core.propose(b"x", broken)
         core.read_barrier(broken)
         await asyncio.sleep(1)
-        assert await settled(cluster) == [b"x"]
+        assert await wait_for_agreement(cluster) == [b"x"]
 
 
 async def test_a_deposed_leader_notifies_proposers_immediately() -> None:
-    """V11."""
+    """PySyncObj can leave a proposal without an outcome, so losing leadership fails all of them (defect V11)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         await cluster.isolate(leader)
-        proposals = cluster.propose(leader, numbered(5))
+        proposals = cluster.propose(leader, make_commands(5))
         await eventually(lambda: not cluster.engines[leader].leadership().is_local, "the leader steps down")
         ends = await asyncio.wait_for(asyncio.gather(*proposals), 0.1)
         assert all(isinstance(end, OutcomeUnknown) for end in ends)
 
 
-async def test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome() -> None:
-    """It is applied, but the leadership in which it was proposed was over."""
+async def test_commit_in_later_term_has_unknown_outcome() -> None:
+    """The entry is applied, but only after the leader that proposed it has stepped down."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         for follower in cluster.others(leader):
@@ -234,12 +242,12 @@ async def test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome() ->
         (proposal,) = cluster.propose(leader, [b"x"])
         assert isinstance(await proposal, OutcomeUnknown)
         await cluster.heal()
-        assert await settled(cluster) == [b"x"]
+        assert await wait_for_agreement(cluster) == [b"x"]
 
 
 @pytest.mark.slow
-async def test_acknowledged_commands_survive_a_power_cut_at_any_write() -> None:
-    """D1, D2, D3: a follower loses its power in the middle of a write, and the leader, which has counted it, dies."""
+async def test_acknowledged_commands_survive_power_loss() -> None:
+    """A follower loses power during a write, and then the leader loses power too (defects D1 to D3)."""
     for write in range(0, 60, 6):
         async with EngineCluster(settings=SMALL, seed=write) as cluster:
             leader = await cluster.leader()
@@ -248,7 +256,7 @@ async def test_acknowledged_commands_survive_a_power_cut_at_any_write() -> None:
             disk = cluster.group.disks[follower]
             disk.power_lost = True
             disk.crash_after(write)
-            commands = numbered(40)
+            commands = make_commands(40)
             ends = []
             for command in commands:
                 (proposal,) = cluster.propose(leader, [command])
@@ -260,11 +268,11 @@ async def test_acknowledged_commands_survive_a_power_cut_at_any_write() -> None:
             await cluster.start(away)
             await cluster.append(b"after")
             await cluster.start(leader)
-            assert_outcomes(await settled(cluster), commands[: len(ends)], ends, others=[b"after"])
+            assert_outcomes(await wait_for_agreement(cluster), commands[: len(ends)], ends, others=[b"after"])
 
 
-async def test_what_a_killed_replica_had_written_is_synced_before_it_counts() -> None:
-    """A replica is killed between write and sync, starts again, acknowledges what it reads, and loses its power."""
+async def test_unsynced_writes_are_synced_after_restart() -> None:
+    """A replica crashes between write and sync, restarts, acknowledges the entry and then loses power."""
     for seed in range(3):
         async with EngineCluster(seed=seed) as cluster:
             leader = await cluster.leader()
@@ -272,19 +280,19 @@ async def test_what_a_killed_replica_had_written_is_synced_before_it_counts() ->
             await cluster.kill(away)
             cluster.group.disks[follower].crash_after(1)
             await cluster.append(b"x", [leader])
-            assert cluster.replicas[follower].alive, "it was started again"
+            assert cluster.replicas[follower].alive, "the follower was not restarted"
             await cluster.lose_power(follower)
             await cluster.kill(leader)
             await cluster.start(follower)
             await cluster.start(away)
-            assert await settled(cluster) == [b"x"]
+            assert await wait_for_agreement(cluster) == [b"x"]
 
 
-async def test_an_entry_whose_sync_failed_is_rewritten_before_it_counts() -> None:
+async def test_entry_is_rewritten_after_failed_sync() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         follower, away = cluster.others(leader)
-        await settled(cluster)
+        await wait_for_agreement(cluster)
         await cluster.kill(away)
         cluster.group.disks[follower].fail_next("sync", errno.EIO)
         cluster.propose(leader, [b"x"])
@@ -293,28 +301,28 @@ async def test_an_entry_whose_sync_failed_is_rewritten_before_it_counts() -> Non
         del cluster.failures[follower]
         await cluster.kill(follower)
         await cluster.start(follower)
-        assert await settled(cluster) == [b"x"]
+        assert await wait_for_agreement(cluster) == [b"x"]
         await cluster.lose_power(follower)
         await cluster.kill(leader)
         await cluster.start(follower)
         await cluster.start(away)
-        assert await settled(cluster) == [b"x"]
+        assert await wait_for_agreement(cluster) == [b"x"]
 
 
-async def test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced() -> None:
+async def test_rolled_back_disk_stops_replica_until_replaced() -> None:
     def roll_back(journal: bytes, directory: Path) -> None:
         (directory / JOURNAL_FILE).write_bytes(journal)
 
-    for missed in (0, 50):  # with more, the leader has only a snapshot to send
+    for missed in (0, 50):  # after 50 missed commands, the leader must send a snapshot
         async with EngineCluster(settings=SMALL) as cluster:
             leader = await cluster.leader()
             victim = cluster.others(leader)[0]
-            await settled(cluster)
+            await wait_for_agreement(cluster)
             old = cluster.group.disks[victim].read(JOURNAL_FILE)
             await cluster.append(b"x")
-            await settled(cluster)
+            await wait_for_agreement(cluster)
             await cluster.kill(victim)
-            for command in numbered(missed):
+            for command in make_commands(missed):
                 await cluster.append(command)
             cluster.group.operate(victim, partial(roll_back, old))
             await cluster.start(victim)
@@ -325,11 +333,11 @@ async def test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced() -> N
                 await cluster.start(victim)
             await cluster.replace_disk(victim, cluster.others(victim), live=True)
             await cluster.start(victim)
-            assert await settled(cluster) == [b"x", *numbered(missed)]
+            assert await wait_for_agreement(cluster) == [b"x", *make_commands(missed)]
 
 
-async def test_a_group_that_was_killed_while_it_formed_survives_a_power_cut_later() -> None:
-    """The names of files are synced too before they count."""
+async def test_crash_during_bootstrap_then_power_loss() -> None:
+    """A restarted replica must also sync its directory, or a later power loss could delete its files."""
     for seed, write in enumerate(range(20, 26)):
         async with EngineCluster(seed=seed) as cluster:
             for name in cluster.replica_ids:
@@ -337,42 +345,42 @@ async def test_a_group_that_was_killed_while_it_formed_survives_a_power_cut_late
                 cluster.group.lose_disk(name)
             for name in cluster.replica_ids:
                 cluster.start_replica(name)
-            await asyncio.sleep(0)  # their disks work now, and hold nothing yet
+            await asyncio.sleep(0)  # the disks are now available and still empty
             cluster.group.disks["r3"].crash_after(write)
             await asyncio.sleep(3)
             await cluster.append(b"x")
             await cluster.lose_power("r3")
             await cluster.start("r3")
-            assert await settled(cluster) == [b"x"]
+            assert await wait_for_agreement(cluster) == [b"x"]
 
 
 async def test_a_replica_votes_once_in_a_term() -> None:
-    """D2: also if it loses its power between both questions."""
+    """The vote must survive a power loss between two vote requests (defect D2)."""
     async with EngineCluster() as cluster:
         voter = cluster.replica_ids[0]
-        await settled(cluster)
+        await wait_for_agreement(cluster)
         await cluster.isolate(voter)
-        cluster.hear(voter, cluster.others(voter)[0], codec.RequestVote(99, 1, 0))
+        cluster.inject_message(voter, cluster.others(voter)[0], codec.RequestVote(99, 1, 0))
         await asyncio.sleep(0.1)
-        assert cluster.view(voter).voted_for is None, "the candidate lacks entries"
+        assert cluster.view(voter).voted_for is None, "the replica voted for a candidate with an outdated log"
         for candidate in cluster.others(voter):
             _, index, term = cluster.view(voter).log[-1]
-            cluster.hear(voter, candidate, codec.RequestVote(99, index, term))
+            cluster.inject_message(voter, candidate, codec.RequestVote(99, index, term))
             await asyncio.sleep(0.1)
             assert cluster.view(voter).voted_for == cluster.others(voter)[0]
             await cluster.lose_power(voter)
             await cluster.start(voter)
         await cluster.heal()
-        await settled(cluster)
-        assert cluster.view(voter).term > 99, "the others learn of the term that it alone has seen"
+        await wait_for_agreement(cluster)
+        assert cluster.view(voter).term > 99, "the group did not advance beyond the voter's term"
 
 
 async def test_a_damaged_snapshot_is_rejected() -> None:
-    """D4."""
+    """PySyncObj would treat a damaged snapshot as an empty state (defect D4)."""
     async with EngineCluster() as cluster:
         name = cluster.replica_ids[0]
         await cluster.append(b"x")
-        await settled(cluster)
+        await wait_for_agreement(cluster)
         await cluster.compact(name)
         await cluster.kill(name)
         disk = cluster.group.disks[name]
@@ -397,8 +405,11 @@ FAULTS = [
 ]
 
 
-def failing(operation: str, prefix: str, number: int) -> Callable[[str, str], int | None]:
-    """For `SimDisk.fault`: what fails, on files whose names begin so. The journal's name is a beginning of others'."""
+def make_fault(operation: str, prefix: str, number: int) -> Callable[[str, str], int | None]:
+    """Return a `SimDisk.fault` that fails `operation` with errno `number` on files whose names start with `prefix`.
+
+    The prefix "journal" must match exactly, so that it excludes journal.tmp.
+    """
 
     def fault(step: str, name: str) -> int | None:
         concerned = name == prefix if prefix == "journal" else name.startswith(prefix)
@@ -409,13 +420,13 @@ def failing(operation: str, prefix: str, number: int) -> Callable[[str, str], in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim_leads", [True, False], ids=["leader", "follower"])
-async def test_a_disk_that_fails_stops_its_replica_and_nothing_is_lost(victim_leads: bool) -> None:
+async def test_disk_failure_stops_replica_without_data_loss(victim_leads: bool) -> None:
     commands, ends = list[bytes](), []
     async with EngineCluster(settings=SMALL) as cluster:
         for operation, prefix, number in FAULTS:
             leader = await cluster.leader()
             victim = leader if victim_leads else cluster.others(leader)[0]
-            cluster.group.disks[victim].fault = failing(operation, prefix, number)
+            cluster.group.disks[victim].fault = make_fault(operation, prefix, number)
             while victim not in cluster.failures:
                 commands.append(b"%d".ljust(40) % len(commands))
                 (proposal,) = cluster.propose(await cluster.leader(), commands[-1:])
@@ -424,31 +435,33 @@ async def test_a_disk_that_fails_stops_its_replica_and_nothing_is_lost(victim_le
             cluster.group.disks[victim].fault = no_fault
             await cluster.kill(victim)
             await cluster.start(victim)
-        assert_outcomes(await settled(cluster), commands, ends)
+        assert_outcomes(await wait_for_agreement(cluster), commands, ends)
         assert sum(isinstance(end, ApplyResult) for end in ends) >= len(ends) - len(FAULTS)
 
 
 @pytest.mark.parametrize(("operation", "prefix"), [("create", "snapshot"), ("create", "journal.tmp"), ("read", "snap")])
-async def test_snapshots_wait_while_no_file_can_be_opened(operation: str, prefix: str) -> None:
-    """Compaction, a follower that installs a leader's snapshot, and a leader that reads it to send it."""
+async def test_snapshots_wait_for_file_descriptors(operation: str, prefix: str) -> None:
+    """Running out of file descriptors only postpones writing, sending or installing a snapshot."""
     async with EngineCluster(settings=SMALL) as cluster:
         leader = await cluster.leader()
         lagging = cluster.others(leader)[0]
         await cluster.kill(lagging)
-        for command in numbered(60):
+        for command in make_commands(60):
             await cluster.append(command)
         await cluster.start(lagging)
         for disk in cluster.group.disks.values():
-            disk.fault = failing(operation, prefix, errno.EMFILE)
-        for command in numbered(60, b"more"):
+            disk.fault = make_fault(operation, prefix, errno.EMFILE)
+        for command in make_commands(60, b"more"):
             await cluster.append(command, [leader])
-        assert cluster.group.disks[leader].failed, "the leader has tried"
+        assert cluster.group.disks[leader].failed, "the leader never hit the fault"
         applied = cluster.view(lagging).applied_index
-        assert all(index <= applied for index, _ in cluster.state_machines[lagging].entries), "a partial installation"
+        assert all(index <= applied for index, _ in cluster.state_machines[lagging].entries), (
+            "a snapshot was partially installed"
+        )
         for disk in cluster.group.disks.values():
             disk.fault = no_fault
-        assert await settled(cluster) == [*numbered(60), *numbered(60, b"more")]
-        await eventually(lambda: cluster.view(leader).snapshot_index > 90, "the snapshot that waited is written")
+        assert await wait_for_agreement(cluster) == [*make_commands(60), *make_commands(60, b"more")]
+        await eventually(lambda: cluster.view(leader).snapshot_index > 90, "the postponed snapshot is written")
 
 
 async def test_stalled_replicas_read_messages_before_acting(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -456,8 +469,8 @@ async def test_stalled_replicas_read_messages_before_acting(monkeypatch: pytest.
         leader = await cluster.leader()
         term = cluster.view(leader).term
         monkeypatch.setattr(codec, "encode", sent := Mock(wraps=codec.encode))
-        for pause_s in (1.03, 1.06, 1.09, 1):  # not each time with a heartbeat on its way
-            compute(5000)  # as long as a sync took: answers wait meanwhile
+        for pause_s in (1.03, 1.06, 1.09, 1):  # vary whether a heartbeat is in flight
+            compute(5000)  # block as a slow sync would, while responses queue up
             await asyncio.sleep(pause_s)
         assert not [each for each in sent.call_args_list if isinstance(each.args[0], codec.RequestPreVote)]
         assert cluster.engines[leader].leadership() == Leadership(leader, term, is_local=True)
@@ -465,13 +478,15 @@ async def test_stalled_replicas_read_messages_before_acting(monkeypatch: pytest.
         for _ in range(5):
             compute(500)
             await asyncio.sleep(0.01)
-        assert not cluster.engines[leader].leadership().is_local, "held up again and again, it hears nobody"
+        assert not cluster.engines[leader].leadership().is_local, (
+            "repeated stalls kept a partitioned leader from stepping down"
+        )
 
 
-async def test_a_single_replica_that_dies_right_after_its_election_leads_in_a_new_term() -> None:
+async def test_single_replica_starts_new_term_after_power_loss() -> None:
     async with EngineCluster(["r1"]) as cluster:
         engine = cluster.engines["r1"]
-        await eventually(lambda: engine.leadership().is_local, "it leads")
+        await eventually(lambda: engine.leadership().is_local, "the replica leads")
         term = engine.leadership().term
         await cluster.lose_power("r1")
         await cluster.start("r1")
@@ -485,12 +500,12 @@ async def test_reads_share_an_entry_appended_after_they_started() -> None:
         for name in cluster.replica_ids:
             engine, before = cluster.engines[name], cluster.view(leader).log[-1][1]
             first = asyncio.gather(*(engine.read_barrier(timeout_ms=1000) for _ in range(50)))
-            await asyncio.sleep(0.0005)  # the first one is on its way
+            await asyncio.sleep(0.0005)  # the entry for the first reads is in flight
             second = engine.read_barrier(timeout_ms=1000)
             assert [set(await first), await second] == [{before + 1}, before + 2]
 
 
-async def test_an_unreachable_follower_uses_a_bounded_buffer_and_catches_up() -> None:
+async def test_buffer_for_unreachable_follower_is_bounded() -> None:
     async with EngineCluster(link_buffer_bytes=64 * 1024, silence_ms=10**6) as cluster:
         leader = await cluster.leader()
         slow = cluster.others(leader)[0]
@@ -501,7 +516,7 @@ async def test_an_unreachable_follower_uses_a_bounded_buffer_and_catches_up() ->
             waiting = [end.get_write_buffer_size() for end in cluster.tcp.ends if end.nodes == (leader, slow)]
             assert max(waiting) < 150_000
         await cluster.heal()
-        assert await settled(cluster) == commands
+        assert await wait_for_agreement(cluster) == commands
 
 
 async def test_a_snapshot_chunk_may_take_longer_than_the_link_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -525,7 +540,7 @@ async def test_a_snapshot_chunk_may_take_longer_than_the_link_timeout(monkeypatc
 
         monkeypatch.setattr(end_class, "write", write_20_kb_a_second)
         await cluster.start(slow)
-        assert await settled(cluster) == commands
+        assert await wait_for_agreement(cluster) == commands
         assert cluster.view(slow).snapshot_index
 
 
@@ -533,35 +548,35 @@ async def test_many_proposals_share_few_syncs() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         before = cluster.group.disks[leader].writes
-        await asyncio.gather(*cluster.propose(leader, numbered(60)))
+        await asyncio.gather(*cluster.propose(leader, make_commands(60)))
         assert cluster.group.disks[leader].writes - before <= 10
 
 
-# -- members that lie --------------------------------------------------------------------------------------------------
+# -- faulty members ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_leader_that_contradicts_what_is_committed_stops_the_replica() -> None:
+async def test_conflict_with_committed_entry_stops_replica() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         await cluster.append(b"x")
-        await settled(cluster)
+        await wait_for_agreement(cluster)
         follower, view = cluster.others(leader)[0], cluster.view(leader)
         index, term = view.commit_index, view.term + 1
         lie = codec.Append(1, term, index, index - 1, view.log[-2][2], [(b"\x00other", index, term)])
-        cluster.hear(follower, leader, lie)
+        cluster.inject_message(follower, leader, lie)
         await eventually(lambda: follower in cluster.failures, "the replica stops")
         assert "lost acknowledged entries" in str(cluster.failures.pop(follower))
         assert cluster.state_machines[follower].commands == [b"x"]
 
 
-async def test_a_snapshot_that_cannot_be_restored_stops_the_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unrestorable_snapshot_stops_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     def reject(_state_machine: ListMachine, _snapshot: bytes) -> None:
         raise ValueError("a feature level from the future")
 
     async with EngineCluster(settings=SMALL) as cluster:
         lagging = cluster.others(await cluster.leader())[0]
         await cluster.kill(lagging)
-        for command in numbered(60):
+        for command in make_commands(60):
             await cluster.append(command)
         monkeypatch.setattr(ListMachine, "restore", reject)
         await cluster.start(lagging)
@@ -569,7 +584,7 @@ async def test_a_snapshot_that_cannot_be_restored_stops_the_replica(monkeypatch:
         assert "a feature level from the future" in str(cluster.failures.pop(lagging))
 
 
-async def test_a_replica_does_not_start_on_a_snapshot_that_it_cannot_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unrestorable_snapshot_prevents_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     async with EngineCluster(["r1"]) as cluster:
         await cluster.append(b"one")
         await cluster.compact("r1")
@@ -580,26 +595,26 @@ async def test_a_replica_does_not_start_on_a_snapshot_that_it_cannot_restore(mon
 
 
 async def test_nothing_is_ever_pickled_or_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
-    def never(*_arguments: object, **_options: object) -> object:
+    def reject_pickle(*_arguments: object, **_options: object) -> object:
         raise AssertionError("pickle was used")
 
     for module in (pickle, pysyncobj.pickle):
         for name in ("load", "loads", "dump", "dumps"):
-            monkeypatch.setattr(module, name, never)
-    await test_a_deposed_leader_gives_up_its_entries_for_a_snapshot()
+            monkeypatch.setattr(module, name, reject_pickle)
+    await test_snapshot_replaces_entries_of_deposed_leader()
 
 
 # -- seeded bugs -------------------------------------------------------------------------------------------------------
 
 
-def of_suite(test: str) -> Story:
-    """A test of the conformance suite, with three replicas."""
+def make_conformance_scenario(test: str) -> Scenario:
+    """Return a scenario that runs one conformance test with three replicas."""
 
-    async def story() -> None:
+    async def run_scenario() -> None:
         async with EngineCluster() as cluster:
             await getattr(EngineConformance(), test)(cluster)
 
-    return story
+    return run_scenario
 
 
 @pytest.mark.slow
@@ -609,35 +624,33 @@ def of_suite(test: str) -> Story:
         catching("votes_are_forgotten", test_a_replica_votes_once_in_a_term),
         catching("votes_not_persisted", test_a_replica_votes_once_in_a_term),
         catching("votes_in_a_known_term_are_not_synced", test_a_replica_votes_once_in_a_term),
-        catching("rollback_goes_unnoticed", test_a_replica_on_a_rolled_back_disk_stops_until_it_is_replaced),
-        catching("failed_sync_is_repeated_at_start", test_an_entry_whose_sync_failed_is_rewritten_before_it_counts),
-        catching("journal_not_synced", test_acknowledged_commands_survive_a_power_cut_at_any_write),
-        catching("replies_leave_before_the_sync", test_acknowledged_commands_survive_a_power_cut_at_any_write),
-        catching("followers_cut_first", test_acknowledged_commands_survive_a_leader_that_dies_between_any_two_messages),
-        catching("commit_index_is_believed", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("rollback_goes_unnoticed", test_rolled_back_disk_stops_replica_until_replaced),
+        catching("failed_sync_is_repeated_at_start", test_entry_is_rewritten_after_failed_sync),
+        catching("journal_not_synced", test_acknowledged_commands_survive_power_loss),
+        catching("replies_leave_before_the_sync", test_acknowledged_commands_survive_power_loss),
+        catching("followers_cut_first", test_acknowledged_commands_survive_leader_crash),
+        catching("commit_index_is_believed", test_snapshot_replaces_entries_of_deposed_leader),
         catching("old_acknowledgements_count", test_stale_or_out_of_range_acknowledgements_are_ignored),
-        catching(
-            "exceptions_of_commands_pass", of_suite("test_a_raising_command_counts_as_applied_and_stops_no_replica")
-        ),
+        catching("exceptions_of_commands_pass", make_conformance_scenario("test_raising_command_counts_as_applied")),
         catching("conflicts_go_back_one_entry_at_a_time", test_a_long_conflicting_tail_is_repaired_quickly),
-        catching("chunks_are_not_answered", test_a_leader_stays_while_its_only_follower_receives_a_snapshot),
-        catching("nobody_is_asked_before_an_election", test_a_replica_that_was_cut_off_deposes_nobody),
-        catching("elections_need_every_replica", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("chunks_are_not_answered", test_leader_keeps_quorum_during_snapshot_transfer),
+        catching("nobody_is_asked_before_an_election", test_partitioned_follower_does_not_depose_leader),
+        catching("elections_need_every_replica", test_snapshot_replaces_entries_of_deposed_leader),
         catching("snapshots_are_not_checked", test_a_damaged_snapshot_is_rejected),
-        catching("leader_commits_alone", test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome),
-        catching("leaders_rewrite_their_log", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("leader_commits_alone", test_commit_in_later_term_has_unknown_outcome),
+        catching("leaders_rewrite_their_log", test_snapshot_replaces_entries_of_deposed_leader),
         catching("entries_change_on_the_way", test_a_long_conflicting_tail_is_repaired_quickly),
-        catching("entries_are_applied_twice", test_a_deposed_leader_gives_up_its_entries_for_a_snapshot),
+        catching("entries_are_applied_twice", test_snapshot_replaces_entries_of_deposed_leader),
         catching("success_is_reported_early", test_a_deposed_leader_notifies_proposers_immediately),
-        catching("unknown_is_reported_as_rejected", test_an_entry_that_commits_in_a_later_term_has_an_unknown_outcome),
+        catching("unknown_is_reported_as_rejected", test_commit_in_later_term_has_unknown_outcome),
         catching("waiting_proposals_are_forgotten", test_a_deposed_leader_notifies_proposers_immediately),
-        catching("reads_without_quorum", of_suite("test_an_isolated_leader_confirms_nothing")),
+        catching("reads_without_quorum", make_conformance_scenario("test_isolated_leader_cannot_commit_or_read")),
         catching("remote_reads_skip_the_barrier", test_reads_share_an_entry_appended_after_they_started),
-        catching("followers_never_reply", test_an_old_snapshot_replaces_nothing),
+        catching("followers_never_reply", test_stale_snapshot_is_not_installed),
     ],
 )
-def test_scenario_catches_bug(bug: str, scenario: Story, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs show only by never ending
+def test_scenario_catches_bug(bug: str, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs are detected only by a timeout
     with (
         inject_bug(BUGS[bug]),
         pytest.raises((AssertionError, EngineStartError, OutcomeUnknown, TimeoutError, pytest.fail.Exception)),

@@ -22,26 +22,26 @@ pytestmark = pytest.mark.virtual_time
 SMALL = CoreSettings(snapshot_entries=12, keep_entries=2, chunk_bytes=64, batch_bytes=600)
 
 
-def number(generator: random.Random, around: int) -> int:
-    """Mostly a number near `around`, sometimes a strange one."""
+def draw_number(generator: random.Random, around: int) -> int:
+    """Return a number near `around`, or occasionally an extreme value."""
     if generator.random() < 0.15:
         return generator.choice([0, 1, 2, 2**31, 2**62, 10**9])
     return max(0, around + generator.randint(-4, 4))
 
 
-def message(generator: random.Random, term: int, index: int) -> codec.Message:
-    """Any message, with values near what the receiver knows."""
-    some_term, some_index = number(generator, term), number(generator, index)
+def draw_message(generator: random.Random, term: int, index: int) -> codec.Message:
+    """Return a random message with values near the receiver's term and index."""
+    some_term, some_index = draw_number(generator, term), draw_number(generator, index)
     sequence = generator.choice([0, 10, 10**6])
     kind = generator.randrange(9)
     if kind == 0:
-        return codec.RequestVote(some_term, some_index, number(generator, term))
+        return codec.RequestVote(some_term, some_index, draw_number(generator, term))
     if kind == 1:
         return codec.Vote(some_term)
     if kind == 2:
-        return codec.RequestPreVote(some_term, some_index, number(generator, term))
+        return codec.RequestPreVote(some_term, some_index, draw_number(generator, term))
     if kind == 3:
-        return codec.PreVote(some_term, number(generator, term), granted=generator.random() < 0.5)
+        return codec.PreVote(some_term, draw_number(generator, term), granted=generator.random() < 0.5)
     if kind == 4:
         return codec.Acknowledge(
             sequence, some_term, some_index, reset=generator.random() < 0.3, success=generator.random() < 0.5
@@ -49,20 +49,20 @@ def message(generator: random.Random, term: int, index: int) -> codec.Message:
     if kind == 5:
         data = generator.randbytes(generator.choice([0, 5, 200]))
         return codec.SnapshotChunk(
-            sequence, some_term, some_index, number(generator, term), 0, last=generator.random() < 0.2, data=data
+            sequence, some_term, some_index, draw_number(generator, term), 0, last=generator.random() < 0.2, data=data
         )
     if kind == 6:
-        return codec.ReadIndex(number(generator, 5))
+        return codec.ReadIndex(draw_number(generator, 5))
     if kind == 7:
-        return codec.ReadIndexReply(number(generator, 1), some_index)
-    entry_term = min(some_term, number(generator, term))
+        return codec.ReadIndexReply(draw_number(generator, 1), some_index)
+    entry_term = min(some_term, draw_number(generator, term))
     entries = [(b"\x00hostile", some_index + 1 + step, entry_term) for step in range(generator.randrange(4))]
-    previous_term = min(entry_term, number(generator, term))
-    return codec.Append(sequence, some_term, number(generator, index), some_index, previous_term, entries)
+    previous_term = min(entry_term, draw_number(generator, term))
+    return codec.Append(sequence, some_term, draw_number(generator, index), some_index, previous_term, entries)
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_arbitrary_peer_messages_raise_no_unexpected_exception(seed: int) -> None:
+async def test_arbitrary_peer_messages_are_handled(seed: int) -> None:
     generator = random.Random(seed)
     async with EngineCluster(settings=SMALL, seed=seed) as cluster:
         await cluster.leader()
@@ -70,11 +70,13 @@ async def test_arbitrary_peer_messages_raise_no_unexpected_exception(seed: int) 
             await cluster.append(b"%d" % step)
         victim = generator.choice(cluster.replica_ids)
         impostors = cluster.others(victim)
-        await cluster.isolate(victim)  # so that its answers confuse nobody
+        await cluster.isolate(victim)  # its responses must not disturb the other replicas
         for _ in range(150):
             view = cluster.view(victim)
             with suppress(BadMessage):
-                cluster.hear(victim, generator.choice(impostors), message(generator, view.term, view.log[-1][1]))
+                cluster.inject_message(
+                    victim, generator.choice(impostors), draw_message(generator, view.term, view.log[-1][1])
+                )
             await asyncio.sleep(0.05)
         cluster.state_machines[victim].assert_order()
         assert "unexpected" not in str(cluster.failures.pop(victim, ""))

@@ -17,39 +17,39 @@ from harness.simulation.disk import SimDisk, SimulatedCrash
 IDS = ("a", "b", "c")
 
 
-def fresh(replica_id: str, disk: SimDisk | None = None) -> Directory:
+def open_directory(replica_id: str, disk: SimDisk | None = None) -> Directory:
     return Directory.open(disk or SimDisk(), replica_id, tuple(other for other in IDS if other != replica_id))
 
 
-def introduce(one: Directory, other: Directory) -> tuple[bool, bool]:
-    """Both hellos cross, as on a link."""
+def exchange_hellos(one: Directory, other: Directory) -> tuple[bool, bool]:
+    """Exchange hellos as a new link does, and return each side's result of `register_peer`."""
     first, second = one.build_hello(), other.build_hello()
     return other.register_peer(first), one.register_peer(second)
 
 
-def formed_group() -> tuple[dict[str, SimDisk], dict[str, Directory]]:
+def form_group() -> tuple[dict[str, SimDisk], dict[str, Directory]]:
     disks = {replica: SimDisk() for replica in IDS}
-    group = {replica: fresh(replica, disks[replica]) for replica in IDS}
+    group = {replica: open_directory(replica, disks[replica]) for replica in IDS}
     for one in IDS:
         for other in IDS:
             if one < other:
-                assert introduce(group[one], group[other]) == (False, False)
+                assert exchange_hellos(group[one], group[other]) == (False, False)
     return disks, group
 
 
 def test_a_group_forms_after_all_peers_have_met() -> None:
-    disks, group = formed_group()
+    disks, group = form_group()
     assert len({directory.identity.cluster_id for directory in group.values()}) == 1
     assert all(directory.identity.formed for directory in group.values())
     assert all(JOURNAL_FILE in disk.list_files() for disk in disks.values())
-    assert introduce(group["a"], group["b"]) == (True, True)
+    assert exchange_hellos(group["a"], group["b"]) == (True, True)
 
 
-def test_a_late_replica_cannot_form_a_second_group_with_an_empty_one() -> None:
-    """b and c formed with a's directory; a loses it; a and an empty c together are a majority, and must not start."""
-    _, group = formed_group()
-    empty_a, empty_c = fresh("a"), fresh("c")
-    introduce(empty_a, empty_c)
+def test_empty_majority_cannot_form_second_group() -> None:
+    """Replicas a and c lose their directories. Although they are a majority, they must not form a new group."""
+    _, group = form_group()
+    empty_a, empty_c = open_directory("a"), open_directory("c")
+    exchange_hellos(empty_a, empty_c)
     assert not empty_a.identity.formed
     with pytest.raises(PeerRejected):
         group["b"].register_peer(empty_a.build_hello())
@@ -72,7 +72,7 @@ def test_a_late_replica_cannot_form_a_second_group_with_an_empty_one() -> None:
     ],
 )
 def test_unknown_peers_are_rejected(field: str, value: object, reason: str) -> None:
-    _, group = formed_group()
+    _, group = form_group()
     hello: LinkHello = msgspec.structs.replace(group["b"].build_hello(), **{field: value})
     with pytest.raises(PeerRejected, match=reason):
         group["a"].register_peer(hello)
@@ -82,42 +82,42 @@ def test_unknown_peers_are_rejected(field: str, value: object, reason: str) -> N
 
 
 def test_foreign_directories_are_rejected() -> None:
-    disks, _ = formed_group()
+    disks, _ = form_group()
     with pytest.raises(EngineStartError, match="belongs to replica a, not to b"):
         Directory.open(disks["a"], "b", ("a", "c"))
     with pytest.raises(EngineStartError, match="belongs to the group a, b, c, not to a, b, d"):
         Directory.open(disks["a"], "a", ("b", "d"))
 
 
-def test_a_directory_without_identity_is_only_new_if_it_is_empty() -> None:
-    disks, _ = formed_group()
+def test_nonempty_directory_without_identity_is_rejected() -> None:
+    disks, _ = form_group()
     disks["a"].remove(IDENTITY_FILE)
     with pytest.raises(EngineStartError, match=f"but no file {IDENTITY_FILE}"):
-        fresh("a", disks["a"])
+        open_directory("a", disks["a"])
     with pytest.raises(EngineStartError, match="member"):
-        fresh("a", SimDisk({"member": b""}))
+        open_directory("a", SimDisk({"member": b""}))
     with pytest.raises(EngineStartError, match="with --engine etcd"):
-        fresh("a", SimDisk({"identity.json": b"", "lease": b""}))
+        open_directory("a", SimDisk({"identity.json": b"", "lease": b""}))
     foreign = SimDisk({"report.tmp": b"precious"})
     with pytest.raises(EngineStartError, match=r"report\.tmp"):
-        fresh("a", foreign)
+        open_directory("a", foreign)
     assert list(foreign.list_files()) == ["report.tmp"]
-    assert not fresh("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
+    assert not open_directory("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
 
 
-def test_an_identity_that_forgot_the_group_is_rejected_next_to_a_used_journal() -> None:
+def test_unformed_identity_with_used_journal_is_rejected() -> None:
     disk = SimDisk()
-    directory = fresh("a", disk)
+    directory = open_directory("a", disk)
     journal = Journal.create(disk, directory.identity.directory_id)
-    fresh("a", disk)
+    open_directory("a", disk)
     journal.add(b"\x00x", 2, 1)
     journal.sync()
     with pytest.raises(EngineStartError, match="never formed"):
-        fresh("a", disk)
+        open_directory("a", disk)
 
 
 def test_every_flipped_bit_of_the_identity_is_detected() -> None:
-    disks, _ = formed_group()
+    disks, _ = form_group()
     data = disks["a"].read(IDENTITY_FILE)
     for position in range(len(data)):
         damaged = bytearray(data)
@@ -126,31 +126,31 @@ def test_every_flipped_bit_of_the_identity_is_detected() -> None:
             identity.decode(bytes(damaged))
 
 
-def test_a_power_cut_at_any_write_while_forming_is_survived() -> None:
+def test_group_formation_survives_power_loss() -> None:
     crashed, write = True, 0
     while crashed:
         disks = {replica: SimDisk() for replica in IDS}
         disks["a"].crash_after(write)
         try:
-            first = fresh("a", disks["a"])
+            first = open_directory("a", disks["a"])
             for other in ("b", "c"):
-                introduce(first, fresh(other, disks[other]))
+                exchange_hellos(first, open_directory(other, disks[other]))
         except SimulatedCrash:
             write += 1
         else:
             crashed = False
         disks["a"].revive(power_lost=crashed, choice=random.Random(write))
-        group = {replica: fresh(replica, disks[replica]) for replica in IDS}
+        group = {replica: open_directory(replica, disks[replica]) for replica in IDS}
         for one, other in (("a", "b"), ("a", "c"), ("b", "c")):
-            introduce(group[one], group[other])
-        assert all(introduce(group[one], group[other]) == (True, True) for one, other in (("a", "b"), ("b", "c")))
+            exchange_hellos(group[one], group[other])
+        assert all(exchange_hellos(group[one], group[other]) == (True, True) for one, other in (("a", "b"), ("b", "c")))
         assert Journal.open(disks["a"], group["a"].identity.directory_id).last_index == 1
     assert write > 10
 
 
-def test_a_directory_that_could_not_create_its_journal_is_formed_at_the_next_hello() -> None:
+def test_failed_journal_creation_is_retried_at_next_hello() -> None:
     disk = SimDisk()
-    a, b, c = fresh("a", disk), fresh("b"), fresh("c")
+    a, b, c = open_directory("a", disk), open_directory("b"), open_directory("c")
     a.register_peer(b.build_hello())
     disk.fault = lambda _operation, name: errno.EMFILE if name.startswith(JOURNAL_FILE) else None
     with pytest.raises(OSError, match="open files"):

@@ -13,19 +13,19 @@ from harness.simulation.disk import SimDisk
 State = tuple[list[LogEntry], int, str | None]
 
 
-def state_of(journal: Journal) -> State:
+def read_state(journal: Journal) -> State:
     return journal[:], journal.getCurrentTerm(), journal.getVotedForNodeId()
 
 
-def written() -> tuple[SimDisk, dict[int, State]]:
-    """A journal with all kinds of changes, and what it held at each length at which it had been synced."""
+def write_sample_journal() -> tuple[SimDisk, dict[int, State]]:
+    """Write a journal with every kind of change. Return its disk and the state at each sync, keyed by file length."""
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
-    states = {len(disk.read(JOURNAL_FILE)): state_of(journal)}
+    states = {len(disk.read(JOURNAL_FILE)): read_state(journal)}
 
     def sync() -> None:
         journal.sync()
-        states[len(disk.read(JOURNAL_FILE))] = state_of(journal)
+        states[len(disk.read(JOURNAL_FILE))] = read_state(journal)
 
     journal.setCurrentTerm(1, "r1")
     sync()
@@ -45,21 +45,22 @@ def written() -> tuple[SimDisk, dict[int, State]]:
 
 
 def test_every_prefix_holds_the_last_synced_state() -> None:
-    disk, states = written()
+    disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     first = min(states)
     for end in range(first, len(data) + 1):
         cut = SimDisk({JOURNAL_FILE: data[:end]})
         journal = Journal.open(cut, "d1")
-        assert state_of(journal) == states[max(length for length in states if length <= end)]
-        # The torn tail is gone: what is written next follows the last good frame.
+        assert read_state(journal) == states[max(length for length in states if length <= end)]
+        # The torn tail was truncated, so the next write follows the last valid frame.
         journal.add(b"\x00next", journal.last_index + 1, 9)
         journal.sync()
         assert Journal.open(cut, "d1")[-1][0] == b"\x00next"
 
 
-def test_a_prefix_of_the_first_frame_is_rejected_because_that_is_written_atomically() -> None:
-    disk, states = written()
+def test_truncated_first_frame_is_corruption() -> None:
+    """The first frame is written atomically, so it cannot be a torn tail."""
+    disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     for end in range(min(states)):
         with pytest.raises(JournalCorrupt):
@@ -67,7 +68,7 @@ def test_a_prefix_of_the_first_frame_is_rejected_because_that_is_written_atomica
 
 
 def test_unwritten_sectors_of_the_last_frame_are_a_torn_tail() -> None:
-    disk, states = written()
+    disk, states = write_sample_journal()
     lengths = sorted(states)
     whole = disk.read(JOURNAL_FILE)[: lengths[-2]]
     before = lengths[-3]
@@ -76,7 +77,7 @@ def test_unwritten_sectors_of_the_last_frame_are_a_torn_tail() -> None:
         if start >= end:
             continue
         torn = SimDisk({JOURNAL_FILE: whole[:start] + bytes(end - start) + whole[end:]})
-        assert state_of(Journal.open(torn, "d1")) == states[before]
+        assert read_state(Journal.open(torn, "d1")) == states[before]
 
 
 def write_large_frames() -> tuple[bytes, list[int]]:
@@ -92,7 +93,7 @@ def write_large_frames() -> tuple[bytes, list[int]]:
 
 
 def test_zeroed_sector_before_last_frame_is_corruption() -> None:
-    """Mistaking it for a torn tail would silently drop every later entry."""
+    """Mistaking the zeroed sector for a torn tail would silently drop every later entry."""
     data, (*frames, last_frame) = write_large_frames()
     for start in [*range(0, last_frame - 512, 512), *frames]:
         end = start - start % 512 + 512
@@ -125,7 +126,7 @@ def test_missing_committed_entry_is_corruption() -> None:
 
 
 def test_every_flipped_bit_is_detected() -> None:
-    disk, _ = written()
+    disk, _ = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     generator = random.Random(1)
     for position in range(len(data)):
@@ -137,7 +138,7 @@ def test_every_flipped_bit_is_detected() -> None:
 
 @pytest.mark.parametrize("removed", [0, 1, 2, 3])
 def test_a_missing_frame_is_rejected(removed: int) -> None:
-    disk, states = written()
+    disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     cuts = [0, *sorted(states)]
     without = data[: cuts[removed]] + data[cuts[removed + 1] :]
@@ -146,7 +147,7 @@ def test_a_missing_frame_is_rejected(removed: int) -> None:
 
 
 def test_a_journal_of_another_directory_is_rejected() -> None:
-    disk, _ = written()
+    disk, _ = write_sample_journal()
     with pytest.raises(JournalCorrupt, match="belongs to directory d1"):
         Journal.open(disk, "d2")
 
@@ -167,7 +168,7 @@ def test_rebase_keeps_the_tail_and_names_the_snapshot() -> None:
         assert opened.entry_bytes == sum(len(entry[0]) for entry in opened[:])
 
 
-def test_install_replaces_everything() -> None:
+def test_snapshot_install_replaces_all_entries() -> None:
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
     for index in range(2, 30):
@@ -189,7 +190,7 @@ def test_a_vote_is_announced_only_after_it_is_durable() -> None:
     assert [*seen, journal.durable_vote] == [(0, None), None, (3, "r2")]
 
 
-def test_running_out_of_descriptors_during_a_snapshot_leaves_a_usable_journal() -> None:
+def test_journal_survives_descriptor_exhaustion() -> None:
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
     disk.fail_next("create", errno.EMFILE)

@@ -6,7 +6,7 @@ from callboard.consensus.pysyncobj_engine import codec
 from callboard.consensus.pysyncobj_engine.outbox import Outbox
 
 
-def test_an_acknowledgement_replaces_only_one_to_the_same_peer() -> None:
+def test_acknowledgements_are_coalesced_per_peer() -> None:
     outbox = Outbox()
     for peer, index in (("a", 1), ("a", 2), ("b", 3)):
         outbox.add(peer, codec.Acknowledge(1, 1, index, reset=False, success=True))

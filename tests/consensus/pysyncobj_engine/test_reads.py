@@ -7,7 +7,7 @@ from unittest.mock import Mock
 from callboard.consensus.pysyncobj_engine import reads as raft_reads
 
 
-def test_reads_wait_for_the_pending_noop_even_if_an_earlier_entry_commits() -> None:
+def test_reads_wait_for_pending_noop() -> None:
     reads = raft_reads.LinearizableReads(retry_s=1, last_number=0)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert reads.attach(None, 5)

@@ -22,18 +22,18 @@ from callboard.consensus.pysyncobj_engine.journal import JOURNAL_FILE, Journal
 from harness.checkers.violation import PropertyViolation
 from harness.seeded_bugs import BUGS
 from harness.simulation.disk import SimDisk
-from tests.support.consensus.conformance import eventually, settled
+from tests.support.consensus.conformance import eventually, wait_for_agreement
 from tests.support.consensus.engine_cluster import SETTINGS, EngineCluster
 from tests.support.consensus.state_machine import ListMachine
 
 pytestmark = pytest.mark.virtual_time
 
 
-def problems(cluster: EngineCluster, replica: str) -> list[str]:
+def list_problems(cluster: EngineCluster, replica: str) -> list[str]:
     return [reason.text for _, reason in cluster.engines[replica].status().problems]
 
 
-def details(cluster: EngineCluster, replica: str) -> dict[str, str]:
+def get_details(cluster: EngineCluster, replica: str) -> dict[str, str]:
     return dict(cluster.engines[replica].status().details)
 
 
@@ -47,44 +47,44 @@ async def test_a_lost_directory_is_replaced_and_nothing_is_lost(live: bool) -> N
         await cluster.kill(lost)
         await cluster.append(b"without it")
 
-        # An empty directory under the old id is no way back.
+        # The replica cannot rejoin with an empty directory under its old id.
         cluster.group.lose_disk(lost)
         await cluster.start(lost)
         await asyncio.sleep(1)
-        assert any("lost or swapped" in text for name in cluster.replica_ids for text in problems(cluster, name))
+        assert any("lost or swapped" in text for name in cluster.replica_ids for text in list_problems(cluster, name))
         assert not cluster.engines[lost].status().peers_connected
         await cluster.kill(lost)
 
         await cluster.replace_disk(lost, survivors, live=live)
         await cluster.start(lost)
         await eventually(
-            lambda: details(cluster, lost)["role_in_group"] == "full member", "it has become a full member"
+            lambda: get_details(cluster, lost)["role_in_group"] == "full member", "the replacement is a full member"
         )
-        assert details(cluster, lost)["peer_set"] == "2"
-        assert await settled(cluster) == [b"one", b"two", b"without it"]
+        assert get_details(cluster, lost)["peer_set"] == "2"
+        assert await wait_for_agreement(cluster) == [b"one", b"two", b"without it"]
 
-        # It counts now: with one survivor and the replacement there is a majority.
+        # The replacement now forms a quorum with one survivor.
         await cluster.kill(survivors[0])
         await cluster.append(b"with it")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("forgets", [True, False])
-async def test_a_leader_that_accepts_a_replacement_forgets_what_was_acknowledged(
-    forgets: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that went on leading would soon let the successor vote, which lacks an entry that counts as committed."""
+async def test_replacement_resets_acknowledged_index(forgets: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leader that kept the lost replica's progress would let the replacement vote without a committed entry."""
     if not forgets:
         monkeypatch.setattr(Core, "forget_peers", lambda _core: None)
-        BUGS["rollback_goes_unnoticed"].prepare(monkeypatch)  # or the successor would stop first
+        BUGS["rollback_goes_unnoticed"].prepare(monkeypatch)  # otherwise the replacement would stop first
     with nullcontext() if forgets else pytest.raises(PropertyViolation, match="LeaderCompleteness"):
         for messages in range(2, 12):
-            await _leader_dies_while_the_successor_catches_up(messages)
+            await _crash_leader_during_catch_up(messages)
 
 
-async def _leader_dies_while_the_successor_catches_up(messages: int) -> None:
-    """The leader and the lost replica had an entry that the third did not hear of. The successor gets so many messages
-    of the leader before that dies."""
+async def _crash_leader_during_catch_up(messages: int) -> None:
+    """Crash the leader after it has sent `messages` messages to the replacement.
+
+    One committed entry was stored only by the leader and the lost replica.
+    """
     async with EngineCluster(settings=evolve(SETTINGS, batch_bytes=1)) as cluster:
         leader = await cluster.leader()
         lost, away = cluster.others(leader)
@@ -102,27 +102,25 @@ async def _leader_dies_while_the_successor_catches_up(messages: int) -> None:
         await asyncio.sleep(5)
         cluster.links.heal_all()  # not earlier, or the dead leader's delayed messages would complete the log
         await cluster.start(leader)
-        assert await settled(cluster) == [b"held by all", b"acknowledged"]
+        assert await wait_for_agreement(cluster) == [b"held by all", b"acknowledged"]
 
 
-async def test_a_survivor_that_did_not_accept_is_left_out() -> None:
+async def test_survivor_without_ticket_is_excluded() -> None:
     async with EngineCluster() as cluster:
         await cluster.append(b"x")
         await cluster.kill("r3")
         await cluster.replace_disk("r3", ["r1"])
         await cluster.start("r3")
         await asyncio.sleep(10)
-        assert any("has peer set" in text for text in problems(cluster, "r2")), "r2 is refused, or refuses"
-        # r1 and the replacement are two of three, but the replacement has no vote yet: nobody may lead.
+        assert any("has peer set" in text for text in list_problems(cluster, "r2")), "r2 reports no peer set mismatch"
+        # r1 and the replacement are a majority, but the replacement cannot vote yet, so no leader is elected.
         assert cluster.engines["r3"].status().peers_connected == ("r1",)
         assert not any(engine.leadership().is_local for engine in cluster.engines.values())
 
 
 @pytest.mark.parametrize("votes_immediately", [False, True])
-async def test_an_entry_held_only_by_the_lost_replica_and_one_survivor_is_kept(
-    votes_immediately: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A successor that voted immediately would elect the survivor that was away, and the entry would be gone."""
+async def test_entry_held_by_one_survivor_is_kept(votes_immediately: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replacement that voted immediately would elect the survivor that lacks the entry, causing data loss."""
     monkeypatch.setattr(Directory, "note_peer_active", lambda *_: True)  # as if it had met both survivors
     if votes_immediately:
         monkeypatch.setattr(GuardedRaft, "joining", property(lambda _: False, lambda *_: None), raising=False)
@@ -134,18 +132,18 @@ async def test_an_entry_held_only_by_the_lost_replica_and_one_survivor_is_kept(
         await cluster.kill(leader)
         await cluster.kill(lost)
         await cluster.replace_disk(lost, [leader, away])
-        await cluster.start(away)  # the only survivor that has the entry is down while the successor starts
+        await cluster.start(away)  # the only survivor that has the entry is down while the replacement starts
         await cluster.start(lost)
         await asyncio.sleep(10)
         elected = [name for name, engine in cluster.engines.items() if engine.leadership().is_local]
         assert bool(elected) == votes_immediately
         if not votes_immediately:
             await cluster.start(leader)
-            assert await settled(cluster) == [b"acknowledged"]
+            assert await wait_for_agreement(cluster) == [b"acknowledged"]
 
 
-async def _ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable[None]]:
-    """Replace the disk of r3 and keep the ticket. Returns a function that starts r3 on a new directory of it."""
+async def _issue_ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable[None]]:
+    """Issue a replacement ticket for r3. Return a function that starts r3 on a new directory made from the ticket."""
     await cluster.append(b"before")
     await cluster.kill("r3")
     line = cluster.engine("r1").propose_replacement("r3").ticket
@@ -161,11 +159,11 @@ async def _ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable[None]
     return start_empty
 
 
-async def test_the_others_reject_a_second_directory_of_one_ticket_even_after_their_restart(tmp_path: Path) -> None:
+async def test_reused_ticket_is_rejected_even_after_restart(tmp_path: Path) -> None:
     async with EngineCluster() as cluster:
-        start_empty = await _ticket_for_r3(cluster)
+        start_empty = await _issue_ticket_for_r3(cluster)
         await start_empty()
-        assert details(cluster, "r3")["role_in_group"] == "full member"
+        assert get_details(cluster, "r3")["role_in_group"] == "full member"
         repeated = replace.decode_ticket(cluster.engine("r1").propose_replacement("r3").present)
         with pytest.raises(EngineStartError, match="already created a directory: start r3"):
             replace.create_directory(tmp_path, repeated)
@@ -174,18 +172,19 @@ async def test_the_others_reject_a_second_directory_of_one_ticket_even_after_the
         for name in ("r1", "r2"):
             await cluster.start(name)
         await start_empty()
-        assert ["lost or swapped" in text for text in problems(cluster, "r3")] == [True, True]
+        assert ["lost or swapped" in text for text in list_problems(cluster, "r3")] == [True, True]
         assert not cluster.engines["r3"].status().peers_connected
 
         await cluster.kill("r3")
         await cluster.replace_disk("r3", ["r1", "r2"], live=True)
         await cluster.start("r3")
-        assert await settled(cluster) == [b"before"], "a new ticket helps"
+        assert await wait_for_agreement(cluster) == [b"before"], "the replica did not recover with a new ticket"
 
 
-async def test_a_directory_acknowledges_nothing_while_a_majority_would_admit_another_one_of_its_ticket() -> None:
+async def test_replacement_accepts_no_entries_until_peers_know_it() -> None:
+    """Until then, a majority could still admit a second directory created from the same ticket."""
     async with EngineCluster() as cluster:
-        start_empty = await _ticket_for_r3(cluster)
+        start_empty = await _issue_ticket_for_r3(cluster)
         await cluster.append(b"in the new peer set")
         leader = await cluster.leader()
         (unaware,) = set(cluster.others(leader)) - {"r3"}
@@ -194,10 +193,10 @@ async def test_a_directory_acknowledges_nothing_while_a_majority_would_admit_ano
         assert cluster.engines["r3"].status().peers_connected == (leader,)
         assert len(cluster.view("r3").log) == 1
         cluster.links.heal_all()
-        assert await settled(cluster) == [b"before", b"in the new peer set"]
+        assert await wait_for_agreement(cluster) == [b"before", b"in the new peer set"]
 
 
-async def test_rejections_change_nothing() -> None:
+async def test_rejected_ticket_changes_no_identity() -> None:
     changed = msgspec.structs.replace
     async with EngineCluster() as cluster:
         await cluster.leader()
@@ -226,7 +225,7 @@ async def test_rejections_change_nothing() -> None:
         assert before == {name: operate(name, identity_of) for name in cluster.replica_ids}
 
 
-def test_a_directory_in_use_or_elsewhere_is_rejected(tmp_path: Path) -> None:
+def test_locked_or_missing_directory_is_rejected(tmp_path: Path) -> None:
     _, _, unlock = open_real_directory(tmp_path / "r1", "r1", ("r2", "r3"))
     with pytest.raises(EngineStartError, match="used by another process"):
         replace.make_ticket(tmp_path / "r1", "r2")
@@ -247,7 +246,7 @@ def test_a_truncated_or_modified_ticket_is_rejected() -> None:
 
 
 class Joiner:
-    """A replacement in a test's hands."""
+    """The Raft core of a replacement replica, driven one message at a time."""
 
     def __init__(self, floor_index: int = 0) -> None:
         self.now = 0.0
@@ -277,11 +276,11 @@ class Joiner:
         self.finished += 1
 
     def is_member(self) -> bool:
-        """True if the replacement may vote."""
+        """Return whether the replacement may vote."""
         return not self.core.joining
 
     def hear(self, message: codec.Message, peer_id: str = "r1") -> list[codec.Message]:
-        """Give a message to the replacement, with a tick, and return its answers."""
+        """Deliver a message to the replacement, run a tick and return the responses."""
         self.sent.clear()
         self.core.receive(peer_id, codec.encode(message))
         self.core.tick()
@@ -301,26 +300,26 @@ def test_a_replacement_neither_votes_nor_campaigns() -> None:
     assert joiner.core.inspect().term == 0
 
 
-def test_a_replacement_becomes_a_member_by_a_committed_entry_of_the_current_leader_and_not_before() -> None:
+def test_replacement_joins_after_commit_in_current_term() -> None:
     joiner = Joiner(floor_index=3)
     entries = [(b"\x00a", 2, 3), (b"\x00b", 3, 3)]
     joiner.hear(codec.Append(1, 7, 1, 1, 0, entries))
     joiner.hear(codec.Append(2, 7, 3, 3, 3, []))
-    assert not joiner.is_member(), "what is committed so far is of an earlier term"
+    assert not joiner.is_member(), "the replacement joined after a commit from an earlier term"
     joiner.hear(codec.Append(3, 7, 3, 3, 3, [(b"\x01", 4, 7)]))
-    assert not joiner.is_member(), "the entry of this term is not known to be committed"
+    assert not joiner.is_member(), "the replacement joined before the current term's entry was committed"
     replies = joiner.hear(codec.Append(4, 7, 4, 4, 7, []))
     assert joiner.is_member()
     assert joiner.finished == 1
     assert isinstance(replies[0], codec.Acknowledge)
-    # Its predecessor may have voted in term 7.
+    # The lost replica may already have voted in term 7.
     assert joiner.core.inspect().voted_for == "r2"
     joiner.now += 100
     assert not any(isinstance(reply, codec.Vote) for reply in joiner.hear(codec.RequestVote(7, 9, 7), "r3"))
     assert any(isinstance(reply, codec.Vote) for reply in joiner.hear(codec.RequestVote(8, 9, 7), "r3"))
 
 
-def test_a_replacement_waits_for_what_the_survivor_knew_to_be_committed() -> None:
+def test_replacement_waits_for_commit_index_of_ticket() -> None:
     joiner = Joiner(floor_index=9)
     joiner.hear(codec.Append(1, 7, 2, 1, 0, [(b"\x01", 2, 7)]))
     joiner.hear(codec.Append(2, 7, 2, 2, 7, []))
@@ -328,8 +327,8 @@ def test_a_replacement_waits_for_what_the_survivor_knew_to_be_committed() -> Non
 
 
 @pytest.mark.parametrize("verified", [1, 2, 3])
-def test_a_follower_commits_nothing_beyond_what_the_message_of_a_new_leader_has_verified(verified: int) -> None:
-    """V2: its entries behind that may be a former leader's, which never committed."""
+def test_follower_commits_only_verified_entries(verified: int) -> None:
+    """Entries beyond the index that the new leader verified may be uncommitted entries of an old leader (defect V2)."""
     follower = Joiner()
     follower.hear(codec.Append(1, 3, 1, 1, 0, [(b"\x00stale", index, 3) for index in (2, 3, 4)]))
     follower.hear(codec.Append(1, 7, 9, verified, 3 if verified > 1 else 0, []), "r3")

@@ -31,7 +31,7 @@ def test_every_prefix_and_every_flipped_bit_is_rejected() -> None:
                 snapshots.decode(bytes(damaged))
 
 
-def test_a_missing_damaged_or_wrong_file_stops_the_start() -> None:
+def test_invalid_snapshot_file_prevents_startup() -> None:
     disk = SimDisk()
     store = SnapshotStore(disk)
     with pytest.raises(EngineStartError, match="missing"):
@@ -42,7 +42,7 @@ def test_a_missing_damaged_or_wrong_file_stops_the_start() -> None:
     with pytest.raises(EngineStartError, match="damaged"):
         store.load(BASE)
     with pytest.raises(OSError, match="snapshot-42-4 is damaged"):
-        store.read(BASE)  # as for a follower
+        store.read(BASE)  # as when sending the snapshot to a follower
     store.save(Base(43, 4), snapshots.encode(SNAPSHOT))
     with pytest.raises(EngineStartError, match="wrong snapshot"):
         store.load(Base(43, 4))
@@ -54,7 +54,7 @@ def test_old_snapshots_are_removed() -> None:
     assert set(disk.list_files()) == {"journal", "snapshot-42-4"}
 
 
-def test_chunks_out_of_order_of_another_sender_or_too_many_are_dropped() -> None:
+def test_unexpected_snapshot_chunks_are_dropped() -> None:
     receiver = SnapshotReceiver(limit_bytes=100)
     assert receiver.add("a", BASE, 0, b"x" * 10)
     assert not receiver.add("a", BASE, 20, b"x")

@@ -5,5 +5,5 @@ from __future__ import annotations
 from callboard.consensus.pysyncobj_engine import tracing
 
 
-def test_traces_tell_entries_apart() -> None:
+def test_different_entries_have_different_trace_names() -> None:
     assert tracing.entry_name(b"one") != tracing.entry_name(b"two")

@@ -21,7 +21,7 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import Name, replica_identity
 from harness.simulation.disk import SimDisk
 from tests.support.consensus.conformance import eventually
-from tests.support.consensus.peers import Caller, Group, Recorder, framed
+from tests.support.consensus.peers import Caller, Group, Recorder, encode_frame
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ async def secure(tmp_path: Path) -> AsyncIterator[Group]:
     await group.close()
 
 
-def client_context(group: Group, name: Name) -> ssl.SSLContext:
+def make_client_context(group: Group, name: Name) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     files = group.files("anyone")
@@ -48,12 +48,12 @@ def client_context(group: Group, name: Name) -> ssl.SSLContext:
     return context
 
 
-async def test_a_bad_message_closes_the_link_and_the_dialler_returns(plain: Group) -> None:
+async def test_link_reconnects_after_bad_message(plain: Group) -> None:
     a = await plain.start("a")
     b = await plain.start("b")
     await eventually(lambda: (a.events.up, b.events.up) == (["b"], ["a"]), "the link is up on both sides")
     assert b.links.send("a", b"bad")
-    await eventually(lambda: a.events.up == ["b", "b"], "it is up again")
+    await eventually(lambda: a.events.up == ["b", "b"], "the link is up again")
     assert a.events.down == ["b"]
 
 
@@ -61,7 +61,7 @@ async def test_a_peer_that_skips_the_hello_is_disconnected(plain: Group) -> None
     a = await plain.start("a")
     payloads = (b"", b"garbage", msgspec.msgpack.encode(["append", 1, 1, 1, 1, 1, []]), b"\x80\x02}q\x00.")
     lengths = [struct.pack("<II", length, 0) for length in (2**31 - 1, 2**31, 2**32 - 1, 16 * 1024 + 1)]
-    for raw in (*map(framed, payloads), b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, *lengths):
+    for raw in (*map(encode_frame, payloads), b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, *lengths):
         caller = await plain.call("a")
         caller.writer.write(raw)
         assert await caller.is_cut_off()
@@ -69,21 +69,21 @@ async def test_a_peer_that_skips_the_hello_is_disconnected(plain: Group) -> None
 
 
 @pytest.mark.parametrize("frame", [struct.pack("<II", 2**31 - 1, 0), struct.pack("<II", 3, 12345) + b"abc"])
-async def test_a_giant_or_damaged_frame_after_the_hello_is_cut_off(plain: Group, frame: bytes) -> None:
+async def test_oversized_or_corrupt_frame_closes_link(plain: Group, frame: bytes) -> None:
     a = await plain.start("a")
-    caller = await plain.accepted()
+    caller = await plain.complete_handshake()
     await eventually(lambda: a.events.up == ["b"], "the hello was accepted")
     caller.writer.write(frame)
     assert await caller.is_cut_off()
-    await eventually(lambda: a.events.down == ["b"], "the link is gone")
+    await eventually(lambda: a.events.down == ["b"], "the link is closed")
     assert a.events.payloads == []
 
 
 async def test_a_silent_link_is_closed(plain: Group) -> None:
     a = await plain.start("a", lambda options: evolve(options, silence_ms=200))
-    caller = await plain.accepted()
+    caller = await plain.complete_handshake()
     assert await caller.is_cut_off()
-    await eventually(lambda: a.events.down == ["b"], "the link is gone")
+    await eventually(lambda: a.events.down == ["b"], "the link is closed")
     assert "no data received" in a.links.problems["b"].text
 
 
@@ -96,7 +96,7 @@ async def test_the_callee_reports_its_rejection_reason(plain: Group) -> None:
 
 
 async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> None:
-    """Dapr's placement service is there while callboard takes its place."""
+    """During a migration to callboard, Dapr's placement service may still listen on a peer's address."""
 
     def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"\x00\x89\xa4\x41 is no frame")
@@ -114,8 +114,8 @@ async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> N
 
 async def test_a_new_link_of_a_peer_replaces_the_old(plain: Group) -> None:
     a = await plain.start("a")
-    callers = [await plain.accepted() for _ in range(2)]
-    await eventually(lambda: a.events.up == ["b", "b"], "both were accepted")
+    callers = [await plain.complete_handshake() for _ in range(2)]
+    await eventually(lambda: a.events.up == ["b", "b"], "both links are accepted")
     assert a.events.down == ["b"]
     assert await callers[0].is_cut_off()
 
@@ -125,9 +125,7 @@ async def test_a_new_link_of_a_peer_replaces_the_old(plain: Group) -> None:
 
 @pytest.mark.parametrize("wrong", ["a", "b"], ids=["callee", "caller"])
 @pytest.mark.parametrize("identity", [ReplicaIdentity(frozenset("c")), HostIdentity("n", "b"), OperatorIdentity("a")])
-async def test_each_side_rejects_a_certificate_with_the_wrong_identity(
-    secure: Group, wrong: str, identity: Any
-) -> None:
+async def test_certificate_with_wrong_identity_is_rejected(secure: Group, wrong: str, identity: Any) -> None:
     tls = CertificateReloader(secure.files(*identity.names))
     for name in ("a", "b"):
         await secure.start(name, lambda options: evolve(options, tls=tls) if options.replica_id == wrong else options)
@@ -136,21 +134,20 @@ async def test_each_side_rejects_a_certificate_with_the_wrong_identity(
     assert secure.sides["a"].events.up == b.events.up == []
 
 
-async def test_renewed_certificates_are_used_and_broken_ones_are_not(
-    secure: Group, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_only_valid_renewed_certificates_are_used(secure: Group, caplog: pytest.LogCaptureFixture) -> None:
     files = secure.files(replica_identity("c"))
     a = await secure.start("a", lambda options: evolve(options, tls=CertificateReloader(files), silence_ms=2000))
     await secure.start("b", lambda options: evolve(options, silence_ms=2000))
     await eventually(
-        lambda: "identifies replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text, "b refuses"
+        lambda: "identifies replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text,
+        "b rejects a's certificate",
     )
     secure.ca.write(files.ca.parent, replica_identity("a"))
     await eventually(lambda: a.events.up == ["b"], "the renewed certificate is accepted")
     files.certificate.write_bytes(secure.ca.issue(replica_identity("a"))[0])  # without its key
-    await eventually(lambda: "cannot use the renewed TLS files" in caplog.text, "it is reported")
-    caller = await secure.greet(client_context(secure, replica_identity("b")))
-    assert await caller.frame(), "the certificate from before is still in force"
+    await eventually(lambda: "cannot use the renewed TLS files" in caplog.text, "the invalid files are logged")
+    caller = await secure.greet(make_client_context(secure, replica_identity("b")))
+    assert await caller.frame(), "the previous certificate is no longer in use"
 
 
 # Start-up.
@@ -163,7 +160,7 @@ async def test_a_port_in_use_is_reported(plain: Group) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "192.0.2.1", "::", "replica.example"])
-async def test_plain_text_beyond_loopback_must_be_allowed(plain: Group, host: str) -> None:
+async def test_plaintext_beyond_loopback_requires_opt_in(plain: Group, host: str) -> None:
     with pytest.raises(EngineStartError, match="without TLS"):
         await plain.start("a", lambda options: evolve(options, listen_host=host))
     options = evolve(plain.options("a"), peers=(Peer("b", host, 1),))

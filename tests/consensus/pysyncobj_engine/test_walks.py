@@ -17,16 +17,16 @@ pytestmark = pytest.mark.virtual_time
 
 
 class EngineWalk(Walk):
-    """Breaks connections and disks too."""
+    """A random walk that also injects connection resets and disk faults."""
 
     cluster: EngineCluster
 
     def __init__(self, cluster: EngineCluster, random: Random) -> None:
         super().__init__(cluster, random)
-        self.disturbances += [self._reset, self._die_writing, self._break_disk, self._compact]
+        self.disturbances += [self._reset, self._crash_during_write, self._break_disk, self._compact]
 
     async def repair(self) -> None:
-        """See `Walk`."""
+        """Clear all faults, and restart the replicas that a disk error stopped."""
         for disk in self.cluster.group.disks.values():
             disk.fault = no_fault
             disk.disarm()
@@ -41,17 +41,17 @@ class EngineWalk(Walk):
         self.cluster.tcp.reset(*self.random.sample(self.cluster.replica_ids, 2))
 
     def kill(self, name: str) -> None:
-        """See `Walk`."""
+        """Crash a replica, with a power loss in half of the cases."""
         self.cluster.group.disks[name].power_lost = self.random.random() < 0.5
         super().kill(name)
 
-    def _die_writing(self) -> None:
-        disk = self.cluster.group.disks[self.some()]
+    def _crash_during_write(self) -> None:
+        disk = self.cluster.group.disks[self.pick_replica()]
         disk.power_lost, disk.all_lose_power = self.random.random() < 0.5, self.random.random() < 0.2
         disk.crash_after(self.random.randrange(20))
 
     def _break_disk(self) -> None:
-        name = self.some()
+        name = self.pick_replica()
         if name in self.cluster.engines:
             self.cluster.group.disks[name].fail_next(self.random.choice(["write", "sync", "rename"]), errno.EIO)
 

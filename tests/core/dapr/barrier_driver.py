@@ -2,18 +2,18 @@
 
 Members live in the real replicated state, so incarnations and versions are those of a cluster.
 
-    settings coalesce_ms=100          before `start`; `auto-write off` makes orders wait for `wrote`
-    start NAME:TYPES ...              start its epoch over these members (a:T1,T2)
+    settings coalesce_ms=100          must precede `start`; `auto-write off` makes orders wait for `wrote`
+    start NAME:TYPES ...              start a leader epoch with these members (a:T1,T2)
     open ID NAME:TYPES [op=UNKNOWN] [version=3] [app=other]
-    say ID op=UPDATE version=3        a later message; `say ID op=REPORT types=T1` reports (`types=` for none)
+    say ID op=UPDATE version=3        send a later message, such as `say ID op=REPORT types=T1` (`types=` for none)
     beat ID                           an old sidecar repeats its last report
     ack all|ID,ID lock 3              acknowledge by operation and version
-    wrote ID lock 3                   the order left the process
-    closed ID                         the stream ended
-    commit | fail retry | fail refused   the answer to the batch in flight; `commit` applies it
+    wrote ID lock 3                   the order was written to the stream
+    closed ID                         the stream was closed
+    commit | fail retry | fail rejected  the outcome of the batch in flight; `commit` applies it
     elsewhere remove NAME | elsewhere put NAME:TYPES   change the replicated state by other means; `tell` reports it
-    wait 500                          let so many milliseconds pass, then tick
-    status | deadline                 print them
+    wait 500                          advance the clock by this many milliseconds, then tick
+    status | deadline                 print the protocol's status or its next deadline
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from tests.support.barrier.log import BarrierLog
 
 
-def types_of(text: str) -> tuple[str, ...]:
-    """The actor types in `T1,T2`."""
+def parse_types(text: str) -> tuple[str, ...]:
+    """Parse a comma-separated list of actor types, such as `T1,T2`."""
     return tuple(sorted(set(filter(None, text.split(",")))))
 
 
 class TranscriptPlayer:
-    """One namespace of sidecars."""
+    """Plays a transcript against one namespace of sidecars."""
 
     def __init__(self) -> None:
         self.settings = BarrierSettings()
@@ -68,7 +68,7 @@ class TranscriptPlayer:
         self.output: list[str] = []
 
     def play(self, line: str) -> None:
-        """Carry out one command."""
+        """Run one transcript command."""
         word, *arguments = line.split()
         command: Callable[..., None] = getattr(self, "do_" + word.replace("-", "_"))
         command(*arguments)
@@ -112,29 +112,29 @@ class TranscriptPlayer:
 
     def do_start(self, *members: str) -> None:
         if members:
-            self.membership.change(tuple(self._host(text) for text in members), ())
+            self.membership.change(tuple(self._parse_host(text) for text in members), ())
         namespace = self.membership.namespace
         self.handle(Started(namespace.version, namespace.members))
 
-    def _host(self, text: str) -> SidecarRecord:
+    def _parse_host(self, text: str) -> SidecarRecord:
         name, _, types = text.partition(":")
-        return SidecarRecord(name, f"app-{name}", types_of(types))
+        return SidecarRecord(name, f"app-{name}", parse_types(types))
 
     def do_open(self, stream_id: str, host: str, *options: str) -> None:
-        record = self._host(host)
+        record = self._parse_host(host)
         report = SidecarReport(record.name, record.app_id, record.actor_types)
-        report = self._with(report, options)
+        report = self._apply_options(report, options)
         self.reports[int(stream_id)] = report
         self.handle(StreamOpened(int(stream_id), report))
 
-    def _with(self, report: SidecarReport, options: tuple[str, ...]) -> SidecarReport:
+    def _apply_options(self, report: SidecarReport, options: tuple[str, ...]) -> SidecarReport:
         for key, _, value in (option.partition("=") for option in options):
             if key == "op":
                 report = evolve(report, operation=HostOperation[value])
             elif key == "version":
                 report = evolve(report, version=int(value))
             elif key == "types":
-                report = evolve(report, actor_types=types_of(value))
+                report = evolve(report, actor_types=parse_types(value))
             elif key == "app":
                 report = evolve(report, app_id=value)
             elif key == "name":
@@ -144,7 +144,7 @@ class TranscriptPlayer:
         return report
 
     def do_say(self, stream_id: str, *options: str) -> None:
-        report = self._with(evolve(self.reports[int(stream_id)], version=None), options)
+        report = self._apply_options(evolve(self.reports[int(stream_id)], version=None), options)
         if report.operation in {HostOperation.UNKNOWN, HostOperation.REPORT}:
             self.reports[int(stream_id)] = report
         else:
@@ -182,7 +182,7 @@ class TranscriptPlayer:
             removal = Removal(name, self.membership.namespace.members[name].incarnation)
             self.membership.change((), (removal,))
         else:
-            self.membership.change((self._host(name),), ())
+            self.membership.change((self._parse_host(name),), ())
 
     def do_tell(self) -> None:
         namespace = self.membership.namespace

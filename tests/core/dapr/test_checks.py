@@ -23,7 +23,7 @@ GOOD = SidecarMessage(
 OWN = "prod", "shop"
 
 
-def rejected(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
+def get_rejection(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
     rejection = check_message(message, certified)
     assert rejection is not None
     return rejection.status, rejection.text
@@ -99,30 +99,30 @@ def test_good_messages_pass() -> None:
     ],
 )
 def test_rejected_messages(message: SidecarMessage, status: str, text: str) -> None:
-    assert rejected(message) == (status, text)
+    assert get_rejection(message) == (status, text)
 
 
 def test_certificate_identity_is_checked() -> None:
-    assert rejected(GOOD, ("prod", "till")) == (
+    assert get_rejection(GOOD, ("prod", "till")) == (
         "PERMISSION_DENIED",
         "provided app ID shop doesn't match the one in the SPIFFE ID (till)",
     )
-    assert rejected(GOOD, ("test", "shop")) == (
+    assert get_rejection(GOOD, ("test", "shop")) == (
         "PERMISSION_DENIED",
         "provided client namespace prod doesn't match the one in the SPIFFE ID (test)",
     )
     for length, end in ((255, ""), (256, "...")):
-        assert f"app ID {'i' * 255}{end} doesn't" in rejected(evolve(GOOD, app_id="i" * length), OWN)[1]
+        assert f"app ID {'i' * 255}{end} doesn't" in get_rejection(evolve(GOOD, app_id="i" * length), OWN)[1]
 
 
 def test_order_of_checks() -> None:
     everything = SidecarMessage(version=1, actor_types=("dapr.internal.x",))
-    assert "both operation and version" in rejected(everything, OWN)[1]
-    assert "must be provided" in rejected(evolve(everything, version=None), OWN)[1]
+    assert "both operation and version" in get_rejection(everything, OWN)[1]
+    assert "must be provided" in get_rejection(evolve(everything, version=None), OWN)[1]
     other = evolve(everything, version=None, app_id="till", namespace="test")
-    assert "app ID till" in rejected(other, OWN)[1]
-    assert "client namespace test" in rejected(evolve(other, app_id="shop"), OWN)[1]
-    assert "entity dapr.internal.x" in rejected(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
+    assert "app ID till" in get_rejection(other, OWN)[1]
+    assert "client namespace test" in get_rejection(evolve(other, app_id="shop"), OWN)[1]
+    assert "entity dapr.internal.x" in get_rejection(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_own_internal_types_are_allowed(actor_type: str) -> None:
     ],
 )
 def test_internal_types_of_others_are_rejected(actor_type: str) -> None:
-    assert rejected(evolve(GOOD, actor_types=("Cart", actor_type))) == (
+    assert get_rejection(evolve(GOOD, actor_types=("Cart", actor_type))) == (
         "PERMISSION_DENIED",
         f"entity {actor_type} is not allowed for app ID shop in namespace prod",
     )
@@ -177,8 +177,10 @@ def test_reports_have_sorted_types() -> None:
     )
 )
 def test_every_accepted_message_fits_the_log(message: SidecarMessage) -> None:
-    """A report that passes can be committed: the replicated state machine never has to refuse it. Of an acknowledgement
-    the leader takes in the version only."""
+    """The replicated state accepts every report that passes validation.
+
+    Acknowledgements are skipped, because the leader uses only their version.
+    """
     if message.operation not in ACKNOWLEDGED_PHASE and check_message(message, None) is None:
         report = report_of(message)
         host = SidecarRecord(report.name, report.app_id, report.actor_types, report.port)
@@ -207,4 +209,4 @@ def test_one_byte_beyond_the_largest_record_is_rejected() -> None:
     fitting = evolve(GOOD, name="10.0.0.1:500021", actor_types=(*types, "y" * (32 + 32768 - size)))
     assert check_message(fitting, None) is None
     beyond = evolve(fitting, name=fitting.name + "2")
-    assert "take 32769 bytes; the limit is 32768" in rejected(beyond)[1]
+    assert "take 32769 bytes; the limit is 32768" in get_rejection(beyond)[1]

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.core.dapr.barrier_driver import TranscriptPlayer
-from tests.support.transcripts import check, transcripts
+from tests.support.transcripts import check, list_transcripts
 
 
-@pytest.mark.parametrize("path", transcripts(Path(__file__).parent / "transcripts"), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", list_transcripts(Path(__file__).parent / "transcripts"), ids=lambda path: path.stem)
 def test_transcript(path: Path) -> None:
     check(path, TranscriptPlayer())

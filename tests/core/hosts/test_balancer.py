@@ -24,14 +24,14 @@ from spec.model.balancing import list_overloaded
 from tests.support.fleet import KINDS, Fleet, Loads
 
 
-def cores(*loads: float, step: int = 1) -> dict[int, int]:
+def make_cpu_loads(*loads: float, step: int = 1) -> dict[int, int]:
     return {step * number: round(CORE * load) for number, load in enumerate(loads)}
 
 
 WEIGHTS = st.lists(st.sampled_from([100, 100, 30, 250]), min_size=2, max_size=6)
 SLOTS = st.integers(0, 31)
 CROWDED = {"K": {0: 1, 2: 1, 4: 1, 6: 1}}
-"""Four keys on the first of two hosts."""
+"""A load in which the first of two hosts has all four owned keys."""
 
 
 @pytest.mark.slow
@@ -45,7 +45,7 @@ CROWDED = {"K": {0: 1, 2: 1, 4: 1, 6: 1}}
         | dict.fromkeys(KINDS[4:], SLOTS.map(lambda slot: {slot: 1}))
     ),
 )
-def test_balancing_ends(
+def test_balancing_terminates(
     weights: list[int], kinds: dict[int, tuple[str, ...]], marks: list[HostMark], loads: Loads
 ) -> None:
     fleet = Fleet(*weights, kinds=kinds)
@@ -55,14 +55,14 @@ def test_balancing_ends(
 
 
 @pytest.mark.catches("any_swap_is_accepted")
-def test_finds_any_swap_is_accepted() -> None:
+def test_seeded_bug_any_swap_is_accepted() -> None:
     with inject_bug(BUGS["any_swap_is_accepted"]), pytest.raises(AssertionError, match="BalancingEnds"):
         Fleet(100, 100).balance({"K": {0: 3}})
 
 
 @pytest.mark.slow
 @given(weights=WEIGHTS, slots=st.sets(st.integers(0, 127), min_size=2, max_size=60))
-def test_keys_reach_their_shares(weights: list[int], slots: set[int]) -> None:
+def test_keys_are_spread_by_host_weight(weights: list[int], slots: set[int]) -> None:
     fleet, loads = Fleet(*weights, slot_bits=7), {"K": dict.fromkeys(slots, 1)}
     fleet.balance(loads)
     assert not list_overloaded(fleet.sum(loads), dict(enumerate(weights, 1)))
@@ -80,8 +80,8 @@ def test_singletons_are_balanced_together() -> None:
     assert fleet.sum(loads) == dict.fromkeys((1, 2, 3, 4), 1)
 
 
-def test_modes() -> None:
-    loads = CROWDED | {"A": cores(0.4, 0.4, step=2)}
+def test_balance_mode_selects_swap_causes() -> None:
+    loads = CROWDED | {"A": make_cpu_loads(0.4, 0.4, step=2)}
     causes = [{each.cause for each in Fleet(100, 100).plan(loads, mode)} for mode in Balance]
     assert causes == [set(), {MoveCause.KEYS}, {MoveCause.KEYS, MoveCause.CPU}]
 
@@ -90,27 +90,27 @@ def test_modes() -> None:
     "loads",
     [
         pytest.param({"K": {0: 5}}, id="keys in one slot"),
-        pytest.param({"A": cores(0.2, 0.2, step=2)}, id="not busy"),
-        pytest.param({"A": cores(0.4, 0.3, 0.4, 0.3)}, id="near the mean"),
-        pytest.param({"A": cores(0.3, 0.29, 0.3)}, id="would only reverse"),
-        pytest.param({"A": cores(0.8, 0.1, step=2)}, id="one hot actor"),
+        pytest.param({"A": make_cpu_loads(0.2, 0.2, step=2)}, id="not busy"),
+        pytest.param({"A": make_cpu_loads(0.4, 0.3, 0.4, 0.3)}, id="near the mean"),
+        pytest.param({"A": make_cpu_loads(0.3, 0.29, 0.3)}, id="would only reverse"),
+        pytest.param({"A": make_cpu_loads(0.8, 0.1, step=2)}, id="one hot actor"),
     ],
 )
-def test_nothing_moves(loads: Loads) -> None:
+def test_no_swap_without_benefit(loads: Loads) -> None:
     assert not Fleet(100, 100).plan(loads)
 
 
 def test_too_hot_actor_stays() -> None:
-    assert {each.slot for each in Fleet(*[100] * 4).plan({"A": cores(0.6, 0.15, 0.15, step=4)})} == {4, 8}
+    assert {each.slot for each in Fleet(*[100] * 4).plan({"A": make_cpu_loads(0.6, 0.15, 0.15, step=4)})} == {4, 8}
 
 
-def test_two_hot_actors_are_parted() -> None:
-    assert len(Fleet(*[100] * 8).plan({"A": cores(0.46, 0.44, step=8)})) == 1
+def test_two_hot_actors_are_separated() -> None:
+    assert len(Fleet(*[100] * 8).plan({"A": make_cpu_loads(0.46, 0.44, step=8)})) == 1
 
 
 def test_idle_hosts_of_other_types_do_not_count() -> None:
     fleet = Fleet(*[100] * 6, kinds=dict.fromkeys(range(3, 7), ("B",)))
-    assert not fleet.plan({"A": cores(*[0.05, 0.04] * 16), "B": {0: 1}})
+    assert not fleet.plan({"A": make_cpu_loads(*[0.05, 0.04] * 16), "B": {0: 1}})
 
 
 def test_waits_for_handoffs_and_leases() -> None:
@@ -133,7 +133,7 @@ def test_waits_for_current_reports() -> None:
     assert not plan_swaps(fleet.namespace, reports | {2: evolve(reports[2], version=0)})
 
 
-@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+@pytest.mark.parametrize("loads", [CROWDED, {"A": make_cpu_loads(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
 def test_silent_host_blocks_only_its_types(loads: Loads) -> None:
     fleet = Fleet(100, 100, 100, kinds={3: ("B", "K2")})
     reports = fleet.report({**loads, "K2": {0: 1, 3: 1, 6: 1}})
@@ -143,18 +143,18 @@ def test_silent_host_blocks_only_its_types(loads: Loads) -> None:
 
 def test_load_of_blocked_types_counts() -> None:
     fleet = Fleet(100, 100, 100, kinds={3: ("B",)})
-    reports = fleet.report({"A": cores(0.4, 0.4, step=2), "B": {1: 8 * CORE // 10}})
+    reports = fleet.report({"A": make_cpu_loads(0.4, 0.4, step=2), "B": {1: 8 * CORE // 10}})
     del reports[3]
     assert not plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)
 
 
-@pytest.mark.parametrize("loads", [CROWDED, {"A": cores(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
+@pytest.mark.parametrize("loads", [CROWDED, {"A": make_cpu_loads(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
 @pytest.mark.parametrize(
     ("rounds", "swaps"),
     [("111", True), ("11", False), ("11-11", False), ("11211", False), ("1???1", False), ("1?1?1", True)],
 )
-def test_imbalance_must_last(loads: Loads, rounds: str, swaps: bool) -> None:
-    """In each round, the first or the second host has all load, there is none, or the reports are missing."""
+def test_only_sustained_imbalance_causes_swaps(loads: Loads, rounds: str, swaps: bool) -> None:
+    """Each character of `rounds` is one round: host 1 or 2 has all load, "-" is no load, and "?" is no reports."""
     fleet, history = Fleet(100, 100), History()
     reversed_loads = {kind: {slot + 1: load for slot, load in each.items()} for kind, each in loads.items()}
     reports = {"1": fleet.report(loads), "2": fleet.report(reversed_loads), "-": fleet.report({}), "?": {}}
@@ -166,7 +166,7 @@ def test_imbalance_must_last(loads: Loads, rounds: str, swaps: bool) -> None:
 def test_reassigned_keys_are_balanced_once() -> None:
     fleet, history = Fleet(100, 100), History(reassigned={"A", "K"})
     namespace = evolve(fleet.namespace, balance=Balance.CPU)
-    reports = fleet.report(CROWDED | {"K2": CROWDED["K"], "A": cores(0.4, 0.4, step=2)})
+    reports = fleet.report(CROWDED | {"K2": CROWDED["K"], "A": make_cpu_loads(0.4, 0.4, step=2)})
     assert {each.actor_type for each in plan_swaps(namespace, reports, history)} == {"K"}
     assert not plan_swaps(namespace, fleet.report({}), history)
     assert not plan_swaps(namespace, reports, history)
@@ -179,7 +179,9 @@ def test_tables_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len({id(each) for each in fleet.namespace.tables.values()}) == 3
     history = History(reassigned={*KINDS})
     reports = fleet.report({kind: {20: 1, 22: 1} for kind in ("K", "S4")})
-    assert {each.actor_type for each in plan_swaps(fleet.namespace, reports, history)} == {"K"}, "it has its own table"
+    assert {each.actor_type for each in plan_swaps(fleet.namespace, reports, history)} == {"K"}, (
+        "only K, which already has its own table, should be balanced"
+    )
     assert history.unsplit == {"S4"}
 
 
@@ -249,17 +251,19 @@ def test_swap_starts_a_handoff() -> None:
 def test_invalid_swaps_are_rejected(swaps: list[tuple[str, int, int]], error: str) -> None:
     fleet = Fleet(100, 100, 100)
     fleet.add(CommitHostBatch(1, "n", marks=(HostMark("h3", cordoned=True),)))
-    fleet.rejected(fleet.swap(*(SlotSwap(*each, MoveCause.KEYS, "") for each in swaps)), ResultCode.INVALID, error)
+    fleet.assert_rejected(
+        fleet.swap(*(SlotSwap(*each, MoveCause.KEYS, "") for each in swaps)), ResultCode.INVALID, error
+    )
 
 
 def test_outdated_swap_is_rejected() -> None:
     fleet = Fleet(100, 100)
     command = fleet.swap(*fleet.plan(CROWDED))
     fleet.add(command)
-    fleet.rejected(command, ResultCode.CONFLICT, "the table changed")
+    fleet.assert_rejected(command, ResultCode.CONFLICT, "the table changed")
 
 
 def test_eventual_policy_has_no_swaps() -> None:
     fleet = Fleet(100, 100, policy=Policy.EVENTUAL)
     assert fleet.namespace.balance is Balance.OFF
-    fleet.rejected(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "")), ResultCode.INVALID, "two hosts")
+    fleet.assert_rejected(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "")), ResultCode.INVALID, "two hosts")

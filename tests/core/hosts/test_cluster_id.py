@@ -9,14 +9,16 @@ from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.state.commands import AwaitState, BeginRestore, EndGroup, StartEpoch, TakeState
 from callboard.core.state.snapshot import encode_state
 from spec.model.identity import find_cluster
-from tests.support.log_driver import Log, LogDriver, encoded, replay
+from tests.support.log_driver import Log, LogDriver, encode_entries, replay
 
 
-def test_elections_and_a_resize_keep_the_id_and_a_restore_replaces_it() -> None:
+def test_cluster_id_changes_only_on_restore() -> None:
     former = LogDriver()
     first = former.state.cluster_id
     former.add(StartEpoch("r2", "n2"), EndGroup("next", ("h:1",)))
-    moving = encoded([StartEpoch("r1", "n3"), AwaitState("next"), TakeState("it", 0, 1, encode_state(former.state))])
+    moving = encode_entries(
+        [StartEpoch("r1", "n3"), AwaitState("next"), TakeState("it", 0, 1, encode_state(former.state))]
+    )
     assert replay(moving[:2])[0].cluster_id not in {"", first}
     assert replay(moving)[0].cluster_id == first
     begin = BeginRestore("backup", 5, 1, 1)
@@ -24,10 +26,10 @@ def test_elections_and_a_resize_keep_the_id_and_a_restore_replaces_it() -> None:
 
 
 @given(st.integers(1, 5), st.lists(st.tuples(st.sampled_from("abcdef"), st.sampled_from("XYZ")), max_size=20))
-def test_callers_adopt_a_cluster_as_the_model_does(size: int, answers: list[tuple[str, str]]) -> None:
+def test_cluster_id_adoption_matches_model(size: int, responses: list[tuple[str, str]]) -> None:
     configured = list("abcde"[:size])
     replicas = ReplicaAddresses(configured, 0)
-    for count, answer in enumerate(answers, start=1):
-        before, is_replaced = replicas.cluster_id, replicas.record_cluster(*answer)
-        assert replicas.cluster_id == find_cluster(configured, answers[:count]), "CallsStayInCluster"
+    for count, response in enumerate(responses, start=1):
+        before, is_replaced = replicas.cluster_id, replicas.record_cluster(*response)
+        assert replicas.cluster_id == find_cluster(configured, responses[:count]), "CallsStayInCluster"
         assert is_replaced == (before not in {"", replicas.cluster_id})

@@ -1,4 +1,4 @@
-"""Tests rules C1 to C4: how a host selects a replica, switches replicas and deregisters."""
+"""Tests how a host selects a replica, switches replicas and deregisters."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ Effect = TypeVar("Effect")
 
 
 class Driver:
-    """A connection, its clock, and the effects of the last event."""
+    """Drives a `Connection` with a manual clock, and keeps the effects of the last event."""
 
     def __init__(self, *, cut: float = 0, departed_hello: Hello | None = None) -> None:
         tokens = map(str, count(1))
@@ -84,11 +84,11 @@ class Driver:
 
     @property
     def number(self) -> int:
-        """Of the present stream, or of the next one."""
+        """The number of the current stream, or of the next stream if none is open."""
         return self.connection.streams_ended + 1
 
     def dial(self) -> Dial:
-        """Let time pass until the host dials."""
+        """Advance the clock until the host dials."""
         while not self.of(Dial):
             due_ms = self.connection.next_deadline_ms()
             assert due_ms is not None, "the host never dials again"
@@ -98,7 +98,7 @@ class Driver:
         return dial
 
     def connect(self) -> Hello:
-        """Open the stream that the host wants. Returns its hello."""
+        """Wait for the host to dial, open the stream and return the host's hello."""
         self.dial()
         self.event(Connected(self.number))
         (hello,) = self.of(SendHello)
@@ -114,12 +114,12 @@ class Driver:
         self.event(GoneReceived(self.number, Gone(incarnation, "it was removed", **how)))
 
     def join(self, incarnation: int = 7) -> None:
-        """Become a member."""
+        """Connect the host and welcome it as a member."""
         self.connect()
         self.welcome(incarnation)
 
     def reply(self, *grants: HeldSpan) -> None:
-        """Let the host renew, and answer."""
+        """Advance the clock until the host sends a renewal, and reply to it."""
         self.effects = []
         while not self.of(SendRenewal):
             due_ms = self.connection.next_deadline_ms()
@@ -130,8 +130,8 @@ class Driver:
         reply = RenewalReply(renewal.renewal.number, 7, 1, 0, True, grants, leaves=False)
         self.event(ReplyReceived(self.number, reply))
 
-    def silent_for(self, until: type = EndStream) -> int:
-        """How long the host then waits for an answer, in milliseconds."""
+    def measure_wait_ms(self, until: type = EndStream) -> int:
+        """Advance the clock without replying until the effect `until` occurs, and return the elapsed time."""
         began_ms = self.now_ms
         while not self.of(until):
             due_ms = self.connection.next_deadline_ms()
@@ -141,7 +141,7 @@ class Driver:
         return self.now_ms - began_ms
 
 
-# ---- C1: one stream at a time
+# ---- one stream at a time
 
 
 @pytest.mark.parametrize(("named", "dialed"), [("r3:1", "r3:1"), ("r2:1", "r2:1"), ("stranger:1", "r2:1")])
@@ -164,19 +164,19 @@ def test_redials_follow_the_renewal_order(hosts: int, since_renewal_ms: int, del
     driver.reply()
     driver.now_ms += since_renewal_ms
     driver.end()
-    assert driver.silent_for(Dial) == delay_ms
+    assert driver.measure_wait_ms(Dial) == delay_ms
 
 
 @pytest.mark.parametrize(("hosts", "patience_ms"), [(2, 1000), (200, 2000), (1000, 2333)])
-def test_displaced_host_waits_its_turn(hosts: int, patience_ms: int) -> None:
-    """It allows 10 ms for each host that may be ahead of it, but keeps half of its lease."""
+def test_probe_delay_grows_with_host_count(hosts: int, patience_ms: int) -> None:
+    """A reconnecting host waits 10 ms for each host that may be queued before it, but keeps half its lease."""
     driver = Driver()
     driver.join()
     driver.connection.host.view = Mock(hosts=range(hosts), version=0, digest=b"")
     driver.reply()
     driver.end()
     driver.connect()
-    assert driver.silent_for(Probe) == patience_ms
+    assert driver.measure_wait_ms(Probe) == patience_ms
 
 
 def test_a_host_dials_replicas_in_turn_with_backoff() -> None:
@@ -186,9 +186,9 @@ def test_a_host_dials_replicas_in_turn_with_backoff() -> None:
         assert dial.connection == number
         dialled.append(dial.address)
         pauses.append(driver.now_ms - before_ms)
-        assert driver.event(Tick()) == [], "it has a stream"
+        assert driver.event(Tick()) == [], "the host acted although it already has a stream"
         driver.event(Disconnected(number - 1))
-        assert driver.connection.streams_ended == number - 1, "that one was over"
+        assert driver.connection.streams_ended == number - 1, "a closed stream was counted twice"
         driver.end()
     assert dialled == ["r1:1", "r2:1", "r3:1"] * 2 + ["r1:1", "r2:1"]
     assert pauses == [0, 50, 100, 200, 400, 800, 1600, LONGEST_PAUSE_MS]
@@ -215,7 +215,7 @@ def test_backoff_resets_after_a_long_lived_stream(*, welcomed: bool, lasted_ms: 
     assert driver.connection.next_deadline_ms() == driver.now_ms + pause_ms
 
 
-def test_a_host_follows_its_cluster_to_other_addresses_immediately() -> None:
+def test_host_follows_moved_cluster_without_backoff() -> None:
     driver = Driver()
     driver.dial()
     driver.end()
@@ -244,7 +244,7 @@ def test_a_joining_host_reports_its_store_ownership_record() -> None:
     assert [each.hello.host.store_floor for each in driver.of(SendHello)] == [ownership]
 
 
-def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer() -> None:
+def test_host_dials_every_replica_of_new_group() -> None:
     new = ("m1:1", "m2:1", "m3:1")
     for first in (*range(3), *range(1 << 16, (1 << 16) + 3)):  # in both directions
         replicas, dialled = ReplicaAddresses(("r1:1", "r2:1", "r3:1"), first), set()
@@ -258,7 +258,7 @@ def test_a_dead_replica_of_the_new_group_hides_no_other_while_former_ones_answer
 
 
 def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
-    """Seed 2097 of the simulator: the new group was not ready yet, and the pauses grew at the former replicas."""
+    """Failed dials to former replicas must not raise the backoff while the new group starts (simulator seed 2097)."""
     driver, dials = Driver(), []
     driver.dial()
     driver.end(moved_to=("m1:1", "m2:1"))
@@ -272,7 +272,7 @@ def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
 
 @pytest.mark.parametrize("first", [*range(3), *range(1 << 16, (1 << 16) + 3)])
 def test_repeated_redirects_do_not_pin_a_host_to_one_replica(first: int) -> None:
-    """Seed 428 of the simulator: a new replica was unreachable, and a retired one won every probe."""
+    """A new replica may be unreachable while a retired replica responds first to every probe (simulator seed 428)."""
     new = ("m1:1", "m2:1", "m3:1")
     replicas, dialled = ReplicaAddresses(("r1:1", "r2:1", "r3:1"), first), set()
     for _ in new:
@@ -299,7 +299,7 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
     assert replicas.next() == again
 
 
-# ---- C2: silent replicas
+# ---- silent replicas
 
 
 @pytest.mark.parametrize(
@@ -312,23 +312,21 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
         (Policy.EVENTUAL, HandoffSettings(failure_timeout_ms=9000, max_isolation_ms=60_000), 3000),
     ],
 )
-def test_the_reply_timeout_is_a_third_of_the_allowed_silence(
-    policy: Policy, times: HandoffSettings, timeout: int
-) -> None:
+def test_reply_timeout_is_third_of_allowed_silence(policy: Policy, times: HandoffSettings, timeout: int) -> None:
     assert reply_timeout_ms(policy, times) == timeout
 
 
 def test_a_joining_host_leaves_a_silent_replica() -> None:
     driver = Driver()
     driver.connect()
-    assert driver.silent_for() == SILENCE_MS
+    assert driver.measure_wait_ms() == SILENCE_MS
     driver.event(Tick())
-    assert not driver.of(EndStream), "once is enough"
+    assert not driver.of(EndStream), "the stream was closed twice"
     driver.end()
     assert driver.dial().address == "r2:1"
 
 
-def test_a_member_stays_with_a_replica_that_answers() -> None:
+def test_member_stays_with_responsive_replica() -> None:
     driver = Driver()
     driver.join()
     until_ms = driver.now_ms + 5 * TIMEOUT_MS
@@ -337,7 +335,7 @@ def test_a_member_stays_with_a_replica_that_answers() -> None:
         assert not driver.of(EndStream)
 
 
-def test_a_host_does_not_blame_the_replica_while_its_store_is_slow() -> None:
+def test_slow_store_does_not_time_out_stream() -> None:
     driver = Driver()
     driver.connect()
     driver.event(StoreAwaited(1))
@@ -349,10 +347,10 @@ def test_a_host_does_not_blame_the_replica_while_its_store_is_slow() -> None:
     assert driver.of(Welcomed)
 
 
-def test_a_late_member_keeps_its_stream_and_moves_to_the_first_replica_that_answers_a_probe() -> None:
+def test_member_switches_to_first_replica_to_answer_probe() -> None:
     driver = Driver()
     driver.join()
-    assert driver.silent_for(Probe) == TIMEOUT_MS
+    assert driver.measure_wait_ms(Probe) == TIMEOUT_MS
     assert driver.effects == [Probe(1, ("r2:1", "r3:1"))]
     driver.event(ReplicaFound(1, "r3:1"))
     assert driver.of(Probe) == [Probe(1, ())]
@@ -362,26 +360,26 @@ def test_a_late_member_keeps_its_stream_and_moves_to_the_first_replica_that_answ
     assert driver.dial().address == "r3:1"
 
 
-def test_a_reply_ends_the_probes() -> None:
+def test_reply_cancels_probes() -> None:
     driver = Driver()
     driver.join()
-    driver.silent_for(Probe)
+    driver.measure_wait_ms(Probe)
     driver.reply()
     assert driver.of(Probe) == [Probe(1, ())]
     assert driver.event(ReplicaFound(1, "r2:1")) == []
 
 
-def test_a_late_reply_does_not_restart_the_timeout_of_the_next_renewal() -> None:
+def test_late_reply_does_not_restart_next_timeout() -> None:
     driver = Driver()
     driver.join()
     driver.effects = []
-    driver.silent_for(SendRenewal)
+    driver.measure_wait_ms(SendRenewal)
     driver.now_ms += 500
     driver.event(ReplyReceived(1, RenewalReply(1, 7, 1, 0, True, (), leaves=False)))
-    assert driver.silent_for(Probe) == TIMEOUT_MS - 500
+    assert driver.measure_wait_ms(Probe) == TIMEOUT_MS - 500
 
 
-def test_a_member_stops_writing_to_a_silent_stream_and_finally_gives_it_up() -> None:
+def test_member_stops_renewing_then_closes_silent_stream() -> None:
     driver = Driver()
     driver.join()
     began_ms = written_ms = driver.now_ms
@@ -399,7 +397,7 @@ def test_the_reply_timeout_grows_with_each_silent_replica() -> None:
     driver.end()
     driver.connect()
     for _ in range(6):
-        waited.append(driver.silent_for(Probe))
+        waited.append(driver.measure_wait_ms(Probe))
         driver.event(ReplicaFound(driver.number, driver.of(Probe)[0].addresses[0]))
         driver.end()
         driver.connect()
@@ -407,10 +405,10 @@ def test_the_reply_timeout_grows_with_each_silent_replica() -> None:
     driver.welcome()
     driver.reply()
     assert driver.of(LeaseRenewed)
-    assert driver.silent_for(Probe) < 2 * TIMEOUT_MS
+    assert driver.measure_wait_ms(Probe) < 2 * TIMEOUT_MS
 
 
-def test_a_stalled_host_gives_its_replica_time_to_answer() -> None:
+def test_host_stall_restarts_reply_timeout() -> None:
     driver = Driver()
     driver.connect()
     due_ms = driver.connection.next_deadline_ms()
@@ -418,18 +416,18 @@ def test_a_stalled_host_gives_its_replica_time_to_answer() -> None:
     driver.now_ms = due_ms + SILENCE_MS
     assert driver.event(Tick())
     assert not driver.of(EndStream)
-    assert driver.silent_for() == SILENCE_MS
+    assert driver.measure_wait_ms() == SILENCE_MS
     driver.end()
     driver.connect()
     driver.now_ms += SILENCE_MS + BLOCKED_MS - 1 - 2000
     for _ in range(3):
         driver.event(Tick())
         driver.now_ms += BLOCKED_MS - 1
-    assert driver.silent_for() == 0, "it was never late by so much"
+    assert driver.measure_wait_ms() == 0, "delays below BLOCKED_MS were treated as a stall"
     assert was_stalled(due_ms, due_ms + BLOCKED_MS)
 
 
-# ---- C3: hosts that are out for good
+# ---- permanent failures
 
 
 def test_a_host_rejected_by_every_replica_stops() -> None:
@@ -471,17 +469,17 @@ def test_a_host_whose_name_was_taken_stops_and_deregisters() -> None:
     assert driver.effects == [Left(is_heard=True)]
 
 
-def test_a_fault_ends_the_host() -> None:
+def test_fatal_error_stops_host() -> None:
     driver = Driver()
     driver.join()
     assert driver.event(Failed("no such name")) == [Stopped("no such name")]
     assert driver.connection.has_left
 
 
-# ---- C4: deregistration
+# ---- deregistration
 
 
-def test_a_removed_host_rejoins_and_deregisters_once_with_the_next_leader() -> None:
+def test_removed_host_rejoins_and_deregisters_old_incarnation() -> None:
     driver = Driver()
     driver.join()
     driver.gone()
@@ -492,7 +490,7 @@ def test_a_removed_host_rejoins_and_deregisters_once_with_the_next_leader() -> N
         EndStream(reason),
     ]
     driver.gone()
-    assert driver.effects == [], "the deregistration response, on a stream that ends"
+    assert driver.effects == [], "the deregistration response had an effect on a closing stream"
     driver.end()
     hello = driver.connect()
     assert (hello.incarnation, hello.host.process) == (0, "2")
@@ -504,13 +502,13 @@ def test_a_removed_host_rejoins_and_deregisters_once_with_the_next_leader() -> N
     assert not driver.of(SendDeregistration)
 
 
-def test_a_host_repeats_its_deregistration_until_a_leader_has_it() -> None:
+def test_deregistration_is_repeated_until_acknowledged() -> None:
     driver = Driver()
     driver.join()
     driver.event(LeaveRequested("stop"))
     assert driver.effects == [SendDeregistration(1, Deregistration(7, "1")), Stopped("stop")]
     driver.gone(6)
-    assert driver.effects == [], "that is another incarnation"
+    assert driver.effects == [], "the host reacted to the removal of another incarnation"
     driver.gone(awaits_deregistration=True)
     assert driver.effects == [SendDeregistration(1, Deregistration(7, "1"))]
     driver.end()
@@ -519,12 +517,12 @@ def test_a_host_repeats_its_deregistration_until_a_leader_has_it() -> None:
     driver.welcome()
     assert driver.effects == [SendDeregistration(2, Deregistration(7, "1"))]
     driver.event(TableReceived(2, diff(None, view(4, {}))))
-    assert driver.connection.next_deadline_ms() is None, "the replica is not silent"
+    assert driver.connection.next_deadline_ms() is None, "a timeout is pending although the replica responded"
     driver.gone()
     assert driver.effects == [Left(is_heard=True)]
     assert driver.connection.has_left
     driver.gone()
-    assert driver.effects == [], "once is enough"
+    assert driver.effects == [], "the host left twice"
     driver.end()
     assert driver.effects == []
     assert driver.connection.next_deadline_ms() is None
@@ -538,8 +536,8 @@ def test_a_host_stopped_during_backoff_deregisters_immediately() -> None:
     assert driver.effects == [Stopped("stop"), Dial(2, "r2:1")]
 
 
-def test_a_host_stopped_while_rejoining_deregisters_its_former_incarnation_immediately() -> None:
-    """On another stream, which waits neither for a pause nor for the state store."""
+def test_stop_during_rejoin_deregisters_immediately() -> None:
+    """The host opens a new stream to deregister, without waiting for the backoff or the state store."""
     driver = Driver()
     driver.join()
     driver.gone()
@@ -578,7 +576,7 @@ def test_a_stopping_host_skips_handoff_if_no_replica_runs() -> None:
     assert driver.of(StopAdmitting)
 
 
-def test_a_stopping_host_gives_up_when_no_replica_can_be_reached() -> None:
+def test_stopping_host_gives_up_on_unreachable_replicas() -> None:
     driver = Driver()
     driver.join()
     driver.event(LeaveRequested("stop"))
@@ -593,7 +591,7 @@ def test_a_stopping_host_gives_up_when_no_replica_can_be_reached() -> None:
     assert driver.connection.has_left
 
 
-def test_a_host_that_does_not_stop_waits_for_replicas_to_come_back() -> None:
+def test_running_host_keeps_dialing_unreachable_replicas() -> None:
     driver = Driver()
     driver.join()
     driver.end()
@@ -604,17 +602,17 @@ def test_a_host_that_does_not_stop_waits_for_replicas_to_come_back() -> None:
     assert driver.of(Welcomed)
 
 
-def test_the_deregistration_of_a_dead_host_needs_only_its_last_hello() -> None:
-    """`callboard run` says it. Its connection is newer than those of the host, as far as their numbers are known."""
+def test_last_hello_suffices_to_deregister_crashed_host() -> None:
+    """`callboard run` deregisters on the host's behalf, with a higher connection number than the host's last hello."""
     driver = Driver()
     driver.join()
     (welcomed,) = driver.of(Welcomed)
-    speaker = Driver(departed_hello=welcomed.hello)
-    speaker.event(LeaveRequested("the process is dead"))
-    assert speaker.effects == [Stopped("the process is dead"), Dial(2, "r1:1")]
-    hello = speaker.connect()
+    supervisor = Driver(departed_hello=welcomed.hello)
+    supervisor.event(LeaveRequested("the process is dead"))
+    assert supervisor.effects == [Stopped("the process is dead"), Dial(2, "r1:1")]
+    hello = supervisor.connect()
     assert (hello.incarnation, hello.connection, hello.host.process) == (7, 2, "1")
-    speaker.gone(awaits_deregistration=True)
-    assert speaker.effects == [SendDeregistration(2, Deregistration(7, "1"))]
-    speaker.gone()
-    assert speaker.effects == [Left(is_heard=True)]
+    supervisor.gone(awaits_deregistration=True)
+    assert supervisor.effects == [SendDeregistration(2, Deregistration(7, "1"))]
+    supervisor.gone()
+    assert supervisor.effects == [Left(is_heard=True)]

@@ -11,7 +11,7 @@ TIMEOUT_MS = SETTINGS.failure_timeout_ms
 
 
 def make_liveness() -> Liveness:
-    """Return the liveness of members 1 to 3, all heard at time 0."""
+    """Return a failure detector for members 1 to 3, whose last messages arrived at time 0."""
     driver = LeaderDriver()
     for stream_id, name in enumerate("abc", 1):
         driver.join(stream_id, record(name))
@@ -37,7 +37,7 @@ def test_a_stalling_leader_removes_only_a_silent_minority(alive: list[int], remo
 
 
 @pytest.mark.parametrize("stalls", [True, False])
-def test_the_first_members_to_return_get_no_others_removed(*, stalls: bool) -> None:
+def test_failure_timeout_restarts_after_blackout(*, stalls: bool) -> None:
     liveness, end_ms = make_liveness(), 4 * TIMEOUT_MS
     liveness.note_answered(0)
     renew(liveness, [1, 2], end_ms - TIMEOUT_MS, end_ms - 100, stalls=stalls)

@@ -13,20 +13,20 @@ from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, record
 VICTIM = record("victim", process="secret of the victim")
 IMPOSTOR = record("liar", process="secret of the liar")
 NON_MEMBER = 9
-"""A stream of a process that is no member: its hello was never answered with a welcome."""
+"""The stream id of a process that has never been welcomed as a member."""
 
 
 @pytest.fixture
 def cluster() -> tuple[LeaderDriver, int, int]:
-    """The victim on stream 1 and the liar on stream 2 are members."""
+    """Return a leader and the incarnations of two members: the victim on stream 1 and the impostor on stream 2."""
     driver = LeaderDriver()
     victim, impostor = driver.join(1, VICTIM), driver.join(2, IMPOSTOR)
     driver.now_ms += SETTINGS.tick_ms
     return driver, victim, impostor
 
 
-def nothing_changed(driver: LeaderDriver, victim: int) -> bool:
-    """Return whether the victim is a member on its stream, and nobody wants to remove it."""
+def is_victim_unaffected(driver: LeaderDriver, victim: int) -> bool:
+    """Return whether the victim can still renew its lease, and the leader has proposed no removal."""
     driver.now_ms += SETTINGS.tick_ms
     driver.renew(1, victim, 1000)
     driver.check_quorum()
@@ -36,32 +36,30 @@ def nothing_changed(driver: LeaderDriver, victim: int) -> bool:
 
 @pytest.mark.parametrize("guess", ["", IMPOSTOR.process, "another secret", VICTIM.process])
 def test_a_member_cannot_deregister_another(cluster: tuple[LeaderDriver, int, int], guess: str) -> None:
-    """A stolen token does not help: with TLS the leader compares the name in the certificate too."""
+    """Even a stolen token is rejected, because the leader also compares the host name, which TLS authenticates."""
     driver, victim, _ = cluster
     driver.deregistration(2, victim, guess)
     assert driver.closed() == [(2, "PERMISSION_DENIED")]
-    assert nothing_changed(driver, victim)
+    assert is_victim_unaffected(driver, victim)
     driver.remove(victim)
     driver.hello(3, IMPOSTOR, driver.namespace.members["liar"].incarnation, 2)
     driver.deregistration(3, victim, guess)
-    assert not driver.proposed(RemoveTombstones), "the victim keeps its lease"
+    assert not driver.proposed(RemoveTombstones), "the impostor shortened the wait for the victim's lease"
 
 
-def test_a_non_member_or_a_stream_without_a_hello_cannot_deregister_a_member(
-    cluster: tuple[LeaderDriver, int, int],
-) -> None:
+def test_non_member_cannot_deregister_member(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
     driver.hello(NON_MEMBER, evolve(VICTIM, process="a guess"), victim)
     driver.deregistration(NON_MEMBER, victim)
     assert driver.closed() == [(NON_MEMBER, "PERMISSION_DENIED")]
     driver.deregistration(NON_MEMBER + 1, victim, VICTIM.process)
     assert driver.closed() == [(NON_MEMBER + 1, "PERMISSION_DENIED")]
-    assert nothing_changed(driver, victim)
+    assert is_victim_unaffected(driver, victim)
 
 
 @pytest.mark.parametrize("leader_epochs", [0, 1])
-def test_a_late_deregistration_on_the_next_stream_of_the_process_counts(leader_epochs: int) -> None:
-    """Also if its incarnation was removed before the leader was elected: the tombstone has the token."""
+def test_late_deregistration_on_new_stream_is_accepted(leader_epochs: int) -> None:
+    """The tombstone stores the process token, so a leader elected after the removal can verify it too."""
     driver = LeaderDriver()
     victim = driver.join(1, VICTIM)
     driver.now_ms += SETTINGS.tick_ms
@@ -79,8 +77,8 @@ def test_a_host_cannot_renew_or_leave_for_another(cluster: tuple[LeaderDriver, i
     for stream_id in (2, NON_MEMBER):
         driver.renew(stream_id, victim, 5000, leaving=True)
         driver.at(driver.now_ms + SETTINGS.tick_ms)
-        assert not driver.checks, "there is nothing to answer"
-    assert nothing_changed(driver, victim)
+        assert not driver.checks, "a forged renewal started a quorum check"
+    assert is_victim_unaffected(driver, victim)
 
 
 def test_tokens_are_stored_but_never_printed(cluster: tuple[LeaderDriver, int, int]) -> None:

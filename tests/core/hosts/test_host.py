@@ -1,6 +1,6 @@
 """Tests the host protocol in isolation at exact clock readings.
 
-protocol_transcripts covers normal operation.
+The files in transcripts/ cover normal operation.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ from tests.support.host_driver import (
     SLOT_BITS,
     START_MS,
     Driver,
-    joined,
     lose_slot_0,
-    serving,
+    make_joined_host,
+    make_serving_host,
     view,
 )
 
@@ -60,7 +60,7 @@ GAP_MS = SETTINGS.tick_ms // 8
 # ---- joining
 
 
-def test_a_hello_identifies_the_host_and_repeats_until_answered() -> None:
+def test_hello_is_repeated_until_welcome() -> None:
     driver = Driver()
     assert driver.protocol.next_deadline_ms() is None
     driver.connect()
@@ -79,8 +79,8 @@ def test_a_hello_identifies_the_host_and_repeats_until_answered() -> None:
     assert not driver.of(SendHello)
 
 
-def test_a_message_of_a_deposed_leader_or_to_another_incarnation_is_ignored() -> None:
-    driver = joined()
+def test_stale_epoch_and_wrong_incarnation_are_ignored() -> None:
+    driver = make_joined_host()
     driver.at(START_MS + 300)
     for epoch, incarnation in ((EPOCH - 1, ME), (EPOCH, OTHER)):
         driver.reply(driver.renewals[-1].number, epoch=epoch, incarnation=incarnation)
@@ -98,21 +98,21 @@ def test_a_message_of_a_deposed_leader_or_to_another_incarnation_is_ignored() ->
 
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
-def test_an_answer_may_come_before_the_first_table(policy: Policy) -> None:
+def test_renewal_reply_may_precede_first_table(policy: Policy) -> None:
     driver = Driver(policy)
     driver.connect()
     driver.welcome()
     driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 1, 4, 5),), version=0)
     assert (driver.renewals[-1].version, driver.effects) == (0, [])
     driver.reply(driver.renewals[-1].number, version=1)
-    assert driver.effects == [SendTableRequest(1, TableRequest(ME, 0))], "that table was lost on its way"
+    assert driver.effects == [SendTableRequest(1, TableRequest(ME, 0))], "the host did not request the missing table"
 
 
-# ---- admission and the gate
+# ---- accepting calls and checking the lease
 
 
-def test_each_deadline_is_exact() -> None:
-    driver = serving()
+def test_lease_deadlines_are_exact() -> None:
+    driver = make_serving_host()
     driver.event(Disconnected(1))
     grant = driver.held_grant(0)
     driver.now_ms = ADMIT_MS - 1
@@ -134,8 +134,8 @@ def test_each_deadline_is_exact() -> None:
 
 
 def test_turns_are_cancelled_before_the_end_of_each_lease() -> None:
-    """Also after an answer that came between the last cancellation and the shut gate."""
-    driver = serving()
+    """A renewal between the cancellation and the lease expiry must schedule a cancellation for the new lease."""
+    driver = make_serving_host()
     driver.at(CANCEL_MS)
     assert driver.of(CancelTurns)
     driver.reply(driver.renewals[-1].number)
@@ -143,8 +143,8 @@ def test_turns_are_cancelled_before_the_end_of_each_lease() -> None:
     assert driver.of(CancelTurns)
 
 
-def test_a_host_without_grants_cancels_nothing_and_takes_no_grant_after_its_lease() -> None:
-    driver = joined()
+def test_grant_after_lease_expiry_is_ignored() -> None:
+    driver = make_joined_host()
     driver.at(CANCEL_MS)
     assert not driver.of(CancelTurns)
     driver.now_ms = EXPIRY_MS
@@ -190,7 +190,7 @@ def test_call_rejection_reasons() -> None:
     ids=["older since", "newer since", "not mine", "unknown type", "before the table", "beyond the table"],
 )
 def test_grants_that_do_not_fit_the_table_are_not_accepted(held: HeldSpan) -> None:
-    driver = joined()
+    driver = make_joined_host()
     driver.grant(held)
     assert driver.effects == []
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.NOT_GRANTED
@@ -199,8 +199,8 @@ def test_grants_that_do_not_fit_the_table_are_not_accepted(held: HeldSpan) -> No
     assert driver.of(Granted) == [Granted((fits,))]
 
 
-def test_a_slot_that_comes_back_is_accepted_only_after_it_is_drained() -> None:
-    driver = serving()
+def test_returning_slot_is_accepted_only_after_drain() -> None:
+    driver = make_serving_host()
     driver.install(view(6, {"cart": (ME, ME, OTHER, OTHER)}, {"cart": (6, 4, 4, 4)}))
     for is_drained in (False, True):
         driver.grant(HeldSpan("cart", 0, 1, 6, 9))
@@ -213,11 +213,11 @@ def test_a_slot_that_comes_back_is_accepted_only_after_it_is_drained() -> None:
 # ---- tables
 
 
-def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_no_table_any_more() -> None:
-    driver = serving()
+def test_host_neither_serves_nor_requests_lost_slots() -> None:
+    driver = make_serving_host()
     driver.install(view(5, {}))
     assert driver.of(StopAdmitting) == [StopAdmitting((SlotRun("cart", 0, 2),))]
-    driver = serving()
+    driver = make_serving_host()
     driver.at(EXPIRY_MS)
     lose_slot_0(driver)
     driver.at(EXPIRY_MS + GAP_MS)
@@ -227,8 +227,8 @@ def test_a_host_neither_serves_nor_asks_for_slots_that_moved_or_whose_type_has_n
     assert not driver.renewals[-1].requests
 
 
-def test_a_mismatched_table_is_requested_at_most_once_per_tick() -> None:
-    driver = serving()
+def test_table_is_requested_at_most_once_per_tick() -> None:
+    driver = make_serving_host()
     lost = diff(view(8, {}), view(9, {"cart": (ME, ME, ME, ME)}))
     driver.event(TableReceived(1, lost))
     assert driver.effects == [SendTableRequest(1, TableRequest(ME, 4))]
@@ -246,33 +246,33 @@ def test_a_mismatched_table_is_requested_at_most_once_per_tick() -> None:
 # ---- drains
 
 
-def test_a_turn_that_resists_its_cancellation_costs_its_host_one_slot() -> None:
-    driver = serving()
+def test_turn_ignoring_cancellation_affects_only_its_slot() -> None:
+    driver = make_serving_host()
     grant, other = driver.held_grant(0), driver.held_grant(1)
     driver.now_ms = lost_ms = START_MS + 50
     lose_slot_0(driver)
     cancel_ms = lost_ms + SETTINGS.drain_ms + SETTINGS.tick_ms + 1  # the runtime gets a tick to report busy actors
-    shuts_ms = cancel_ms + SETTINGS.margin_ms
+    release_ms = cancel_ms + SETTINGS.margin_ms
     driver.run_until(cancel_ms - 1)
     assert not driver.of(CancelTurns)
     assert driver.protocol.next_deadline_ms() == cancel_ms
     driver.run_until(cancel_ms)
-    assert driver.of(CancelTurns) == [CancelTurns((SlotRun("cart", 0, 1),), shuts_ms, TurnScope.DRAINING)]
-    driver.run_until(shuts_ms - 1)
+    assert driver.of(CancelTurns) == [CancelTurns((SlotRun("cart", 0, 1),), release_ms, TurnScope.DRAINING)]
+    driver.run_until(release_ms - 1)
     assert not driver.of(CancelTurns)
     assert driver.protocol.passes_lease_check(grant, driver.now_ms)
-    driver.run_until(shuts_ms)
+    driver.run_until(release_ms)
     assert driver.of(Ended) == [Ended((SlotRun("cart", 0, 1),), EndReason.RELEASED)]
     assert not driver.protocol.passes_lease_check(grant, driver.now_ms)
     assert driver.phase is HostPhase.RUNNING
     assert driver.held_grant(1) is other
-    driver.run_until(shuts_ms + SETTINGS.tick_ms)
+    driver.run_until(release_ms + SETTINGS.tick_ms)
     assert driver.renewals[-1].dropped == (SlotRun("cart", 0, 1),)
 
 
 def test_host_stalls_do_not_count_against_turns() -> None:
-    """Neither before their cancellation nor after it: a tick at most for each time."""
-    driver = serving(Policy.EVENTUAL)
+    """A stall uses up at most one tick of a turn's drain time, or of its grace period after cancellation."""
+    driver = make_serving_host(Policy.EVENTUAL)
     grant = driver.held_grant(0)
     lose_slot_0(driver)
     driver.at(START_MS + 30_000)
@@ -289,24 +289,26 @@ def test_host_stalls_do_not_count_against_turns() -> None:
 # ---- renewals and leases
 
 
-def test_only_former_owners_report_a_table_immediately_even_when_their_slots_move_on() -> None:
-    driver = serving()
+def test_only_former_owners_report_new_table_immediately() -> None:
+    driver = make_serving_host()
     lost_at_ms = START_MS + 2 * SETTINGS.tick_ms
 
     def reports_immediately(version: int, slot_0: int, now_ms: int) -> bool:
         driver.at(now_ms)
-        said = len(driver.renewals)
+        sent_before = len(driver.renewals)
         driver.install(view(version, {"cart": (slot_0, ME, OTHER, OTHER)}, {"cart": (version, 4, 4, 4)}))
         driver.event(Drained("cart", (0,)))
         driver.at(now_ms + SETTINGS.tick_ms)
         assert driver.protocol.view == driver.table
-        return {each.version for each in driver.renewals[said:]} == {version}
+        return {each.version for each in driver.renewals[sent_before:]} == {version}
 
     assert reports_immediately(5, OTHER, lost_at_ms)
     assert reports_immediately(6, OTHER + 1, lost_at_ms + SETTINGS.leave_ms - SETTINGS.tick_ms)
     later_ms = lost_at_ms + SETTINGS.leave_ms
     assert not reports_immediately(7, OTHER, later_ms)
-    assert reports_immediately(9, OTHER + 1, later_ms + SETTINGS.tick_ms), "it may have owned the slot in table 8"
+    assert reports_immediately(9, OTHER + 1, later_ms + SETTINGS.tick_ms), (
+        "no immediate report, although the host may have owned the slot in the missed table 8"
+    )
 
 
 def test_only_the_newest_pending_renewals_are_kept() -> None:
@@ -323,8 +325,8 @@ def test_duplicate_and_out_of_order_replies_are_ignored() -> None:
     assert [renewals.record_reply(number) for number in (2, 2, 1, 3)] == [20, None, None, 30]
 
 
-def test_a_leader_that_lacks_a_renewal_gets_one_full_report_immediately() -> None:
-    driver = serving()
+def test_lost_renewal_triggers_one_full_report() -> None:
+    driver = make_serving_host()
     for _ in range(2):
         driver.at(driver.now_ms + 300)
     for number, bases in ((1, [0]), (3, []), (4, [0])):
@@ -333,13 +335,13 @@ def test_a_leader_that_lacks_a_renewal_gets_one_full_report_immediately() -> Non
         assert [each.renewal.base_number for each in driver.of(SendRenewal)] == bases
 
 
-def test_renewals_are_a_millisecond_apart_under_the_shortest_ticks_too() -> None:
-    assert len(serving(settings=evolve(SETTINGS, tick_ms=1)).renewals) == 1
+def test_renewals_are_at_least_one_millisecond_apart() -> None:
+    assert len(make_serving_host(settings=evolve(SETTINGS, tick_ms=1)).renewals) == 1
 
 
 def test_requests_to_renew_expired_grants_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.hosts.grants.REQUESTS_MAX", 2)
-    driver = joined((ME, ME, ME, ME))
+    driver = make_joined_host((ME, ME, ME, ME))
     driver.grant(*(HeldSpan("cart", slot, 1, 4, 5 + slot) for slot in range(4)))
     driver.event(Disconnected(1))
     driver.at(EXPIRY_MS)
@@ -355,19 +357,21 @@ def test_requests_to_renew_expired_grants_are_bounded(monkeypatch: pytest.Monkey
 # ---- leaving
 
 
-def test_a_graceful_stop_keeps_renewing_until_all_turns_are_done() -> None:
-    driver = serving(Policy.EVENTUAL)
+def test_graceful_shutdown_renews_until_turns_finish() -> None:
+    driver = make_serving_host(Policy.EVENTUAL)
     driver.at(START_MS + GAP_MS)
     assert not driver.renewals[-1].leaving
     driver.now_ms += GAP_MS
     driver.event(LeaveRequested("stop"))
     assert driver.of(StopAdmitting) == [StopAdmitting((SlotRun("cart", 0, 2),))]
-    assert [each.renewal.leaving for each in driver.of(SendRenewal)] == [True], "the next renewal says so immediately"
+    assert [each.renewal.leaving for each in driver.of(SendRenewal)] == [True], (
+        "the host did not announce its shutdown immediately"
+    )
     assert not driver.of(Stopped)
     driver.now_ms += GAP_MS
-    assert driver.event(LeaveRequested("stop")) == [], "said once"
+    assert driver.event(LeaveRequested("stop")) == [], "a repeated shutdown request had an effect"
     driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 1, 4, 9),), version=5)
-    assert driver.effects == [], "it takes no slots, and asks for no table"
+    assert driver.effects == [], "a stopping host accepted a grant or requested a table"
     driver.install(view(5, {"cart": (ME,) * 4}))
     assert driver.protocol.view is not None
     assert driver.protocol.view.version == 4
@@ -384,8 +388,8 @@ def test_a_graceful_stop_keeps_renewing_until_all_turns_are_done() -> None:
     assert driver.event(Connected(9)) == []
 
 
-def test_a_stopping_host_ends_at_lease_expiry_and_ignores_late_replies() -> None:
-    driver = serving()
+def test_lease_expiry_completes_shutdown() -> None:
+    driver = make_serving_host()
     steps = driver.trace()
     driver.event(LeaveRequested("stop"))
     driver.welcome()
@@ -397,8 +401,8 @@ def test_a_stopping_host_ends_at_lease_expiry_and_ignores_late_replies() -> None
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.LEAVING
 
 
-def test_a_host_that_handed_off_its_slots_does_not_request_expired_grants() -> None:
-    driver = serving()
+def test_leaving_host_does_not_request_expired_grants() -> None:
+    driver = make_serving_host()
     driver.at(EXPIRY_MS)
     driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 0, 1, 4, 9),))
     driver.event(LeaveRequested("stop"))
@@ -407,7 +411,7 @@ def test_a_host_that_handed_off_its_slots_does_not_request_expired_grants() -> N
     assert [each.renewal.requests for each in driver.of(SendRenewal)] == [()]
 
 
-def test_a_stop_before_any_grant_is_immediate_and_an_unknown_host_skips_deregistration() -> None:
+def test_shutdown_without_grants_is_immediate() -> None:
     driver = Driver()
     driver.connect()
     driver.event(LeaveRequested("stop"))
@@ -453,11 +457,9 @@ NOT_IN_TABLE = f"table version 5 does not include incarnation {ME}"
     ],
     ids=lambda each: " and ".join(reason.__name__ for reason in each) if isinstance(each, list) else "",
 )
-def test_a_removed_host_stops_renewing_and_rejoins_unless_stopping(
-    reasons: list[Callable[[Driver], None]], end: HostEffect
-) -> None:
-    """The host may hear of its removal before or after the request to stop."""
-    driver = serving()
+def test_removed_host_rejoins_unless_stopping(reasons: list[Callable[[Driver], None]], end: HostEffect) -> None:
+    """The removal notice may arrive before or after the shutdown request. In both cases the host stops renewing."""
+    driver = make_serving_host()
     for reason in reasons:
         reason(driver)
     sent = len(driver.renewals)
@@ -472,10 +474,10 @@ def test_a_host_removed_before_its_welcome_gets_a_new_identity(*, replaced: bool
     driver = Driver()
     driver.connect()
     driver.gone(7)
-    assert driver.phase is HostPhase.JOINING, "that is another incarnation"
+    assert driver.phase is HostPhase.JOINING, "the host reacted to the removal of another incarnation"
     driver.gone(NO_INCARNATION, replaced=replaced)
     assert driver.effects == [Stopped("not a member", returns=True, replaced=replaced)], (
-        "and there is nothing to deregister"
+        "the host should stop without deregistering"
     )
 
 
@@ -483,11 +485,11 @@ def test_a_host_removed_before_its_welcome_gets_a_new_identity(*, replaced: bool
 
 
 def test_under_eventual_the_table_alone_gives_grants() -> None:
-    driver = serving(Policy.EVENTUAL)
+    driver = make_serving_host(Policy.EVENTUAL)
     assert driver.held_grant(0).fence == 0
     assert driver.protocol.admit("cart", 2, driver.now_ms) is NotAdmitted.NOT_OWNER
     driver.at(START_MS + 10 * SETTINGS.lease_ms)
-    assert driver.held_grant(0), "without max_isolation_ms a host never stops"
+    assert driver.held_grant(0), "the host stopped serving without max_isolation_ms"
     renewal = driver.renewals[-1]
     assert (renewal.taken, renewal.dropped, renewal.requests) == ((), (), ())
     driver.now_ms += 50
@@ -495,12 +497,12 @@ def test_under_eventual_the_table_alone_gives_grants() -> None:
     assert driver.of(StopAdmitting)
     back = view(6, {"cart": (ME, ME, OTHER, OTHER)}, {"cart": (6, 4, 4, 4)})
     driver.install(back)
-    assert not driver.of(Granted), "a slot that is being drained is not taken"
+    assert not driver.of(Granted), "the host accepted a slot that is still draining"
     driver.event(Drained("cart", (0,)))
     assert driver.of(Granted) == [Granted((HeldSpan("cart", 0, 1, 6, 0),))]
 
 
-def test_under_eventual_a_host_need_not_be_answered_to_serve() -> None:
+def test_eventual_host_serves_without_renewal_reply() -> None:
     driver = Driver(Policy.EVENTUAL)
     driver.connect()
     driver.welcome()
@@ -509,9 +511,9 @@ def test_under_eventual_a_host_need_not_be_answered_to_serve() -> None:
     assert driver.held_grant(0).fence == 0
 
 
-def test_under_eventual_a_host_rejects_calls_after_the_isolation_timeout() -> None:
+def test_eventual_host_takes_no_slots_after_isolation_timeout() -> None:
     for late_ms, takes in ((-1, True), (0, False)):
-        driver = serving(Policy.EVENTUAL, evolve(SETTINGS, max_isolation_ms=700))
+        driver = make_serving_host(Policy.EVENTUAL, evolve(SETTINGS, max_isolation_ms=700))
         driver.now_ms = START_MS + 700 + late_ms
         driver.install(view(5, {"cart": (ME, ME, ME, OTHER)}, {"cart": (4, 4, 5, 4)}))
         assert bool(driver.of(Granted)) is takes
@@ -523,7 +525,9 @@ def test_isolation_ends_grants_and_a_reply_restores_them() -> None:
     driver.connect()
     driver.welcome()
     driver.install(view(4, {"cart": (ME, ME, OTHER, OTHER)}))
-    assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.NO_LEASE, "isolated until the first answer"
+    assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.NO_LEASE, (
+        "the host accepted a call before its first renewal reply"
+    )
     driver.reply(driver.renewals[-1].number)
     assert driver.of(Granted) == [Granted((HeldSpan("cart", 0, 2, 4, 0),))]
     driver.event(Disconnected(1))

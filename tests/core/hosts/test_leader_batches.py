@@ -24,89 +24,87 @@ from callboard.core.state.commands import (
 from callboard.core.state.records import NAME_LENGTH_MAX, CommandResult, ResultCode
 from callboard.core.state.slot_membership import REASON_LENGTH_MAX
 from callboard.core.state.slot_records import HostMember, HostRecord
-from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, moved, record, two_hosts
+from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, list_pending_slots, record, set_up_two_hosts
 
 TICK_MS = SETTINGS.tick_ms
 HOST = HostRecord("h", "h:1", ("T",), "p")
 
 
-def host(name: str) -> HostRecord:
+def make_host(name: str) -> HostRecord:
     return evolve(HOST, name=name)
 
 
-def joins(*names: str, items: int = 100) -> Joins:
-    made = Joins(items)
+def queue_joins(*names: str, items: int = 100) -> Joins:
+    joins = Joins(items)
     for stream_id, name in enumerate(names, start=1):
-        assert made.add(host(name), stream_id) is None
-    return made
+        assert joins.add(make_host(name), stream_id) is None
+    return joins
 
 
-def next_batch(made: Joins, bytes_max: int = 1 << 20) -> tuple[HostRecord, ...]:
+def next_batch(joins: Joins, bytes_max: int = 1 << 20) -> tuple[HostRecord, ...]:
     """Return the hosts of the next batch, whose command has room for `bytes_max` bytes."""
-    return made.next_batch(EntryBudget(bytes_max), removed=())
+    return joins.next_batch(EntryBudget(bytes_max), removed=())
 
 
-def names(batch: tuple[HostRecord, ...]) -> str:
+def join_names(batch: tuple[HostRecord, ...]) -> str:
     return "".join(each.name for each in batch)
 
 
-def test_a_rejected_batch_is_retried_per_host_and_then_batching_resumes() -> None:
-    made = joins("a", "b", "c")
-    assert names(next_batch(made)) == "abc"
-    assert made.on_rejected() is None
-    assert names(next_batch(made)) == "a"
-    made.settle({"a": HostMember(host("a"), 1)})
-    made.on_committed()
-    assert names(next_batch(made)) == "b"
-    assert made.on_rejected() == 2
-    made.forget_stream(2)
-    assert names(next_batch(made)) == "c"
-    made.settle({"c": HostMember(host("c"), 3)})
-    made.on_committed()
+def test_rejected_batch_is_retried_per_host() -> None:
+    joins = queue_joins("a", "b", "c")
+    assert join_names(next_batch(joins)) == "abc"
+    assert joins.on_rejected() is None
+    assert join_names(next_batch(joins)) == "a"
+    joins.settle({"a": HostMember(make_host("a"), 1)})
+    joins.on_committed()
+    assert join_names(next_batch(joins)) == "b"
+    assert joins.on_rejected() == 2
+    joins.forget_stream(2)
+    assert join_names(next_batch(joins)) == "c"
+    joins.settle({"c": HostMember(make_host("c"), 3)})
+    joins.on_committed()
     for stream_id, name in enumerate("xyz", start=10):
-        made.add(host(name), stream_id)
-    assert names(next_batch(made)) == "xyz"
-    assert made.on_rejected() is None
-    assert names(next_batch(made)) == "x"
+        joins.add(make_host(name), stream_id)
+    assert join_names(next_batch(joins)) == "xyz"
+    assert joins.on_rejected() is None
+    assert join_names(next_batch(joins)) == "x"
 
 
-def test_batching_resumes_after_every_host_was_rejected_individually() -> None:
-    made, tried = joins("a", "b", "c"), []
-    next_batch(made)
-    made.on_rejected()
+def test_batching_resumes_after_individual_rejections() -> None:
+    joins, tried = queue_joins("a", "b", "c"), []
+    next_batch(joins)
+    joins.on_rejected()
     for waiting in ("de", "f", "gh"):
         for name in waiting:
-            made.add(host(name), ord(name))
-        while len(made):
-            tried.append(names(next_batch(made)))
-            made.forget_stream(made.on_rejected() or 0)
+            joins.add(make_host(name), ord(name))
+        while len(joins):
+            tried.append(join_names(next_batch(joins)))
+            joins.forget_stream(joins.on_rejected() or 0)
     assert tried == ["a", "b", "c", "de", "d", "e", "f", "gh", "g", "h"]
 
 
 def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "FORMER_PROCESSES_MAX", 2)
-    made, process = Joins(9), [evolve(HOST, process=f"p{number}") for number in range(5)]
-    lives = [{}, *({"h": HostMember(each, number)} for number, each in enumerate(process[:4], start=1)), {}]
+    joins, process = Joins(9), [evolve(HOST, process=f"p{number}") for number in range(5)]
+    memberships = [{}, *({"h": HostMember(each, number)} for number, each in enumerate(process[:4], start=1)), {}]
     former = []
-    for before, after in pairwise(lives):
-        made.follow(before, after)
-        made.follow(after, after)
-        former.append([number for number, each in enumerate(process) if made.was_member(each)])
+    for before, after in pairwise(memberships):
+        joins.follow(before, after)
+        joins.follow(after, after)
+        former.append([number for number, each in enumerate(process) if joins.was_member(each)])
     assert former == [[], [0], [0, 1], [1, 2], [2, 3]]
-    made.follow({"h": HostMember(process[4], 5)}, {"h": HostMember(evolve(process[4], weight=7), 5)})
-    assert not made.was_member(process[4]), "the same process says something else of itself"
-    made.follow(lives[3], {})
-    made.follow(lives[2], {})
-    assert made.was_member(process[2]), "remembered again, it is among the newest"
+    joins.follow({"h": HostMember(process[4], 5)}, {"h": HostMember(evolve(process[4], weight=7), 5)})
+    assert not joins.was_member(process[4]), "an updated member was recorded as a former process"
+    joins.follow(memberships[3], {})
+    joins.follow(memberships[2], {})
+    assert joins.was_member(process[2]), "a process that was recorded again did not count as recent"
 
 
 # ---- batches of a leader
 
 
 @pytest.mark.parametrize("they_install", [True, False])
-def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
-    they_install: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_next_batch_waits_for_hosts_to_install_table(they_install: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts of a large cluster would otherwise get tables faster than they can install them."""
     monkeypatch.setattr("callboard.core.hosts.known_hosts.LAGGING_IGNORED", 2)
     driver, hosts = LeaderDriver(), range(1, 7)
@@ -131,7 +129,7 @@ def test_a_batch_waits_while_most_of_many_hosts_install_the_last_one(
     assert driver.proposed(CommitHostBatch)
 
 
-def test_hosts_of_a_rejected_batch_are_tried_singly_whatever_else_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_commits_do_not_interrupt_per_host_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.state.slot_membership.ACTOR_TYPES_PER_NAMESPACE_MAX", 2)
     driver = LeaderDriver()
     leaving = [(stream_id, driver.join(stream_id, record(name))) for stream_id, name in enumerate("wxyz", start=1)]
@@ -157,7 +155,7 @@ def test_hosts_of_a_rejected_batch_are_tried_singly_whatever_else_is_committed(m
         driver.hello(stream_id, record(name))
     driver.commit()
     driver.at(driver.now_ms + TICK_MS)
-    assert len(driver.proposed(CommitHostBatch)[0].upserts) == 2, "batches are whole again"
+    assert len(driver.proposed(CommitHostBatch)[0].upserts) == 2, "batching did not resume"
 
 
 def test_repeatedly_rejected_hosts_do_not_block_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -174,17 +172,17 @@ def test_repeatedly_rejected_hosts_do_not_block_evictions(monkeypatch: pytest.Mo
     assert not driver.namespace.members
 
 
-def test_removals_are_proposed_separately_once_after_a_rejected_batch() -> None:
-    made, removed = joins("a"), {("z", "p")}
-    assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
-    for end in (made.on_committed, made.on_rejected):
-        assert made.on_rejected() == 1
-        assert names(made.next_batch(EntryBudget(1 << 20), removed)) == ""
+def test_removals_get_own_batch_after_rejection() -> None:
+    joins, removed = queue_joins("a"), {("z", "p")}
+    assert join_names(joins.next_batch(EntryBudget(1 << 20), removed)) == "a"
+    for end in (joins.on_committed, joins.on_rejected):
+        assert joins.on_rejected() == 1
+        assert join_names(joins.next_batch(EntryBudget(1 << 20), removed)) == ""
         end()
-        assert names(made.next_batch(EntryBudget(1 << 20), removed)) == "a"
+        assert join_names(joins.next_batch(EntryBudget(1 << 20), removed)) == "a"
 
 
-def test_the_rejection_of_a_host_that_has_gone_closes_no_stream() -> None:
+def test_rejection_of_disconnected_host_closes_no_stream() -> None:
     driver = LeaderDriver()
     driver.hello(1, record("a"))
     driver.end(1)
@@ -205,9 +203,9 @@ def test_batch_removals_and_reasons_are_bounded() -> None:
 # ---- commands fit one log entry
 
 
-def confirmed(driver: LeaderDriver, first: int) -> list[int]:
-    """Let the host release every other slot that it lost. Returns how many slots each confirmation names."""
-    released = tuple(SlotRun("cart", slot, 1) for slot in moved(driver)[::2])
+def release_alternate_slots(driver: LeaderDriver, first: int) -> list[int]:
+    """Release every second slot that the host lost, and return the number of slots in each `ConfirmClear`."""
+    released = tuple(SlotRun("cart", slot, 1) for slot in list_pending_slots(driver)[::2])
     driver.renew(1, first, 2, base=1, dropped=released)
     found = []
     while driver.proposed(ConfirmClear):
@@ -219,15 +217,15 @@ def confirmed(driver: LeaderDriver, first: int) -> list[int]:
 
 
 @pytest.mark.parametrize(("spans", "named"), [(0.5, [1] * 4), (1.9, [1] * 4), (2, [2, 2]), (3, [3, 1]), (9, [4])])
-def test_a_confirmation_names_as_many_slots_as_fit_one_log_entry(spans: float, named: list[int]) -> None:
-    driver, first, _ = two_hosts()
+def test_release_confirmation_fills_one_log_entry(spans: float, named: list[int]) -> None:
+    driver, first, _ = set_up_two_hosts()
     without = -EntryBudget.for_command(ConfirmClear(NAME, ()), 0).bytes_max
     span_bytes = encoded_bytes(SlotSpan("cart", 1, 1, driver.namespace.version.wire))
     driver.protocol.limits = LeaderLimits(command_bytes_max=without + int(spans * span_bytes))
-    assert confirmed(driver, first) == named
+    assert release_alternate_slots(driver, first) == named
 
 
-def test_a_batch_leaves_room_for_the_time_that_the_server_adds() -> None:
+def test_batch_leaves_room_for_timestamp() -> None:
     without = -EntryBudget.for_command(CommitHostBatch(1, NAME, at_s=LATEST_S), 0).bytes_max
     driver = LeaderDriver(limits=LeaderLimits(command_bytes_max=without + 2 * encoded_bytes(record("a")) - 1))
     for stream_id, name in enumerate("abc", start=1):
@@ -237,21 +235,23 @@ def test_a_batch_leaves_room_for_the_time_that_the_server_adds() -> None:
     assert driver.proposed(CommitHostBatch)[0].upserts == (record("b"),)
 
 
-def test_scattered_slots_that_are_clear_take_one_span() -> None:
-    driver, first, _ = two_hosts()
+def test_scattered_released_slots_share_one_span() -> None:
+    driver, first, _ = set_up_two_hosts()
     for number, rest in ((2, 0), (3, 1)):
-        released = [slot for slot in moved(driver) if rest or slot % 2]
+        released = [slot for slot in list_pending_slots(driver) if rest or slot % 2]
         driver.renew(1, first, number, base=number - 1, dropped=tuple(SlotRun("cart", slot, 1) for slot in released))
         (command,) = driver.proposed(ConfirmClear)
-        assert len(command.spans) == (1 if rest else len(released)), "no span reaches over a slot that still waits"
+        assert len(command.spans) == (1 if rest else len(released)), (
+            "spans should merge unless an unreleased slot lies between them"
+        )
         driver.commit()
-    assert not moved(driver)
+    assert not list_pending_slots(driver)
 
 
 def test_mass_slot_releases_are_split_to_fit_log_entries() -> None:
     """`LeaderDriver` compares the size of each command with the engine's limit."""
-    driver, first, _ = two_hosts(slot_bits=13)
-    assert sum(confirmed(driver, first)) == 2048
+    driver, first, _ = set_up_two_hosts(slot_bits=13)
+    assert sum(release_alternate_slots(driver, first)) == 2048
 
 
 def test_mass_host_failures_are_split_to_fit_log_entries() -> None:

@@ -17,7 +17,16 @@ from callboard.core.state.commands import (
 )
 from callboard.core.state.slot_records import Cause
 from callboard.core.state.versions import Policy
-from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, all_held, moved, one_host, record, two_hosts
+from tests.support.leader_driver import (
+    NAME,
+    SETTINGS,
+    LeaderDriver,
+    list_granted_spans,
+    list_pending_slots,
+    record,
+    set_up_one_host,
+    set_up_two_hosts,
+)
 
 TICK_MS = SETTINGS.tick_ms
 WAIT_MS = SETTINGS.wait_ms()
@@ -29,15 +38,15 @@ OVERDUE_MS = overdue_after_ms(SETTINGS)
 
 
 def test_a_member_is_granted_the_slots_of_a_type_that_it_adds() -> None:
-    driver, first = one_host()
+    driver, first = set_up_one_host()
     driver.now_ms += TICK_MS
     driver.hello(1, record("a", "cart", "user"), first)
     driver.commit_all()
     assert "user" in {held.actor_type for _, held in driver.granted()}
 
 
-def test_a_slot_waits_until_all_of_its_earlier_owners_have_released_it() -> None:
-    driver, first, second = two_hosts()
+def test_grant_waits_for_all_earlier_owners() -> None:
+    driver, first, second = set_up_two_hosts()
     driver.join(3, record("c"))
     assert (first, second) in driver.namespace.grants["cart"].pending.values()
     driver.renew(2, second, 1)
@@ -51,46 +60,46 @@ def test_grants_per_message_are_bounded() -> None:
 
 
 def test_nothing_is_granted_to_a_host_without_a_stream() -> None:
-    driver, first, _ = two_hosts()
+    driver, first, _ = set_up_two_hosts()
     driver.end(2)
-    driver.renew(1, first, 2, taken=all_held(driver, first))
+    driver.renew(1, first, 2, taken=list_granted_spans(driver, first))
     driver.commit_all()
-    assert (moved(driver), driver.granted()) == ([], [])
+    assert (list_pending_slots(driver), driver.granted()) == ([], [])
 
 
 # ---- actors that earlier owners retain
 
 
-def grants_without(driver: LeaderDriver) -> list[tuple[int, int, tuple[str, ...], tuple[int, ...]]]:
-    """Pushed grants that leave actors out: the owner, the slot, these actors, and the hosts that retain them."""
+def list_partial_grants(driver: LeaderDriver) -> list[tuple[int, int, tuple[str, ...], tuple[int, ...]]]:
+    """Return (owner, slot, excluded actors, retaining hosts) for each sent grant that excludes actors."""
     return [(who, held.first, held.without, held.retained_by) for who, held in driver.granted() if held.without]
 
 
-def test_a_slot_is_granted_without_the_actors_that_its_earlier_owner_retains() -> None:
-    driver, first, second = two_hosts()
-    slot = moved(driver)[0]
+def test_grant_excludes_retained_actors() -> None:
+    driver, first, second = set_up_two_hosts()
+    slot = list_pending_slots(driver)[0]
     busy = (RetainedActors("cart", slot, ("x", "y")),)
-    driver.renew(1, first, 2, taken=all_held(driver, first), retained=busy)
-    assert grants_without(driver) == [(second, slot, ("x", "y"), (first, first))]
+    driver.renew(1, first, 2, taken=list_granted_spans(driver, first), retained=busy)
+    assert list_partial_grants(driver) == [(second, slot, ("x", "y"), (first, first))]
     driver.commit_all()
-    assert moved(driver) == [slot], "all others are clear"
+    assert list_pending_slots(driver) == [slot], "only the slot with retained actors should be pending"
     driver.renew(1, first, 3, base=2, retained=busy)
-    assert driver.granted() == [], "nothing has changed"
+    assert driver.granted() == [], "an unchanged report caused a new grant"
     driver.renew(1, first, 4, base=3, retained=(RetainedActors("cart", slot, ("y",)),))
-    assert grants_without(driver) == [(second, slot, ("y",), (first,))]
+    assert list_partial_grants(driver) == [(second, slot, ("y",), (first,))]
     driver.renew(1, first, 5, base=4, retained=(RetainedActors("cart", slot, ()),))
     assert driver.granted()
-    assert grants_without(driver) == []
+    assert list_partial_grants(driver) == []
     driver.commit_all()
-    assert moved(driver) == []
+    assert list_pending_slots(driver) == []
 
 
-def test_a_grant_names_no_host_for_actors_that_the_earlier_owner_reports_no_more() -> None:
-    """No correct host takes a slot back that it released. The leader goes on, and does not send callers to it."""
-    driver, first, second = two_hosts()
-    slot = moved(driver)[0]
-    driver.renew(1, first, 2, taken=all_held(driver, first), retained=(RetainedActors("cart", slot, ("x",)),))
-    driver.renew(1, first, 3, taken=(*all_held(driver, first), HeldSpan("cart", slot, 1, 1, 1)))
+def test_grant_omits_host_that_retook_released_slot() -> None:
+    """Only a faulty host reports a released slot as held again. The leader must not redirect callers to that host."""
+    driver, first, second = set_up_two_hosts()
+    slot = list_pending_slots(driver)[0]
+    driver.renew(1, first, 2, taken=list_granted_spans(driver, first), retained=(RetainedActors("cart", slot, ("x",)),))
+    driver.renew(1, first, 3, taken=(*list_granted_spans(driver, first), HeldSpan("cart", slot, 1, 1, 1)))
     driver.renew(2, second, 1)
     driver.check_quorum()
     driver.check_quorum()
@@ -105,22 +114,22 @@ def test_an_actor_is_retained_even_while_no_host_has_its_type() -> None:
     driver.hello(1, record("a", "user"), first)
     driver.commit_all()
     driver.renew(1, first, 1, retained=(RetainedActors("cart", 3, ("x",)),))
-    assert driver.granted() == [], "slots of carts have no owner"
+    assert driver.granted() == [], "a slot without an owner was granted"
     driver.commit_all()
     second = driver.join(2, record("b"))
     driver.renew(1, first, 2, base=1)
-    assert grants_without(driver) == [(second, 3, ("x",), (first,))]
+    assert list_partial_grants(driver) == [(second, 3, ("x",), (first,))]
 
 
 # ---- removed tombstones
 
 
-def test_deregistration_of_an_unknown_incarnation_waits_for_a_quorum_check() -> None:
-    """The incarnation may be a member under a later leader, which has to receive the deregistration."""
-    driver, first, _ = two_hosts()
+def test_unknown_deregistration_waits_for_quorum_check() -> None:
+    """The incarnation may be a member under a newer leader, which must then receive the deregistration."""
+    driver, first, _ = set_up_two_hosts()
     unknown = first + 50
-    assert driver.deregistration(1, unknown) == [], "the stream's hello names another incarnation"
-    assert driver.deregistration(9, unknown) == [], "a stream without a hello has no host"
+    assert driver.deregistration(1, unknown) == [], "a stream deregistered an incarnation other than its own"
+    assert driver.deregistration(9, unknown) == [], "a stream without a hello got a response"
     driver.hello(9, record("c", process="p3"), unknown)
     driver.check_quorum()
     assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown]
@@ -129,13 +138,15 @@ def test_deregistration_of_an_unknown_incarnation_waits_for_a_quorum_check() -> 
     driver.deregistration(9, unknown)
     driver.confirm_quorum()
     assert driver.replies()
-    assert not driver.of(SendGone), "this check began before the deregistration came"
+    assert not driver.of(SendGone), "a quorum check that preceded the deregistration confirmed it"
     driver.check_quorum()
-    assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown], "the host deregisters once more"
+    assert [each.gone.incarnation for each in driver.of(SendGone)] == [unknown], (
+        "the deregistration was not acknowledged"
+    )
 
 
-def test_a_repeated_deregistration_is_acknowledged_after_its_tombstone_is_gone() -> None:
-    driver, _, second = two_hosts()
+def test_deregistration_is_acknowledged_without_tombstone() -> None:
+    driver, _, second = set_up_two_hosts()
     driver.deregistration(2, second)
     driver.commit_all()
     assert not driver.namespace.tombstones
@@ -143,8 +154,8 @@ def test_a_repeated_deregistration_is_acknowledged_after_its_tombstone_is_gone()
     assert [each.gone.incarnation for each in driver.of(SendGone)] == [second]
 
 
-def test_each_tombstone_expires_independently_and_ends_the_wait_for_its_host() -> None:
-    driver, first, second = two_hosts()
+def test_tombstones_expire_independently() -> None:
+    driver, first, second = set_up_two_hosts()
     driver.remove(first, second)
     driver.deregistration(2, second)
     assert driver.proposed(RemoveTombstones) == [RemoveTombstones(NAME, (second,))]
@@ -155,8 +166,8 @@ def test_each_tombstone_expires_independently_and_ends_the_wait_for_its_host() -
     assert [each.gone.awaits_deregistration for each in driver.of(SendGone)] == [False]
 
 
-def test_the_leader_pauses_for_a_tick_after_a_proposal_that_failed_or_changed_nothing() -> None:
-    driver, first, second = two_hosts()
+def test_failed_or_ineffective_proposal_delays_next_by_tick() -> None:
+    driver, first, second = set_up_two_hosts()
     over_ms = driver.now_ms - TICK_MS + WAIT_MS
     driver.remove(first, second)
     driver.deregistration(2, second)
@@ -164,12 +175,12 @@ def test_the_leader_pauses_for_a_tick_after_a_proposal_that_failed_or_changed_no
     assert not driver.proposals
     driver.at(driver.now_ms + TICK_MS)
     driver.log(*driver.proposals.values())
-    assert driver.protocol.next_deadline_ms() is None, "the next proposal waits for the answer to this one"
+    assert driver.protocol.next_deadline_ms() is None, "a timer is set while a proposal is in flight"
     driver.commit()
     assert driver.protocol.next_deadline_ms() == driver.now_ms + TICK_MS
     driver.now_ms += TICK_MS
     driver.event(ProposalFailed(99))
-    assert driver.protocol.next_deadline_ms() == over_ms, "no such proposal was in flight"
+    assert driver.protocol.next_deadline_ms() == over_ms, "the failure of an unknown proposal changed the deadline"
 
 
 def test_one_command_removes_as_many_tombstones_as_fit() -> None:
@@ -187,9 +198,9 @@ def test_one_command_removes_as_many_tombstones_as_fit() -> None:
 # ---- silent, lagging and overdue members
 
 
-def test_a_member_that_gets_a_table_again_is_not_mistaken_for_one_that_did_not_install_it() -> None:
-    """A relay repeats a hello, which may be older than the host's last report."""
-    driver, first = one_host()
+def test_resent_table_does_not_make_host_overdue() -> None:
+    """The leader resends the table after a relayed hello, which may be older than the host's last report."""
+    driver, first = set_up_one_host()
     driver.renew(1, first, 1)
     driver.hello(2, record("a"), first, by_relay=True)
     assert driver.of(SendTable)
@@ -199,8 +210,8 @@ def test_a_member_that_gets_a_table_again_is_not_mistaken_for_one_that_did_not_i
     assert not driver.proposals
 
 
-def test_a_host_that_does_not_release_slots_is_removed_as_overdue() -> None:
-    driver, first, _ = two_hosts()
+def test_host_that_keeps_moved_slots_is_removed() -> None:
+    driver, first, _ = set_up_two_hosts()
     reported_ms = driver.now_ms = driver.now_ms + TICK_MS
     driver.renew(1, first, 2, base=1)
     driver.confirm_quorum()
@@ -219,20 +230,22 @@ def test_a_host_that_does_not_release_slots_is_removed_as_overdue() -> None:
     checks = len(driver.checks)
     driver.now_ms += TICK_MS
     driver.renew(1, first, 4, base=3)
-    assert len(driver.checks) == checks, "its renewals are refused"
+    assert len(driver.checks) == checks, "the renewal of an overdue host started a quorum check"
 
 
-def owing() -> tuple[LeaderDriver, int, int]:
-    """Host a has just reported the table that took half of its slots, and still holds them. Returns the leader, the
-    incarnation of a, and when it becomes overdue."""
-    driver, first, _ = two_hosts()
+def start_pending_release() -> tuple[LeaderDriver, int, int]:
+    """Make host a report the table that moved half of its slots, without releasing them.
+
+    Returns the leader, the host's incarnation and the time at which the host becomes overdue.
+    """
+    driver, first, _ = set_up_two_hosts()
     driver.renew(1, first, 2, base=1)
     driver.confirm_quorum()
     return driver, first, driver.now_ms + OVERDUE_MS
 
 
-def test_a_host_that_owes_slots_of_two_tables_is_overdue_by_the_older_one() -> None:
-    driver, first, overdue_ms = owing()
+def test_oldest_pending_release_sets_overdue_deadline() -> None:
+    driver, first, overdue_ms = start_pending_release()
     driver.join(3, record("c"))
     driver.renew(1, first, 3, base=2)
     driver.at(overdue_ms)
@@ -240,20 +253,20 @@ def test_a_host_that_owes_slots_of_two_tables_is_overdue_by_the_older_one() -> N
 
 
 @pytest.mark.parametrize("by_former_leader", [False, True])
-def test_a_host_owes_nothing_from_when_its_release_is_reported_or_in_the_log(by_former_leader: bool) -> None:
-    driver, first, overdue_ms = owing()
+def test_reported_or_logged_release_clears_overdue_deadline(by_former_leader: bool) -> None:
+    driver, first, overdue_ms = start_pending_release()
     if by_former_leader:
         driver.log(ConfirmClear(NAME, (SlotSpan("cart", 0, driver.namespace.slots, driver.namespace.version.wire),)))
     else:
-        driver.renew(1, first, 3, taken=all_held(driver, first))
+        driver.renew(1, first, 3, taken=list_granted_spans(driver, first))
     driver.check_quorum()
     assert (driver.protocol.next_deadline_ms() or 0) > overdue_ms
     assert driver.protocol._releases.overdue_ms(driver.protocol._hosts[first], overdue_ms) is None
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_a_host_that_leaves_or_was_removed_is_not_removed_as_overdue_too(is_removed: bool) -> None:
-    driver, first, overdue_ms = owing()
+def test_departing_host_is_not_also_removed_as_overdue(is_removed: bool) -> None:
+    driver, first, overdue_ms = start_pending_release()
     if is_removed:
         driver.remove(first)
         driver.renew(2, first + 1, 1)
@@ -265,8 +278,8 @@ def test_a_host_that_leaves_or_was_removed_is_not_removed_as_overdue_too(is_remo
     assert causes == ([] if is_removed else [Cause.LEFT])
 
 
-def test_a_host_that_installs_one_of_two_tables_has_the_failure_timeout_for_the_other() -> None:
-    driver, first = one_host()
+def test_installing_older_table_restarts_install_timeout() -> None:
+    driver, first = set_up_one_host()
     second = driver.join(2, record("b", "user"))
     installed_ms = driver.now_ms = driver.now_ms + TICK_MS
     for number in (1, 2):
@@ -278,27 +291,27 @@ def test_a_host_that_installs_one_of_two_tables_has_the_failure_timeout_for_the_
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
-def test_a_host_that_renews_but_does_not_install_is_overdue_after_the_failure_timeout() -> None:
-    driver, first, _ = two_hosts()
-    told_ms = driver.now_ms
+def test_host_that_installs_no_table_is_removed() -> None:
+    driver, first, _ = set_up_two_hosts()
+    sent_ms = driver.now_ms
     old = driver.namespace.version.wire - 1
     number = 1
-    while driver.now_ms < told_ms + TIMEOUT_MS - 300:
+    while driver.now_ms < sent_ms + TIMEOUT_MS - 300:
         number += 1
         driver.now_ms += 200
         driver.renew(1, first, number, base=number - 1, version=old)
         driver.confirm_quorum()
         assert driver.replies()
     driver.renew(2, driver.namespace.members["b"].incarnation, 1)
-    driver.at(told_ms + TIMEOUT_MS - 1)
+    driver.at(sent_ms + TIMEOUT_MS - 1)
     assert not driver.proposals
     assert driver.protocol.views.list_handoffs(driver.now_ms)[0].givers[0].why == "not heard"
-    driver.at(told_ms + TIMEOUT_MS)
+    driver.at(sent_ms + TIMEOUT_MS)
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
 
 
 def test_one_overdue_host_is_removed_per_failure_timeout() -> None:
-    """All of them lag when the cluster has too much to do; to remove them all would give it more."""
+    """All hosts lag when the cluster is overloaded, and removing them together would add to the load."""
     driver = LeaderDriver()
     hosts = [driver.join(number, record(f"host-{number}")) for number in range(1, 6)]
     old = driver.namespace.version.wire - 1
@@ -315,8 +328,8 @@ def test_one_overdue_host_is_removed_per_failure_timeout() -> None:
     assert all(answered[incarnation] >= number - 2 for incarnation in left)
 
 
-def test_a_silent_host_is_removed_although_an_older_member_renews() -> None:
-    driver, first, second = two_hosts()
+def test_silent_host_is_removed_while_others_renew() -> None:
+    driver, first, second = set_up_two_hosts()
     silent_ms = driver.now_ms + TIMEOUT_MS
     driver.now_ms = silent_ms - 2 * TICK_MS
     driver.renew(1, first, 2, base=1)
@@ -324,8 +337,8 @@ def test_a_silent_host_is_removed_although_an_older_member_renews() -> None:
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("b", second, Cause.SILENT),)
 
 
-def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:
-    driver, incarnation = one_host()
+def test_relayed_hello_does_not_reset_failure_timeout() -> None:
+    driver, incarnation = set_up_one_host()
     driver.renew(1, incarnation, 1)
     driver.confirm_quorum()
     version, digest = driver.namespace.version.wire, driver.protocol._feed.view.digest
@@ -340,8 +353,8 @@ def test_a_relayed_hello_does_not_show_that_the_host_lives() -> None:
 
 
 def test_a_leader_stall_restarts_the_silence_timeout() -> None:
-    """Messages that hosts sent meanwhile may still wait to be read."""
-    driver, _ = one_host()
+    """Messages that hosts sent during the stall may still be unread."""
+    driver, _ = set_up_one_host()
     woke_ms = driver.now_ms + 3 * TIMEOUT_MS
     driver.protocol.on_stall(woke_ms)
     driver.at(woke_ms)
@@ -352,15 +365,18 @@ def test_a_leader_stall_restarts_the_silence_timeout() -> None:
     assert driver.proposed(CommitHostBatch)[0].reason == f"a was silent for {TIMEOUT_MS / 1000:g} s"
 
 
-def two_overdue() -> tuple[LeaderDriver, list[int]]:
-    """Hosts a and b still hold slots that c owns now. Host b becomes overdue in this millisecond, a did so in the one
-    before; the leader has not looked since. A leadership check runs for the newest renewal of a."""
+def make_two_hosts_overdue() -> tuple[LeaderDriver, list[int]]:
+    """Return a leader whose hosts a and b still hold slots that moved to c, and the three incarnations.
+
+    Host a became overdue a millisecond ago, and host b becomes overdue now. The leader has not ticked since. A quorum
+    check is running for a renewal of host a.
+    """
     driver = LeaderDriver()
     first, second = driver.join(1, record("a")), driver.join(2, record("b"))
     driver.renew(1, first, 1)
     driver.commit_all()
     for stream_id, incarnation in ((1, first), (2, second)):
-        driver.renew(stream_id, incarnation, 2, taken=all_held(driver, incarnation))
+        driver.renew(stream_id, incarnation, 2, taken=list_granted_spans(driver, incarnation))
     third = driver.join(3, record("c"))
     driver.check_quorum()
     driver.check_quorum()
@@ -375,12 +391,12 @@ def two_overdue() -> tuple[LeaderDriver, list[int]]:
 
 
 def test_overdue_hosts_are_removed_oldest_first() -> None:
-    driver, (first, second, third) = two_overdue()
+    driver, (first, second, third) = make_two_hosts_overdue()
     removed_ms = driver.now_ms
     driver.at(removed_ms)
     assert driver.proposed(CommitHostBatch)[0].removals == (Removal("a", first, Cause.OVERDUE),)
     driver.confirm_quorum()
-    assert not driver.replies(), "the lease of a is not renewed any more"
+    assert not driver.replies(), "the lease of overdue host a was renewed"
     driver.now_ms += 1
     for stream_id, incarnation in ((1, first), (2, second), (3, third)):
         driver.renew(stream_id, incarnation, 5, base=4)
@@ -394,7 +410,7 @@ def test_overdue_hosts_are_removed_oldest_first() -> None:
 
 
 def test_a_leader_stall_restarts_the_overdue_timeout() -> None:
-    driver, (first, *_) = two_overdue()
+    driver, (first, *_) = make_two_hosts_overdue()
     woke_ms = driver.now_ms
     driver.protocol.on_stall(woke_ms)
     driver.at(woke_ms + TIMEOUT_MS - 1)

@@ -1,4 +1,4 @@
-"""Renewal intervals and silence timeouts. Lease deadlines are tested against the reference model."""
+"""Tests renewal intervals and silence timeouts. Lease deadlines are tested against the reference model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_renewal_interval() -> None:
     assert renew_every_ms(Policy.EVENTUAL, evolve(settings, max_isolation_ms=9000)) == 666
 
 
-def test_router_heartbeats_match_the_renewal_interval_with_a_two_second_minimum() -> None:
+def test_router_heartbeat_interval() -> None:
     quick = HandoffSettings(lease_ms=2000, drain_ms=200, margin_ms=100, tick_ms=100)
     slow = HandoffSettings(lease_ms=86_400_000, drain_ms=200, margin_ms=100, tick_ms=100, failure_timeout_ms=10**8)
     assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == watch_heartbeat_ms(Policy.EXCLUSIVE, quick)

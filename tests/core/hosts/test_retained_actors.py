@@ -36,9 +36,9 @@ from tests.support.host_driver import (
     SETTINGS,
     START_MS,
     Driver,
-    joined,
     lose_slot_0,
-    serving,
+    make_joined_host,
+    make_serving_host,
     view,
 )
 
@@ -48,17 +48,17 @@ CANCEL_DRAINING_MS = START_MS + SETTINGS.drain_ms + 1
 OVERDUE_MS = CANCEL_DRAINING_MS + SETTINGS.margin_ms
 
 
-def serving_all() -> Driver:
-    """It serves all slots."""
-    driver = joined((ME,) * 4)
+def serve_all_slots() -> Driver:
+    """Return a host that serves all four slots."""
+    driver = make_joined_host((ME,) * 4)
     driver.reply(driver.renewals[-1].number)
     driver.grant(HeldSpan("cart", 0, 4, 4, 5))
     return driver
 
 
-def retaining() -> tuple[Driver, HeldGrant]:
-    """Slot 0 has moved, but a turn of ada runs there under the returned right."""
-    driver = serving()
+def retain_actor() -> tuple[Driver, HeldGrant]:
+    """Return a host that has lost slot 0 but retains its actor ada, and the grant under which ada's turn runs."""
+    driver = make_serving_host()
     grant = driver.held_grant(0)
     lose_slot_0(driver)
     assert driver.at(START_MS + RETAIN_AFTER_MS)[0] == ReportTurns(SLOT_0)
@@ -67,7 +67,7 @@ def retaining() -> tuple[Driver, HeldGrant]:
 
 
 def next_renewal(driver: Driver) -> Renewal:
-    """The renewal that the host sends within a tick."""
+    """Advance the clock by one tick, and return the host's latest renewal."""
     driver.at(driver.now_ms + SETTINGS.tick_ms)
     return driver.renewals[-1]
 
@@ -76,7 +76,7 @@ def next_renewal(driver: Driver) -> Renewal:
 
 
 def test_a_moved_slot_is_released_except_for_busy_actors() -> None:
-    driver = serving()
+    driver = make_serving_host()
     steps, grant = driver.trace(), driver.held_grant(0)
     lose_slot_0(driver)
     next_renewal(driver)
@@ -85,14 +85,14 @@ def test_a_moved_slot_is_released_except_for_busy_actors() -> None:
     driver.event(TurnsLeft(grant, ("bob", "ada")))
     assert driver.of(Retained) == [Retained(grant)]
     assert "Release" in [action for action, _ in steps]
-    said = next_renewal(driver)
-    assert (said.dropped, said.retained) == (SLOT_0, (RetainedActors("cart", 0, ("ada", "bob")),))
+    renewal = next_renewal(driver)
+    assert (renewal.dropped, renewal.retained) == (SLOT_0, (RetainedActors("cart", 0, ("ada", "bob")),))
     assert driver.protocol.live_runs() == (SlotRun("cart", 0, 2),)
     driver.event(TurnsLeft(grant, ("ada",)))
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ("ada",)),)
     assert driver.protocol.passes_lease_check(grant, OVERDUE_MS)
     assert not driver.protocol.passes_lease_check(HeldGrant("cart", 0, 4, 5), driver.now_ms), (
-        "a turn under another right"
+        "a different grant passed the lease check"
     )
     driver.event(TurnsLeft(grant, ()))
     assert next_renewal(driver).retained == (RetainedActors("cart", 0, ()),)
@@ -103,7 +103,7 @@ def test_a_moved_slot_is_released_except_for_busy_actors() -> None:
 @pytest.mark.parametrize("drain_ms", [0, 100, RETAIN_AFTER_MS, RETAIN_AFTER_MS + 10])
 @pytest.mark.parametrize("late_ms", [0, 1, 20])
 def test_late_timer_cancels_no_turn(drain_ms: int, late_ms: int) -> None:
-    driver = serving()
+    driver = make_serving_host()
     driver.protocol.settings = evolve(SETTINGS, drain_ms=drain_ms)
     grant = driver.held_grant(0)
     lose_slot_0(driver)
@@ -117,7 +117,7 @@ def test_late_timer_cancels_no_turn(drain_ms: int, late_ms: int) -> None:
 
 
 def test_a_host_retains_only_busy_actors_of_a_draining_grant() -> None:
-    driver = serving()
+    driver = make_serving_host()
     grant, admitting = driver.held_grant(0), driver.held_grant(1)
     lose_slot_0(driver)
     for report in (
@@ -129,11 +129,11 @@ def test_a_host_retains_only_busy_actors_of_a_draining_grant() -> None:
         assert not driver.of(Retained)
     driver.event(TurnsLeft(grant, ("ada",)))
     driver.run_until(OVERDUE_MS)
-    assert driver.of(CancelTurns) == [], "nothing drains any more"
+    assert driver.of(CancelTurns) == [], "turns were cancelled although no slot is draining"
 
 
-def test_calls_may_begin_alongside_a_turn_of_a_retained_actor_while_the_host_admits_any() -> None:
-    driver, grant = retaining()
+def test_retained_actor_accepts_calls_while_lease_allows() -> None:
+    driver, grant = retain_actor()
     assert driver.protocol.admits_within(grant, ADMIT_MS - 1) is True
     assert driver.protocol.passes_lease_check(grant, ADMIT_MS)
     assert driver.protocol.admits_within(grant, ADMIT_MS) is False
@@ -142,8 +142,8 @@ def test_calls_may_begin_alongside_a_turn_of_a_retained_actor_while_the_host_adm
 
 
 @pytest.mark.parametrize("why", ["the host is removed", "policy eventual"])
-def test_turns_that_may_not_be_retained_are_cancelled_after_the_drain_time(why: str) -> None:
-    driver = serving(Policy.EVENTUAL if why == "policy eventual" else Policy.EXCLUSIVE)
+def test_unretainable_turns_are_cancelled_after_drain_time(why: str) -> None:
+    driver = make_serving_host(Policy.EVENTUAL if why == "policy eventual" else Policy.EXCLUSIVE)
     grant = driver.held_grant(0)
     lose_slot_0(driver)
     if why == "the host is removed":
@@ -157,13 +157,13 @@ def test_turns_that_may_not_be_retained_are_cancelled_after_the_drain_time(why: 
 
 
 def test_an_operator_may_cancel_the_turn_of_a_retained_actor() -> None:
-    driver, _ = retaining()
+    driver, _ = retain_actor()
     driver.reply(1, cancel=(("cart", "ada"),))
     assert driver.effects == [CancelTurn("cart", "ada")]
 
 
-def test_a_removed_host_ends_with_the_last_turn_of_its_retained_actors() -> None:
-    driver, grant = retaining()
+def test_removed_host_stops_after_last_retained_turn() -> None:
+    driver, grant = retain_actor()
     driver.gone()
     driver.event(Drained("cart", (1,)))
     driver.event(TurnsLeft(grant, ()))
@@ -171,7 +171,7 @@ def test_a_removed_host_ends_with_the_last_turn_of_its_retained_actors() -> None
 
 
 def test_turns_of_retained_actors_end_with_the_lease() -> None:
-    driver, grant = retaining()
+    driver, grant = retain_actor()
     next_renewal(driver)
     driver.at(EXPIRY_MS)
     assert [each.spans for each in driver.of(Ended)] == [(SlotRun("cart", 0, 2),)]
@@ -181,8 +181,8 @@ def test_turns_of_retained_actors_end_with_the_lease() -> None:
 
 @pytest.mark.parametrize("lapsed", [False, True], ids=["first lease", "after a lapsed lease"])
 def test_retained_actor_ids_have_a_size_limit(lapsed: bool) -> None:
-    """A slot that would retain too many waits until other actors' turns end."""
-    driver = serving_all()
+    """A slot whose busy actors would exceed the limit is not released until other retained actors finish."""
+    driver = serve_all_slots()
     if lapsed:
         grant = driver.held_grant(0)
         lose_slot_0(driver)
@@ -210,46 +210,46 @@ def test_retained_actor_ids_have_a_size_limit(lapsed: bool) -> None:
 # ---- at the new owner
 
 
-def without(*actor_ids: str, since: int = 4, fence: int = 5) -> HeldSpan:
-    """Slot 0 but for these actors, which another host retains."""
+def make_grant_without(*actor_ids: str, since: int = 4, fence: int = 5) -> HeldSpan:
+    """Return a grant of slot 0 that excludes these actors, because another host retains them."""
     return HeldSpan("cart", 0, 1, since, fence, actor_ids, (OTHER,) * len(actor_ids))
 
 
-def test_a_host_serves_each_actor_of_a_slot_from_when_a_grant_covers_it() -> None:
-    driver = joined()
-    driver.grant(without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
-    assert driver.of(Granted) == [Granted((without("a", "b"), HeldSpan("cart", 1, 1, 4, 5)))]
-    assert next_renewal(driver).taken == (without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
+def test_actor_is_served_once_grant_covers_it() -> None:
+    driver = make_joined_host()
+    driver.grant(make_grant_without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
+    assert driver.of(Granted) == [Granted((make_grant_without("a", "b"), HeldSpan("cart", 1, 1, 4, 5)))]
+    assert next_renewal(driver).taken == (make_grant_without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
     grant = driver.held_grant(0)
 
-    def admitted(actor_id: str) -> bool:
+    def is_admitted(actor_id: str) -> bool:
         found = driver.protocol.admit("cart", 0, driver.now_ms, actor_id)
         assert found in {grant, NotAdmitted.RETAINED}
         return found is grant
 
-    assert [admitted(each) for each in "abc"] == [False, False, True]
-    driver.grant(without("b"))
-    assert driver.of(Granted) == [Granted((without("b"),), again=True)]
-    assert [admitted(each) for each in "abc"] == [True, False, True]
-    assert next_renewal(driver).taken == (without("b"),)
-    for repeated_or_late in (without("b"), without(fence=4)):
+    assert [is_admitted(each) for each in "abc"] == [False, False, True]
+    driver.grant(make_grant_without("b"))
+    assert driver.of(Granted) == [Granted((make_grant_without("b"),), again=True)]
+    assert [is_admitted(each) for each in "abc"] == [True, False, True]
+    assert next_renewal(driver).taken == (make_grant_without("b"),)
+    for repeated_or_late in (make_grant_without("b"), make_grant_without(fence=4)):
         driver.grant(repeated_or_late)
         assert not driver.of(Granted)
-    assert not admitted("b")
-    driver.grant(without())
-    assert admitted("b")
+    assert not is_admitted("b")
+    driver.grant(make_grant_without())
+    assert is_admitted("b")
     driver.reply(driver.renewals[-1].number, holding_known=False)
     assert next_renewal(driver).taken == (HeldSpan("cart", 0, 2, 4, 5),)
 
 
-def test_after_the_end_of_a_lease_only_the_new_grant_of_a_slot_says_which_actors_are_retained() -> None:
-    driver = joined()
-    driver.grant(without("a"))
+def test_lease_expiry_discards_old_actor_exclusions() -> None:
+    driver = make_joined_host()
+    driver.grant(make_grant_without("a"))
     driver.at(EXPIRY_MS)
     driver.reply(driver.renewals[-1].number, grants=(HeldSpan("cart", 1, 1, 4, 5, ("b",), (OTHER,)),))
-    driver.grant(without())
-    assert not driver.of(Granted), "its fence is the old one"
-    driver.grant(without(fence=6))
+    driver.grant(make_grant_without())
+    assert not driver.of(Granted), "a grant with the old fencing token was accepted"
+    driver.grant(make_grant_without(fence=6))
     assert driver.protocol.admit("cart", 0, driver.now_ms, "a") is driver.held_grant(0)
 
 
@@ -257,28 +257,30 @@ def test_a_new_owner_knows_which_other_host_retains_an_actor() -> None:
     driver = Driver()
     driver.connect()
     driver.welcome()
-    assert driver.protocol.retained_by("cart", 0, "ada") is None, "there is no table yet"
-    driver = joined()
+    assert driver.protocol.retained_by("cart", 0, "ada") is None, "a retaining host was found without a table"
+    driver = make_joined_host()
     driver.grant(HeldSpan("cart", 0, 1, 4, 5, ("ada", "bob"), (OTHER, ME)), HeldSpan("cart", 1, 1, 4, 5, ("eve",)))
     other = driver.protocol.retained_by("cart", 0, "ada")
     assert other is not None
     assert other.incarnation == OTHER
-    assert driver.protocol.retained_by("cart", 0, "bob") is None, "this host itself"
-    assert driver.protocol.retained_by("cart", 1, "eve") is None, "the leader did not know"
+    assert driver.protocol.retained_by("cart", 0, "bob") is None, "the host named itself as the retaining host"
+    assert driver.protocol.retained_by("cart", 1, "eve") is None, (
+        "a retaining host was found although the grant names none"
+    )
 
 
-# ---- an orderly stop
+# ---- graceful shutdown
 
 
 def test_a_stopping_host_serves_until_others_have_its_slots() -> None:
-    driver = serving()
+    driver = make_serving_host()
     driver.event(LeaveRequested("stop"))
     assert [each.hello.host.leaving for each in driver.of(SendHello)] == [True]
-    assert driver.event(LeaveRequested("stop")) == [], "said once"
+    assert driver.event(LeaveRequested("stop")) == [], "a repeated shutdown request had an effect"
     driver.reply(1, version=4)
-    assert driver.held_grant(0), "the leader has not heard of it"
+    assert driver.held_grant(0), "the host stopped serving before the leader confirmed its departure"
     driver.reply(1, leaves=True, version=5)
-    assert driver.held_grant(0), "table 5 may name slots that nobody else can have"
+    assert driver.held_grant(0), "the host stopped serving before it installed table 5"
     lose_slot_0(driver)
     assert driver.of(StopAdmitting)[0].spans == SLOT_0
     assert driver.held_grant(1)
@@ -291,8 +293,8 @@ def test_a_stopping_host_serves_until_others_have_its_slots() -> None:
     assert [type(each) for each in driver.effects] == [Ended, SendDeregistration, Stopped]
 
 
-def test_a_stopping_host_deregisters_after_the_last_turn_of_its_retained_actors() -> None:
-    driver, grant = retaining()
+def test_stopping_host_deregisters_after_last_retained_turn() -> None:
+    driver, grant = retain_actor()
     driver.event(LeaveRequested("stop"))
     driver.reply(1, leaves=True, version=5)
     driver.event(Drained("cart", (1,)))
@@ -303,9 +305,9 @@ def test_a_stopping_host_deregisters_after_the_last_turn_of_its_retained_actors(
 
 
 @pytest.mark.parametrize("loses_connection", ["before", "after it said that it leaves"])
-def test_a_stopping_host_without_a_connection_only_finishes_its_turns(loses_connection: str) -> None:
-    """Nobody takes its slots over. Its turns go on, for a drain time and longer."""
-    driver = serving()
+def test_disconnected_stopping_host_finishes_its_turns(loses_connection: str) -> None:
+    """Without a connection there is no handoff, and running turns may continue beyond the drain time."""
+    driver = make_serving_host()
     grant = driver.held_grant(0)
     if loses_connection != "before":
         driver.event(LeaveRequested("stop"))
@@ -325,9 +327,9 @@ def test_a_stopping_host_without_a_connection_only_finishes_its_turns(loses_conn
     assert driver.effects == [Stopped("stop")]
 
 
-def test_a_stalled_host_reports_deactivations_before_they_are_timed() -> None:
-    """Found in web workers: two seconds without CPU time after a slot had moved ended their hosts for good."""
-    driver = serving()
+def test_stall_during_handoff_cancels_no_turn() -> None:
+    """A host that gets no CPU time after a slot moves must still be able to retain its busy actors and keep running."""
+    driver = make_serving_host()
     grant = driver.held_grant(0)
     lose_slot_0(driver)
     assert driver.at(EXPIRY_MS - SETTINGS.margin_ms - 1)[0] == ReportTurns(SLOT_0)

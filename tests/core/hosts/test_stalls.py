@@ -17,7 +17,7 @@ from tests.support.protocol.network import ProtocolNetwork
 from tests.support.protocol.parts import KINDS, SETTINGS, SLOT_BITS, Process, Slot, slots_of
 
 TIMES = evolve(SETTINGS, tick_ms=10)
-"""Of the time of a stall, turns may lose a tick."""
+"""Settings with a short tick, because a stall may use up one tick of a turn's drain time."""
 STALL_MAX_MS = 5 * TIMES.lease_ms
 STEPS = 20
 UNRETAINABLE = "x" * (RETAINED_BYTES_MAX + 1)
@@ -26,7 +26,7 @@ UNRETAINABLE = "x" * (RETAINED_BYTES_MAX + 1)
 
 @define(eq=False)
 class StallingNetwork(ProtocolNetwork):
-    """Counts for how long each process ran while its turns had to end, and refuses to see them end sooner."""
+    """A network that checks that draining turns get their full time, not counting stalls of their process."""
 
     ran_ms: dict[Process, int] = field(init=False, factory=dict)
     since_ms: dict[tuple[Process, Slot], int] = field(init=False, factory=dict)
@@ -38,47 +38,47 @@ class StallingNetwork(ProtocolNetwork):
             self.ran_ms[process] = self.ran_ms.get(process, 0) + 5
         super().tick(process)
 
-    def _carry_out_host(self, process: Process, effect: HostEffect) -> None:
+    def _apply_host_effect(self, process: Process, effect: HostEffect) -> None:
         match effect:
             case StopAdmitting(spans):
-                self._note(process, slots_of(*spans))
+                self._record_start(process, slots_of(*spans))
             case CancelTurns(spans, _, TurnScope.DRAINING):
-                self._had(process, slots_of(*spans), TIMES.drain_ms)
-                self._note(process, slots_of(*spans))
+                self._check_time_given(process, slots_of(*spans), TIMES.drain_ms)
+                self._record_start(process, slots_of(*spans))
                 self.cancelled += 1
             case Ended(spans, EndReason.RELEASED):
                 busy = {(turn.grant.actor_type, turn.grant.slot) for turn in process.turns if not turn.cut_off}
-                self._had(process, [slot for slot in slots_of(*spans) if slot in busy], TIMES.margin_ms)
-        super()._carry_out_host(process, effect)
+                self._check_time_given(process, [slot for slot in slots_of(*spans) if slot in busy], TIMES.margin_ms)
+        super()._apply_host_effect(process, effect)
 
-    def _note(self, process: Process, slots: list[Slot]) -> None:
+    def _record_start(self, process: Process, slots: list[Slot]) -> None:
         self.since_ms |= {(process, slot): self.ran_ms.get(process, 0) for slot in slots}
 
-    def _had(self, process: Process, slots: list[Slot], time_ms: int) -> None:
+    def _check_time_given(self, process: Process, slots: list[Slot], time_ms: int) -> None:
         for slot in slots:
             ran_ms = self.ran_ms.get(process, 0) - self.since_ms[process, slot]
             if ran_ms < (time_ms - TIMES.tick_ms) * 0.9:  # clocks run at different rates
-                text = f"{process.name} gives the turns of {slot} {ran_ms} ms to end, not {time_ms}"
+                text = f"{process.name} gave the turns of {slot} {ran_ms} ms to finish, expected {time_ms} ms"
                 raise PropertyViolation("DrainIsGiven", text)
 
 
 def stall(network: StallingNetwork, random: Random) -> None:
-    """A host stands still. If its lease still runs afterwards, it is the same member as before, and serves."""
+    """Pause a random host, and check that it remains a member if its lease has not expired."""
     process = random.choice(network.alive())
     incarnation, duration_ms = process.protocol.incarnation, random.randrange(random.choice([300, STALL_MAX_MS]))
     process.paused = True
     network.advance(duration_ms, settle=True)
     process.paused = False
     within = process.protocol.lease_remaining_ms(process.clock.read(network.true_ms)) != 0
-    network.advance(random.choice([5, 50]), settle=random.random() < 0.5)  # its timer comes first, or what it was sent
+    network.advance(random.choice([5, 50]), settle=random.random() < 0.5)  # a timer or a message runs first
     network.advance(50, settle=True)
     if within and network.policy is Policy.EXCLUSIVE and incarnation not in network.members:
-        text = f"{process.name} stood still for {duration_ms} ms, within its lease, and is a member no more"
+        text = f"{process.name} was removed after a stall of {duration_ms} ms, although its lease was valid"
         raise PropertyViolation("Convergence", text)
 
 
 def stall_at_any_step(seed: int, policy: Policy) -> int:
-    """Hosts join, leave and stand still, while turns run that end late. Returns how often turns were cancelled."""
+    """Randomly start, crash and pause hosts that run slow turns. Return the number of cancellations."""
     random = Random(seed)
     network = StallingNetwork(random, policy, TIMES)
     network.start("a", KINDS)
@@ -102,13 +102,13 @@ def stall_at_any_step(seed: int, policy: Policy) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
-def test_a_stall_cancels_no_turn_and_keeps_membership_within_the_lease(policy: Policy) -> None:
+def test_stall_preserves_drain_time_and_membership(policy: Policy) -> None:
     assert sum(stall_at_any_step(seed, policy) for seed in range(4)) > 0
 
 
 @pytest.mark.slow
 @pytest.mark.catches("stalls_count_for_turns")
-def test_seeded_bug_a_host_counts_the_time_of_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_stalls_count_for_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS["stalls_count_for_turns"].prepare(monkeypatch)
     with pytest.raises(PropertyViolation, match="DrainIsGiven"):
         sum(stall_at_any_step(seed, Policy.EXCLUSIVE) for seed in range(50))

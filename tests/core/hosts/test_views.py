@@ -17,11 +17,11 @@ from tests.support.leader_driver import (
     SETTINGS,
     SLOT_BITS,
     START_MS,
-    all_held,
-    moved,
-    one_host,
+    list_granted_spans,
+    list_pending_slots,
     record,
-    two_hosts,
+    set_up_one_host,
+    set_up_two_hosts,
 )
 
 TICK_MS = SETTINGS.tick_ms
@@ -30,8 +30,8 @@ TIMEOUT_MS = SETTINGS.failure_timeout_ms
 OVERDUE_MS = overdue_after_ms(SETTINGS)
 
 
-def test_operators_see_which_slots_wait_for_whom() -> None:
-    driver, first, second = two_hosts()
+def test_handoff_view_lists_awaited_owners() -> None:
+    driver, first, second = set_up_two_hosts()
     since = driver.namespace.version.wire
     waited_from_ms = driver.now_ms
     heard_ms = START_MS + TICK_MS
@@ -49,19 +49,19 @@ def test_operators_see_which_slots_wait_for_whom() -> None:
     assert draining[0].givers == (PreviousOwner(first, "a", "draining", OVERDUE_MS - 10),)
     overdue = driver.protocol.views.list_handoffs(driver.now_ms + OVERDUE_MS)
     assert overdue[0].givers == (PreviousOwner(first, "a", "overdue", None),)
-    driver.renew(1, first, 3, taken=all_held(driver, first))
+    driver.renew(1, first, 3, taken=list_granted_spans(driver, first))
     released = driver.protocol.views.list_handoffs(driver.now_ms)
     assert released[0].givers == (PreviousOwner(first, "a", "released", 0),)
     assert isinstance(released[0], PendingHandoff)
     whole = [slot for each in found for slot in range(each.first, each.first + each.count)]
-    assert whole == moved(driver)
-    assert all(one.first + one.count < other.first for one, other in pairwise(found)), "runs are as long as they can be"
+    assert whole == list_pending_slots(driver)
+    assert all(one.first + one.count < other.first for one, other in pairwise(found)), "adjacent runs were not merged"
     driver.new_leader()
     assert {each.waited_ms for each in driver.protocol.views.list_handoffs(driver.now_ms + 30)} == {30}
 
 
-def test_operators_see_how_long_slots_wait_for_the_lease_of_a_removed_host() -> None:
-    driver, first, _ = two_hosts()
+def test_handoff_view_shows_remaining_lease_wait() -> None:
+    driver, first, _ = set_up_two_hosts()
     over_ms = driver.now_ms - TICK_MS + SETTINGS.wait_ms()
     driver.remove(first)
     for now_ms, remaining_ms in ((over_ms - 5, 5), (over_ms + 5, 0)):
@@ -69,9 +69,9 @@ def test_operators_see_how_long_slots_wait_for_the_lease_of_a_removed_host() -> 
         assert {each.givers for each in found} == {(PreviousOwner(first, "a", "removed", remaining_ms),)}
 
 
-def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:
-    """Two slots wait for the first host, three for the second, one for both, and two others for a stranger."""
-    driver, first, second = two_hosts()
+def test_handoff_view_groups_slots_by_awaited_hosts() -> None:
+    """Two slots wait for the first host, three for the second, one for both, and two for an unknown host."""
+    driver, first, second = set_up_two_hosts()
     third = 99
     table = SlotTable((third,) * 8 + (first,) * 8, (5,) * 7 + (6,) + (1,) * 8)
     pending = {0: (first,), 1: (first,), 2: (second,), 3: (second,), 4: (second,), 5: (first, second), 7: (77,)}
@@ -85,12 +85,12 @@ def test_slots_that_wait_for_different_hosts_are_different_runs() -> None:
     assert found[-1].givers == (PreviousOwner(77, "", "not heard", None),)
 
 
-def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_released() -> None:
-    """The host has these slots for the second time, and has released all but one of them since."""
-    driver, first, _ = two_hosts()
-    held, *released = moved(driver)
+def test_handoff_view_lists_retained_actors() -> None:
+    """The host reports busy actors in a released slot and in a slot that it holds. Only the former are listed."""
+    driver, first, _ = set_up_two_hosts()
+    held, *released = list_pending_slots(driver)
     busy = tuple(RetainedActors("cart", slot, ("bob", "ada")) for slot in (held, released[0]))
-    taken = (*all_held(driver, first), HeldSpan("cart", held, 1, 1, 1))
+    taken = (*list_granted_spans(driver, first), HeldSpan("cart", held, 1, 1, 1))
     version = driver.namespace.version.wire
     renewal = Renewal(number=2, incarnation=first, connection=1, epoch=1, version=version, taken=taken, retained=busy)
     driver.event(RenewalReceived(1, renewal))
@@ -104,7 +104,7 @@ def test_operators_see_which_actors_a_host_still_runs_in_slots_that_it_has_relea
 
 
 def test_operators_see_leases() -> None:
-    driver, first, second = two_hosts()
+    driver, first, second = set_up_two_hosts()
     now_ms = driver.now_ms + 20
     one, two = driver.protocol.views.list_leases(now_ms)
     heard_ms = START_MS + TICK_MS
@@ -116,9 +116,9 @@ def test_operators_see_leases() -> None:
     assert driver.protocol.views.list_leases(now_ms + 10 * TIMEOUT_MS)[0].margin_ms == 0
 
 
-def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -> None:
-    driver, incarnation = one_host()
-    lost = all_held(driver, incarnation)
+def test_handoff_view_lists_slots_awaiting_fencing_tokens() -> None:
+    driver, incarnation = set_up_one_host()
+    lost = list_granted_spans(driver, incarnation)
     driver.renew(1, incarnation, 1, requests=lost)
     asked_ms = driver.now_ms
     assert driver.protocol.views.list_handoffs(asked_ms - 1)[0].waited_ms == 0
@@ -132,10 +132,12 @@ def test_slots_wait_for_the_leader_while_their_new_fences_are_not_in_the_log() -
     }
     driver.commit_all()
     assert driver.protocol.views.list_handoffs(asked_ms + 700) == []
-    driver.renew(1, incarnation, 3, base=2, requests=all_held(driver, incarnation))
+    driver.renew(1, incarnation, 3, base=2, requests=list_granted_spans(driver, incarnation))
     assert {each.waited_ms for each in driver.protocol.views.list_handoffs(driver.now_ms + 5)} == {5}, (
-        "another lease ended"
+        "the wait did not restart after a second lease expiry"
     )
     other_store = evolve(record("b", "user"), store_id="db", store_floor=StoreOwnership(fence=1 << 32))
     driver.log(CommitHostBatch(1, NAME, (other_store,)))
-    assert driver.protocol.views.list_awaiting_fence(driver.now_ms) == [], "the namespace was reset and has no carts"
+    assert driver.protocol.views.list_awaiting_fence(driver.now_ms) == [], (
+        "slots are still waiting after the namespace was reset"
+    )

@@ -23,8 +23,8 @@ WALK_STEPS = 120
 
 
 @pytest.mark.slow
-def test_walks_serve_slots_and_lose_them() -> None:
-    """Walks in which nothing happens prove nothing."""
+def test_walks_cover_grants_rejoins_and_retention() -> None:
+    """Random walks that never reach these events would pass every safety check vacuously."""
     networks = [ProtocolNetwork(Random(seed)) for seed in range(20)]
     for seed, network in enumerate(networks):
         walk(network, seed, WALK_STEPS)
@@ -44,21 +44,21 @@ def test_walks_of_policy_eventual(max_isolation_ms: int) -> None:
         check_healed(network)
 
 
-def test_a_member_is_never_told_that_its_process_was_removed() -> None:
+def test_checker_detects_false_removal_notice() -> None:
     network = ProtocolNetwork(Random(1))
     network.start("a", ("cart",))
     (process,) = network.processes
     gone, host = Gone(NO_INCARNATION, "it was removed"), process.protocol.record
-    network.is_true(gone, host)
+    network.check_removal_notice(gone, host)
     network.advance(500, settle=True)
-    network.is_true(gone, evolve(host, process="another"))
-    with pytest.raises(PropertyViolation, match="Convergence: the leader sends a member GONE: it was removed"):
-        network.is_true(gone, host)
+    network.check_removal_notice(gone, evolve(host, process="another"))
+    with pytest.raises(PropertyViolation, match="Convergence: the leader sent GONE to member a: it was removed"):
+        network.check_removal_notice(gone, host)
 
 
 @pytest.mark.catches("lost_slots_are_kept")
 def test_seeded_bug_two_hosts_serve_a_slot_after_the_heal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody calls meanwhile: only the end shows it."""
+    """No calls are made, so only the final check after healing can detect the second owner."""
     bug = BUGS["lost_slots_are_kept"]
     bug.prepare(monkeypatch)
     network = ProtocolNetwork(Random(1), bug.policy)

@@ -3,7 +3,7 @@
     python -m tests.core.state.feature_level_fixture
 
 Until the first release, run this whenever the behaviour of `apply` changes. Afterwards files of earlier levels stay as
-they are: for a new level raise `KNOWN_FEATURE_LEVEL`, and add what is new to `logs`.
+they are: for a new level raise `KNOWN_FEATURE_LEVEL`, and add the new commands to `build_logs`.
 """
 
 from __future__ import annotations
@@ -49,24 +49,24 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_records import Balance, HostMark, HostRecord, MoveCause, SlotSwap, StoreOwnership
 from callboard.core.state.store_owners import FAILOVER
 from callboard.core.state.versions import Policy
-from tests.support.log_driver import encoded, replay
+from tests.support.log_driver import encode_entries, replay
 
 DIRECTORY = Path(__file__).parent / "feature_levels"
 
 
-def logs() -> dict[str, list[bytes]]:
-    """By name, logs in which every kind of command stands."""
+def build_logs() -> dict[str, list[bytes]]:
+    """Return named logs that together contain every kind of command."""
     return {
-        "sidecars": encoded(sidecars()),
-        "native hosts": encoded(python_hosts()),
-        "operators": encoded(operators()),
-        "a move": encoded(a_move()),
-        "swaps": encoded(swaps()),
+        "sidecars": encode_entries(build_sidecar_log()),
+        "native hosts": encode_entries(build_host_log()),
+        "operators": encode_entries(build_operator_log()),
+        "a move": encode_entries(build_move_log()),
+        "swaps": encode_entries(build_swap_log()),
     }
 
 
-def sidecars() -> list[Command | Request]:
-    """A restored group with sessions, whose namespaces change under two leaders."""
+def build_sidecar_log() -> list[Command | Request]:
+    """Return a log with a restore, sessions, and changes to sidecar namespaces under two leaders."""
     types = ("Cart", "Lamp")
     hosts = tuple(SidecarRecord(f"10.0.0.{n}:50002", f"app-{n % 3}", types, port=n % 2) for n in range(9))
     joins = Request(CommitBatch(3, "default", hosts), RequestId(1, 1))
@@ -85,42 +85,52 @@ def sidecars() -> list[Command | Request]:
     ]
 
 
-def host(name: str, *types: str, process: str = "p1", **more: object) -> HostRecord:
-    """A Python host at an address of its own."""
+def make_host(name: str, *types: str, process: str = "p1", **more: object) -> HostRecord:
+    """Return the record of a Python host whose address is derived from its name."""
     record = {"name": name, "address": f"{name}:1", "actor_types": types or ("Cart",), "process": process, **more}
     return HostRecord(**record)  # type: ignore[arg-type]
 
 
-def python_hosts() -> list[Command | Request]:
-    """Hosts of two namespaces join, restart, are marked, leave and are removed, and their slots are handed over."""
-    first = host("h1", labels=(("zone", "b"),), weight=50), host("h2", "Cart", "Lamp")
-    again = host("h3", "Cart", "Lamp", weight=150), host("h1", process="p2")
+def build_host_log() -> list[Command | Request]:
+    """Return a log in which hosts of two namespaces join, restart, are marked, leave and hand off slots."""
+    first = make_host("h1", labels=(("zone", "b"),), weight=50), make_host("h2", "Cart", "Lamp")
+    again = make_host("h3", "Cart", "Lamp", weight=150), make_host("h1", process="p2")
     marks = HostMark("h2", draining=True), HostMark("h3", weight=10)
     return [
         *(StartEpoch("r1", "n1"), CreateHostNamespace("carts", Policy.EXCLUSIVE, 5)),
         *(CreateHostNamespace("lamps", Policy.EVENTUAL, 4), CreateNamespace("lamps")),
         *(CommitHostBatch(1, "carts", first), CommitHostBatch(1, "carts", again, reason="restart")),
-        *(CommitHostBatch(1, "lamps", (host("h4", "Lamp"), host("h5", "Lamp"))), ConfirmEpoch(1), ConfirmEpoch(2)),
+        *(
+            CommitHostBatch(1, "lamps", (make_host("h4", "Lamp"), make_host("h5", "Lamp"))),
+            ConfirmEpoch(1),
+            ConfirmEpoch(2),
+        ),
         ConfirmClear("carts", (SlotSpan("Cart", 0, 32, 2), SlotSpan("Lamp", 30, 2, 2))),
         *(RemoveTombstones("carts", (1,)), RaiseFences("carts", (FenceSpan("Cart", 0, 32, 1, 1),))),
         *(RaiseFences("lamps", ()), CommitHostBatch(1, "carts", marks=marks)),
         CommitHostBatch(1, "carts", removals=(Removal("h3", 3),), reason="failure timeout"),
-        CommitHostBatch(1, "carts", (host("h3", "Cart", process="p2"), host("h2", "Cart", "Lamp", leaving=True))),
-        *(StartEpoch("r2", "n2"), CommitHostBatch(1, "carts"), CommitHostBatch(2, "carts", (host("h6"),))),
+        CommitHostBatch(
+            1, "carts", (make_host("h3", "Cart", process="p2"), make_host("h2", "Cart", "Lamp", leaving=True))
+        ),
+        *(StartEpoch("r2", "n2"), CommitHostBatch(1, "carts"), CommitHostBatch(2, "carts", (make_host("h6"),))),
         CommitHostBatch(2, "lamps", removals=(Removal("h4", 5), Removal("h5", 6))),
         *(DeleteNamespace("lamps"), RaiseGeneration(4), CreateHostNamespace("lamps", Policy.EXCLUSIVE, 4)),
-        *(CommitHostBatch(2, "lamps", (host("h7", "Lamp"),)), CommitHostBatch(2, "nowhere")),
+        *(CommitHostBatch(2, "lamps", (make_host("h7", "Lamp"),)), CommitHostBatch(2, "nowhere")),
     ]
 
 
-def operators() -> list[Command | Request]:
-    """Operators repeat their requests, and give a namespace the state store that another cluster has taken."""
+def build_operator_log() -> list[Command | Request]:
+    """Return a log in which operators repeat requests and take over another cluster's state store."""
 
-    def asks(request_id: str, command: Command, digest: bytes = b"sixteen bytes ..") -> Request:
+    def make_request(request_id: str, command: Command, digest: bytes = b"sixteen bytes ..") -> Request:
         return Request(command, operator=OperatorRequest(request_id, digest))
 
-    def keeps(name: str, store_id: str, *ownership: str | int) -> CommitHostBatch:
-        return CommitHostBatch(1, "carts", (host(name, store_id=store_id, store_floor=StoreOwnership(*ownership)),))  # type: ignore[arg-type]
+    def make_join(name: str, store_id: str, *ownership: str | int) -> CommitHostBatch:
+        return CommitHostBatch(
+            1,
+            "carts",
+            (make_host(name, store_id=store_id, store_floor=StoreOwnership(*ownership)),),  # type: ignore[arg-type]
+        )
 
     removal = CommitHostBatch(1, "carts", removals=(Removal("h1", 1),))
     create = CreateNamespace("sidecars")
@@ -128,38 +138,54 @@ def operators() -> list[Command | Request]:
         *(StartEpoch("r1", "n1"), AnnounceService(1, "r1", "10.0.0.1:50005"), AnnounceService(1, "r1", "")),
         *(
             CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, restored_store_id="db"),
-            keeps("h1", "db"),
-            keeps("h2", "file"),
+            make_join("h1", "db"),
+            make_join("h2", "file"),
         ),
-        *(asks("one", removal), asks("one", removal), asks("one", create, b"another request."), asks("two", create)),
-        *(asks("", create), asks("three", create, b"short"), asks("four", DeleteNamespace("nowhere"))),
-        *(keeps("h3", "file", "other", 7 << 32, 9000), TakeStore("carts")),
-        *(keeps("h4", "file", "other", 7 << 32, 9000), keeps("h5", "file", "third", 9 << 32, 1), TakeStore("carts")),
-        *(keeps("h6", "file", "third", 9 << 32, 1), keeps("h7", "file", "third", -1), TakeStore("nowhere")),
-        keeps("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
+        *(
+            make_request("one", removal),
+            make_request("one", removal),
+            make_request("one", create, b"another request."),
+            make_request("two", create),
+        ),
+        *(
+            make_request("", create),
+            make_request("three", create, b"short"),
+            make_request("four", DeleteNamespace("nowhere")),
+        ),
+        *(make_join("h3", "file", "other", 7 << 32, 9000), TakeStore("carts")),
+        *(
+            make_join("h4", "file", "other", 7 << 32, 9000),
+            make_join("h5", "file", "third", 9 << 32, 1),
+            TakeStore("carts"),
+        ),
+        *(make_join("h6", "file", "third", 9 << 32, 1), make_join("h7", "file", "third", -1), TakeStore("nowhere")),
+        make_join("h8", "file", f"third{FAILOVER}1", 9 << 32, 1),
         *(ConfigureNamespace("carts", lease_ms) for lease_ms in (12_000, 12_000, 6000, 1 << 40, 0)),
         *(ConfigureNamespace("nowhere", 12_000), TakeStore("carts"), ConfigureNamespace("carts", 20_000)),
-        CommitHostBatch(1, "carts", (host("h9"),), keeps_store=True),
-        *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), asks("one", removal)),
+        CommitHostBatch(1, "carts", (make_host("h9"),), keeps_store=True),
+        *(StartEpoch("r2", "n2"), AnnounceService(1, "r1", "late:1"), make_request("one", removal)),
     ]
 
 
-def swaps() -> list[Command | Request]:
-    """Slots are swapped, also twice during one handoff. Outdated and invalid swaps are rejected."""
+def build_swap_log() -> list[Command | Request]:
+    """Return a log with slot swaps: two during one handoff, and some that are outdated or invalid."""
     swap, back = (SlotSwap("Cart", 0, other, MoveCause.KEYS, "why") for other in (1, 2))
     return [
         *(StartEpoch("r1", "n1"), CreateHostNamespace("carts", Policy.EXCLUSIVE, 4)),
-        *(CommitHostBatch(1, "carts", (host("h1"), host("h2"))), ConfigureNamespace("carts", balance=Balance.CPU)),
+        *(
+            CommitHostBatch(1, "carts", (make_host("h1"), make_host("h2"))),
+            ConfigureNamespace("carts", balance=Balance.CPU),
+        ),
         *(SwapSlots("carts", 1, (swap,), 9), SwapSlots("carts", 1, (swap,)), SwapSlots("carts", 2, (back, back))),
         *(SwapSlots("carts", 2, (back,), 10), SwapSlots("nowhere", 1, (swap,))),
     ]
 
 
-def a_move() -> list[Command | Request]:
-    """A new group takes the state of another one, and ends in its turn."""
-    joins = CommitHostBatch(1, "carts", (host("h1"),))
+def build_move_log() -> list[Command | Request]:
+    """Return a log in which a new replica group imports another group's state and later retires."""
+    joins = CommitHostBatch(1, "carts", (make_host("h1"),))
     create, ends = CreateHostNamespace("carts", Policy.EXCLUSIVE, 4), EndGroup("two", ("h:1", "h:2"))
-    content = snapshot.encode_state(replay(encoded([StartEpoch("r1", "n1"), create, joins, ends]))[0])
+    content = snapshot.encode_state(replay(encode_entries([StartEpoch("r1", "n1"), create, joins, ends]))[0])
     first, second = (TakeState("former", number, 2, part) for number, part in enumerate((content[:200], content[200:])))
     return [
         *(StartEpoch("r1", "n2"), first, AwaitState("two"), AwaitState("three"), second),
@@ -171,9 +197,9 @@ def a_move() -> list[Command | Request]:
 
 
 def main() -> None:
-    """Write the logs of the newest level, with the answers and the snapshot to which they lead."""
+    """Write the logs of the newest level, with the responses and snapshot that each produces."""
     found = {}
-    for name, log in logs().items():
+    for name, log in build_logs().items():
         state, replies = replay(log)
         entries = [entry.hex() for entry in log]
         found[name] = {"answers": replies, "log": entries, "snapshot": snapshot.encode_state(state).hex()}

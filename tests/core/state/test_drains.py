@@ -24,7 +24,7 @@ TYPES = st.sampled_from([("A",), ("B",), ("A", "B")])
 
 
 @given(st.dictionaries(NAMES, TYPES, min_size=2), st.lists(st.tuples(*[st.sets(NAMES, max_size=n) for n in (4, 1, 1)])))
-def test_every_batch_keeps_the_drains_that_the_model_allows(
+def test_automatic_drains_match_model(
     members: dict[str, tuple[str, ...]], steps: list[tuple[set[str], set[str], set[str]]]
 ) -> None:
     state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
@@ -43,10 +43,10 @@ def test_every_batch_keeps_the_drains_that_the_model_allows(
         state, _ = commit_batch(state, batch)
         namespace = state.host_namespaces["n"]
         members = {name: members[name] for name in namespace.members}
-        wanted = [name for name in (*drained, *sorted(faulty.difference(drained))) if name in members]
+        requested = [name for name in (*drained, *sorted(faulty.difference(drained))) if name in members]
         drained = [name for name in members if namespace.get_drain_fault(name)]
         assert DrainsWithinLimits(drained, members, namespace.marks)
-        assert drained == sorted(trim(wanted, members, namespace.marks))
+        assert drained == sorted(trim(requested, members, namespace.marks))
         owners = {owner for table in namespace.tables.values() for owner in table.owners}
         assert owners.isdisjoint(namespace.members[name].incarnation for name in drained)
     assert decode_state(encode_state(state)) == state
@@ -54,7 +54,7 @@ def test_every_batch_keeps_the_drains_that_the_model_allows(
 
 @pytest.mark.parametrize("machines", ["ab", "abc"])
 @pytest.mark.parametrize("direction", ["inbound", "outbound"])
-def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(machines: str, direction: str) -> None:
+def test_workers_on_one_machine_count_as_one_witness(machines: str, direction: str) -> None:
     """Each machine has four workers, and machine a loses its traffic with other hosts in one direction."""
 
     def reaches(source: str, target: str) -> bool:
@@ -78,7 +78,7 @@ def test_workers_of_one_machine_neither_cover_for_each_other_nor_outvote_others(
 
 
 @pytest.mark.parametrize("leader_stalls", [False, True])
-def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls: bool) -> None:
+def test_leader_stall_does_not_drain_host(leader_stalls: bool) -> None:
     state, _ = create(ReplicatedState(), CreateHostNamespace("n", Policy.EXCLUSIVE, 4))
     state, _ = commit_batch(state, CommitHostBatch(0, "n", tuple(HostRecord(n, "h:1", ("A",), n) for n in "abc")))
     policy = DrainPolicy(state.host_namespaces["n"], is_enabled=True)
@@ -94,7 +94,7 @@ def test_the_first_host_to_report_the_leaders_stall_is_not_drained(leader_stalls
 
 
 @pytest.mark.parametrize(("late_for_s", "check_ms", "drained"), [(5, 10, []), (8, 10, ["a"]), (8, 900, [])])
-def test_no_host_is_blamed_for_a_new_or_slow_leader(late_for_s: int, check_ms: int, drained: list[str]) -> None:
+def test_new_or_slow_leader_does_not_drain_host(late_for_s: int, check_ms: int, drained: list[str]) -> None:
     driver = LeaderDriver(limits=LeaderLimits(auto_drain=True))
     driver.log(CommitHostBatch(driver.state.epoch, "shop", tuple(map(record, "abc"))))
     driver.new_leader()

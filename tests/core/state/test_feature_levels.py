@@ -22,10 +22,10 @@ def test_logs_of_each_level_replay_to_the_recorded_state(level: int) -> None:
         entries = [bytes.fromhex(line) for line in expected["log"]]
         requests = [decode_request(entry) for entry in entries]
         kinds |= {type(request.command) for request in requests}
-        assert [encode_request(request) for request in requests] == entries, f"{name}: commands have other bytes now"
+        assert [encode_request(request) for request in requests] == entries, f"{name}: the command encoding changed"
         state, replies = replay(entries)
         assert replies == expected["answers"], f"{name}: {REWRITE}"
         saved = bytes.fromhex(expected["snapshot"])
         assert snapshot.encode_state(state) == saved, f"{name}: {REWRITE}"
         assert snapshot.decode_state(saved) == state, name
-    assert kinds == set(KINDS.values()) or level < KNOWN_FEATURE_LEVEL, "a kind of command stands in no log"
+    assert kinds == set(KINDS.values()) or level < KNOWN_FEATURE_LEVEL, "the logs do not cover every kind of command"

@@ -23,7 +23,7 @@ STEPS = st.tuples(PAUSES_S, st.sampled_from("ab"), st.sampled_from([None, None, 
 @settings(max_examples=30)
 @given(st.lists(STEPS, min_size=10, max_size=50))
 def test_the_history_matches_the_model(steps: list[tuple[int, str, Cause | None]]) -> None:
-    """A step is a new process under a name, or the removal of the name's last incarnation for a cause."""
+    """Each step either starts a new process under a name, or removes the name's last incarnation with a cause."""
     log, model, now_s, incarnations = Log(NAMESPACE), History(), 0, dict[str, int]()
     for pause_s, name, cause in steps:
         now_s += pause_s
@@ -36,10 +36,10 @@ def test_the_history_matches_the_model(steps: list[tuple[int, str, Cause | None]
             if is_member or (cause is Cause.REMOVED and name in model.vanished(now_s)):
                 model.events.append((now_s, name, cause.value))
             log.add(CommitHostBatch(1, "n", (), (Removal(name, incarnations.get(name, 0), cause),), at_s=now_s))
-        shown = {each.name: each for each in list_departures("n", log.state.host_namespaces["n"], now_s)}
-        assert {each for each, host in shown.items() if host.has_vanished} == model.vanished(now_s)
+        listed = {each.name: each for each in list_departures("n", log.state.host_namespaces["n"], now_s)}
+        assert {each for each, host in listed.items() if host.has_vanished} == model.vanished(now_s)
         for each in "ab":
-            causes = [departure.cause for departure in shown[each].departures] if each in shown else []
+            causes = [departure.cause for departure in listed[each].departures] if each in listed else []
             assert causes == model.departures(each, now_s)
     assert decode_state(encode_state(log.state)) == log.state
 
@@ -58,10 +58,8 @@ def test_graceful_departures_are_forgotten_before_lost_hosts(monkeypatch: pytest
 @pytest.mark.parametrize(
     ("cause", "kept"), [(Cause.SILENT, "twice"), (Cause.LEFT, "once")], ids=["the later loss", "the only loss"]
 )
-def test_the_last_departure_of_a_former_host_decides_whether_it_is_kept(
-    cause: Cause, kept: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A member takes no room from former hosts, even if it has departures."""
+def test_history_retention_depends_on_last_departure(cause: Cause, kept: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Current members do not count towards the limit on former hosts, even if they have departed before."""
     monkeypatch.setattr(host_history, "FORMER_HOSTS_MAX", 1)
     log = Log(NAMESPACE, CommitHostBatch(1, "n", (python_host(name="once"), python_host(name="twice")), at_s=1))
     log.add(CommitHostBatch(1, "n", (python_host(name="twice", process="q"), python_host(name="member")), at_s=2))
@@ -81,14 +79,16 @@ def test_a_name_keeps_its_last_join_and_its_newest_departures() -> None:
     }
 
 
-def test_an_operator_acknowledges_only_the_loss_of_the_incarnation_that_vanished() -> None:
-    """The first incarnation is one of a backup, whose restore notes no time."""
+def test_acknowledging_loss_requires_matching_incarnation() -> None:
+    """The first incarnation joins without a timestamp, as a member restored from a backup does."""
     log = Log(NAMESPACE, CommitHostBatch(1, "n", (python_host(),)))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT),), at_s=1))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT), Removal("stranger", 1)), at_s=2))
     assert log.state.host_namespaces["n"].history == {"h": HostHistory("h:1", 0, (Departure(1, 1, Cause.SILENT),))}
     log.add(CommitHostBatch(1, "n", (python_host(process="q"),), at_s=2))
-    assert host_history.find_recent_loss(log.state.host_namespaces["n"], "h", 2) is None, "it has come back"
+    assert host_history.find_recent_loss(log.state.host_namespaces["n"], "h", 2) is None, (
+        "a host that rejoined is still reported as lost"
+    )
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 2, Cause.CRASHED),), at_s=3))
     for incarnation, loss in ((1, Departure(3, 2, Cause.CRASHED)), (2, None)):
         log.add(CommitHostBatch(1, "n", (), (Removal("h", incarnation, Cause.REMOVED),), at_s=4))

@@ -35,13 +35,13 @@ from callboard.core.state.sidecar_records import SidecarRecord
 from callboard.core.state.slot_membership import find_host_problem
 from callboard.core.state.slot_records import EARLIER_HOSTS, HostMark, HostRecord
 from callboard.core.state.versions import MAX_GENERATION, Policy
-from tests.support.log_driver import Log, python_host, sidecar, two_namespaces
+from tests.support.log_driver import Log, make_two_namespace_log, python_host, sidecar
 
 NAME_MAX = 255
 SLOTS = 16
 
 
-def kinds(count: int) -> tuple[str, ...]:
+def make_type_names(count: int) -> tuple[str, ...]:
     return tuple(f"{number:06}" for number in range(count))
 
 
@@ -53,7 +53,11 @@ def kinds(count: int) -> tuple[str, ...]:
         (sidecar(app_id="a" * NAME_MAX), sidecar(app_id="a" * (NAME_MAX + 1)), "application id of host h has 256"),
         (sidecar(actor_types=("T" * NAME_MAX,)), sidecar(actor_types=("T" * (NAME_MAX + 1),)), "has 256 characters"),
         (sidecar(actor_types=("T",)), sidecar(actor_types=("",)), "has 0 characters"),
-        (sidecar(actor_types=kinds(1000)), sidecar(actor_types=kinds(1001)), "1001 actor types; the limit is 1000"),
+        (
+            sidecar(actor_types=make_type_names(1000)),
+            sidecar(actor_types=make_type_names(1001)),
+            "1001 actor types; the limit is 1000",
+        ),
         (sidecar(), sidecar(actor_types=()), "has no actor types"),
         (sidecar(actor_types=("A", "B")), sidecar(actor_types=("B", "A")), "not sorted and distinct"),
     ],
@@ -75,8 +79,8 @@ def test_sidecar_host_limits(good: SidecarRecord, bad: SidecarRecord, words: str
         (python_host(), python_host(name=EARLIER_HOSTS), "is reserved"),
         (python_host(), python_host(actor_types=()), "has no actor types"),
         (
-            python_host(actor_types=kinds(1000)),
-            python_host(actor_types=kinds(1001)),
+            python_host(actor_types=make_type_names(1000)),
+            python_host(actor_types=make_type_names(1001)),
             "1001 actor types; the limit is 1000",
         ),
         (
@@ -126,28 +130,28 @@ def test_record_size_limit(problem: Callable[[Any], str | None], host: Any) -> N
 
 @pytest.mark.parametrize("name", ["", "n" * (NAME_MAX + 1)])
 def test_namespace_name_validation(name: str) -> None:
-    log = two_namespaces()
-    log.rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
+    log = make_two_namespace_log()
+    log.assert_rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
     command = CreateHostNamespace(name, Policy.EXCLUSIVE, 4)
-    log.rejected(command, ResultCode.INVALID, "must have 1 to 255 characters")
+    log.assert_rejected(command, ResultCode.INVALID, "must have 1 to 255 characters")
     assert log.add(CreateNamespace("n" * NAME_MAX)).code is ResultCode.OK
     assert log.add(evolve(command, namespace="m" * NAME_MAX)).code is ResultCode.OK
 
 
-def test_namespaces_of_hosts_and_of_sidecars_do_not_share_names() -> None:
-    log = two_namespaces()
+def test_host_and_sidecar_namespaces_cannot_share_name() -> None:
+    log = make_two_namespace_log()
     hosts_in_dapr = CreateHostNamespace("dapr", Policy.EXCLUSIVE, 4)
-    log.rejected(hosts_in_dapr, ResultCode.CONFLICT, "namespace dapr exists with policy barrier")
-    log.rejected(CreateNamespace("shop"), ResultCode.CONFLICT, "exists with policy exclusive")
+    log.assert_rejected(hosts_in_dapr, ResultCode.CONFLICT, "namespace dapr exists with policy barrier")
+    log.assert_rejected(CreateNamespace("shop"), ResultCode.CONFLICT, "exists with policy exclusive")
     assert log.add(CreateNamespace("dapr")).code is ResultCode.UNCHANGED
-    log.rejected(
+    log.assert_rejected(
         evolve(hosts_in_dapr, namespace="x", policy=Policy.BARRIER), ResultCode.INVALID, "eventual or exclusive"
     )
 
 
 @pytest.mark.parametrize(("bits", "fits"), [(3, False), (4, True), (16, True), (17, False)])
 def test_slot_bits_limits(bits: int, fits: bool) -> None:
-    log = two_namespaces()
+    log = make_two_namespace_log()
     result = log.add(CreateHostNamespace("x", Policy.EXCLUSIVE, bits))
     assert result.succeeded is fits
     if not fits:
@@ -156,22 +160,22 @@ def test_slot_bits_limits(bits: int, fits: bool) -> None:
 
 def test_only_existing_namespaces_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "NAMESPACES_MAX", 3)
-    log = two_namespaces()
+    log = make_two_namespace_log()
     for command in (CreateNamespace("a"), CreateHostNamespace("b", Policy.EVENTUAL, 4), CreateNamespace("c")):
         assert log.add(command).code is ResultCode.OK
-        log.rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 3 namespaces")
+        log.assert_rejected(CreateNamespace("d"), ResultCode.LIMIT, "more than 3 namespaces")
         assert log.add(DeleteNamespace(command.namespace)).code is ResultCode.OK
 
 
 def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
-    log = two_namespaces()
+    log = make_two_namespace_log()
     log.add(CommitBatch(1, "dapr", (sidecar(),)))
-    log.rejected(DeleteNamespace("dapr"), ResultCode.CONFLICT, "still has 1 members")
+    log.assert_rejected(DeleteNamespace("dapr"), ResultCode.CONFLICT, "still has 1 members")
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
-    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
+    log.assert_rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "still has 1 members")
     incarnation = log.state.host_namespaces["shop"].members["h"].incarnation
     log.add(CommitHostBatch(1, "shop", (), (Removal("h", incarnation),)))
-    log.rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "leases to expire")
+    log.assert_rejected(DeleteNamespace("shop"), ResultCode.CONFLICT, "leases to expire")
     version = log.state.host_namespaces["shop"].version
     fence = log.state.host_namespaces["shop"].fence
     assert fence > 0
@@ -179,18 +183,20 @@ def test_a_namespace_with_members_or_tombstones_is_not_deleted() -> None:
     assert log.add(DeleteNamespace("shop")).code is ResultCode.OK
     assert log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4)).number == version.wire
     assert log.state.host_namespaces["shop"].fence == fence
-    assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, "also for sidecars"
-    log.rejected(DeleteNamespace("nothing"), ResultCode.NOT_FOUND, "no namespace nothing")
+    assert log.add(DeleteNamespace("shop"), CreateNamespace("shop")).number == version.wire, (
+        "a recreated sidecar namespace did not keep the version"
+    )
+    log.assert_rejected(DeleteNamespace("nothing"), ResultCode.NOT_FOUND, "no namespace nothing")
 
 
 # ---- epochs, generations, restores, levels
 
 
-def test_a_leader_announces_where_it_serves() -> None:
-    log = two_namespaces()
+def test_leader_announces_its_address() -> None:
+    log = make_two_namespace_log()
     assert log.add(AnnounceService(1, "r1", "r1:50005")) == CommandResult(ResultCode.OK)
     assert log.state.leader_service == LeaderService("r1", "r1:50005")
-    log.rejected(AnnounceService(2, "r2", "r2:50005"), ResultCode.STALE_EPOCH, "epoch 2 is over")
+    log.assert_rejected(AnnounceService(2, "r2", "r2:50005"), ResultCode.STALE_EPOCH, "epoch 2 is over")
     for length, accepted in ((0, False), (1, True), (300, True), (301, False)):
         result = log.add(AnnounceService(1, "r1", "x" * length))
         assert result.code is (ResultCode.OK if accepted else ResultCode.INVALID)
@@ -206,24 +212,22 @@ def test_a_leader_announces_where_it_serves() -> None:
         ("", ("h:1",), "'' with 1 of up to 3"),
     ],
 )
-def test_a_group_retires_only_for_a_successor_with_valid_addresses(
-    successor: str, addresses: tuple[str, ...], found: str
-) -> None:
-    log = two_namespaces()
+def test_retirement_requires_valid_successor(successor: str, addresses: tuple[str, ...], found: str) -> None:
+    log = make_two_namespace_log()
     limits = "a name and 1 to 20 addresses of up to 300 characters"
-    log.rejected(EndGroup(successor, addresses), ResultCode.INVALID, f"{limits}, not {found}")
+    log.assert_rejected(EndGroup(successor, addresses), ResultCode.INVALID, f"{limits}, not {found}")
     assert log.add(EndGroup("two", ("h" * 298 + ":1",) * 20)).code is ResultCode.OK
 
 
-def test_a_leader_that_repeats_its_start_keeps_its_epoch() -> None:
+def test_repeated_start_epoch_is_idempotent() -> None:
     assert Log().add(StartEpoch("r1", "n1")) == CommandResult(ResultCode.UNCHANGED, 1)
 
 
-def empty(generation: int = 3) -> ReplicatedState:
+def make_empty_state(generation: int = 3) -> ReplicatedState:
     return ReplicatedState(epoch=4, epoch_holder="r/1", generation=generation, next_incarnation=10)
 
 
-def applied(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, CommandResult]:
+def apply_command(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, CommandResult]:
     log = Log()
     log.state = state
     result = log.add(command)
@@ -231,46 +235,46 @@ def applied(state: ReplicatedState, command: Command) -> tuple[ReplicatedState, 
 
 
 def test_a_cluster_is_new_until_first_use() -> None:
-    state = empty()
+    state = make_empty_state()
     assert state.is_new
-    used, _ = applied(state, CreateNamespace("one"))
-    emptied, _ = applied(used, DeleteNamespace("one"))
-    restored, _ = applied(state, BeginRestore("backup", 8, 6, 20))
-    host_service, _ = applied(empty(0), CreateHostNamespace("two", Policy.EXCLUSIVE, 4))
-    hosts_emptied, _ = applied(host_service, DeleteNamespace("two"))
+    used, _ = apply_command(state, CreateNamespace("one"))
+    emptied, _ = apply_command(used, DeleteNamespace("one"))
+    restored, _ = apply_command(state, BeginRestore("backup", 8, 6, 20))
+    host_service, _ = apply_command(make_empty_state(0), CreateHostNamespace("two", Policy.EXCLUSIVE, 4))
+    hosts_emptied, _ = apply_command(host_service, DeleteNamespace("two"))
     assert (len(host_service.host_namespaces), len(hosts_emptied.host_namespaces)) == (1, 0)
     assert not any(each.is_new for each in (used, emptied, restored, host_service, hosts_emptied))
 
 
 @pytest.mark.parametrize(("generation", "fits"), [(3, False), (4, True), (MAX_GENERATION, True), (1 << 32, False)])
-def test_the_generation_of_a_restore_is_above_the_cluster(generation: int, fits: bool) -> None:
-    state, result = applied(empty(), BeginRestore("backup", generation, 6, 20))
+def test_restore_requires_higher_generation(generation: int, fits: bool) -> None:
+    state, result = apply_command(make_empty_state(), BeginRestore("backup", generation, 6, 20))
     assert result.succeeded is fits
     assert state.restored_from == ("backup" if fits else "")
 
 
 def test_only_an_empty_cluster_is_restored() -> None:
-    log = two_namespaces()
-    log.rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 2 namespaces")
+    log = make_two_namespace_log()
+    log.assert_rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 2 namespaces")
     for name in ("dapr", "shop"):
-        log = two_namespaces()
+        log = make_two_namespace_log()
         log.add(DeleteNamespace(name))
-        log.rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 1 namespaces")
+        log.assert_rejected(BeginRestore("backup", 8, 6, 20), ResultCode.CONFLICT, "this one has 1 namespaces")
 
 
 @pytest.mark.parametrize(("backup_epoch", "epoch"), [(2, 5), (6, 7)])
-def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup(backup_epoch: int, epoch: int) -> None:
+def test_restore_steps_are_idempotent_and_tied_to_backup(backup_epoch: int, epoch: int) -> None:
     log = Log()
-    log.state = evolve(empty(), awaiting="two", arrived=(b"a part of another group's state",))
-    log.rejected(CompleteRestore("backup"), ResultCode.CONFLICT, "this cluster has no backup")
+    log.state = evolve(make_empty_state(), awaiting="two", arrived=(b"a part of another group's state",))
+    log.assert_rejected(CompleteRestore("backup"), ResultCode.CONFLICT, "this cluster has no backup")
     for step in (BeginRestore("backup", 8, backup_epoch, 20), CompleteRestore("backup")):
         assert [log.add(step), log.add(step)] == [
             CommandResult(ResultCode.OK, 8),
             CommandResult(ResultCode.UNCHANGED, 8),
         ]
         assert (log.state.epoch, log.state.epoch_holder, log.state.awaiting, log.state.arrived) == (epoch, "", "", ())
-        log.rejected(BeginRestore("other", 9, 0, 1), ResultCode.CONFLICT, "this one has backup backup")
-        log.rejected(CompleteRestore("other"), ResultCode.CONFLICT, "this cluster has backup backup")
+        log.assert_rejected(BeginRestore("other", 9, 0, 1), ResultCode.CONFLICT, "this one has backup backup")
+        log.assert_rejected(CompleteRestore("other"), ResultCode.CONFLICT, "this cluster has backup backup")
         epoch = log.add(StartEpoch("r1", "n2")).number + 1
 
 
@@ -279,29 +283,31 @@ def test_both_steps_of_a_restore_depose_the_leader_once_and_belong_to_one_backup
 
 def test_sidecar_member_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sidecar_membership, "MEMBERS_MAX", 2)
-    log = two_namespaces()
-    log.rejected(CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), ResultCode.LIMIT, "more than 2 members")
+    log = make_two_namespace_log()
+    log.assert_rejected(
+        CommitBatch(1, "dapr", tuple(sidecar(name=n) for n in "abc")), ResultCode.LIMIT, "more than 2 members"
+    )
     assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")), (Removal("stranger", 1),))).succeeded
 
 
 def test_namespace_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOST_MEMBERS_MAX", "TOMBSTONES_MAX", "MARKS_MAX", "ACTOR_TYPES_PER_NAMESPACE_MAX"):
         monkeypatch.setattr(slot_membership, name, 2)
-    log = two_namespaces()
+    log = make_two_namespace_log()
     three = tuple(python_host(name=name) for name in "abc")
-    log.rejected(CommitHostBatch(1, "shop", three), ResultCode.LIMIT, "more than 2 members")
+    log.assert_rejected(CommitHostBatch(1, "shop", three), ResultCode.LIMIT, "more than 2 members")
     marks = tuple(HostMark(name, cordoned=True) for name in "abc")
-    log.rejected(CommitHostBatch(1, "shop", marks=marks), ResultCode.LIMIT, "more than 2 marks")
+    log.assert_rejected(CommitHostBatch(1, "shop", marks=marks), ResultCode.LIMIT, "more than 2 marks")
     many = python_host(actor_types=("A", "B", "C"))
-    log.rejected(CommitHostBatch(1, "shop", (many,)), ResultCode.LIMIT, "more than 2 actor types")
+    log.assert_rejected(CommitHostBatch(1, "shop", (many,)), ResultCode.LIMIT, "more than 2 actor types")
     assert log.add(CommitHostBatch(1, "shop", (python_host(actor_types=("A", "B")),), marks=marks[:2])).succeeded
     for process in ("q", "r"):
         assert log.add(CommitHostBatch(1, "shop", (python_host(actor_types=("A",), process=process),))).succeeded
-    log.rejected(
+    log.assert_rejected(
         CommitHostBatch(1, "shop", (python_host(process="s", actor_types=("A",)),)), ResultCode.LIMIT, "2 tomb"
     )
     other = python_host(name="o", actor_types=("C",))
-    log.rejected(CommitHostBatch(1, "shop", (other,)), ResultCode.LIMIT, "more than 2 actor types")
+    log.assert_rejected(CommitHostBatch(1, "shop", (other,)), ResultCode.LIMIT, "more than 2 actor types")
 
 
 @pytest.mark.parametrize(
@@ -314,20 +320,22 @@ def test_namespace_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_mark_limits(good: HostMark, bad: HostMark, words: str) -> None:
-    log = two_namespaces()
-    log.rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
+    log = make_two_namespace_log()
+    log.assert_rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
     assert log.add(CommitHostBatch(1, "shop", marks=(good,))).succeeded
     assert log.state.host_namespaces["shop"].marks == {good.name: good}
     log.add(CommitHostBatch(1, "shop", marks=(HostMark(good.name),)))
-    assert not log.state.host_namespaces["shop"].marks, "a mark that says nothing is not kept"
+    assert not log.state.host_namespaces["shop"].marks, "an empty mark was kept"
 
 
 def test_batch_reason_and_host_limits() -> None:
-    log = two_namespaces()
+    log = make_two_namespace_log()
     batch = CommitHostBatch(1, "shop", (python_host(),), reason="r" * 200)
-    log.rejected(evolve(batch, reason="r" * 201), ResultCode.INVALID, "reason has 201 characters; the limit is 200")
-    log.rejected(evolve(batch, upserts=(python_host(weight=0),)), ResultCode.INVALID, "weight 0")
-    log.rejected(CommitBatch(1, "dapr", (sidecar(), sidecar(name=""))), ResultCode.INVALID, "host name")
+    log.assert_rejected(
+        evolve(batch, reason="r" * 201), ResultCode.INVALID, "reason has 201 characters; the limit is 200"
+    )
+    log.assert_rejected(evolve(batch, upserts=(python_host(weight=0),)), ResultCode.INVALID, "weight 0")
+    log.assert_rejected(CommitBatch(1, "dapr", (sidecar(), sidecar(name=""))), ResultCode.INVALID, "host name")
     assert log.add(batch).succeeded
 
 
@@ -336,7 +344,7 @@ def test_batch_reason_and_host_limits() -> None:
     [(-1, 1, False), (0, 0, False), (0, 1, True), (0, SLOTS, True), (SLOTS - 1, 1, True), (SLOTS - 1, 2, False)],
 )
 def test_slot_span_limits(first: int, count: int, fits: bool) -> None:
-    log = two_namespaces()
+    log = make_two_namespace_log()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     for command in (
         ConfirmClear("shop", (SlotSpan("T", first, count, 1),)),
@@ -349,16 +357,18 @@ def test_slot_span_limits(first: int, count: int, fits: bool) -> None:
 
 
 def test_spans_with_unknown_targets(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = two_namespaces()
+    log = make_two_namespace_log()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     span = SlotSpan("T", 0, 1, 1)
-    log.rejected(ConfirmClear("shop", (evolve(span, actor_type="U"),)), ResultCode.INVALID, "no actor type U")
-    log.rejected(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), ResultCode.INVALID, "no actor type U")
+    log.assert_rejected(ConfirmClear("shop", (evolve(span, actor_type="U"),)), ResultCode.INVALID, "no actor type U")
+    log.assert_rejected(RaiseFences("shop", (FenceSpan("U", 0, 1, 1, 1),)), ResultCode.INVALID, "no actor type U")
     monkeypatch.setattr(slot_membership, "SPANS_MAX", 2)
-    log.rejected(ConfirmClear("shop", (span,) * 3), ResultCode.INVALID, "3 spans; the limit is 2")
+    log.assert_rejected(ConfirmClear("shop", (span,) * 3), ResultCode.INVALID, "3 spans; the limit is 2")
     assert log.add(ConfirmClear("shop", (span,) * 2)).succeeded
     log.add(CreateHostNamespace("soft", Policy.EVENTUAL, 4))
-    log.rejected(ConfirmClear("soft", (span,)), ResultCode.INVALID, "a namespace of policy eventual has no handoff")
+    log.assert_rejected(
+        ConfirmClear("soft", (span,)), ResultCode.INVALID, "a namespace of policy eventual has no handoff"
+    )
 
 
 def test_total_slots_are_limited() -> None:

@@ -44,7 +44,7 @@ def test_an_unknown_feature_level_stops_the_replica() -> None:
 def test_only_the_current_leader_raises_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
     log, level = Log(), KNOWN_FEATURE_LEVEL + 1
     monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", level)
-    log.rejected(RaiseFeatureLevel(2, level), ResultCode.STALE_EPOCH, "the current one is 1")
+    log.assert_rejected(RaiseFeatureLevel(2, level), ResultCode.STALE_EPOCH, "the current one is 1")
     assert log.add(RaiseFeatureLevel(1, level)) == CommandResult(ResultCode.OK, level)
     assert log.add(RaiseFeatureLevel(1, level - 1)) == CommandResult(ResultCode.UNCHANGED, level)
 
@@ -55,7 +55,7 @@ def test_garbage_is_not_decoded_as_a_command(entry: bytes) -> None:
         decode_request(entry)
 
 
-ASKED = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("one", b"sixteen bytes ..")))
+OPERATOR_ENTRY = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("one", b"sixteen bytes ..")))
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ ASKED = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("o
         (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\x91\x01", MalformedCommandError, "CommitBatch command: "),
         (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\xc0", MalformedCommandError, "CommitBatch command: "),
         (b"\x97\x03\xabCommitBatch\x00\x00\x01\xc0\x81\xa5epoch\xc0", MalformedCommandError, "CommitBatch command: "),
-        (ASKED.replace(b"\xa3one", b"\x07"), MalformedCommandError, "DeleteNamespace command: "),
-        (b"\x96" + ASKED[1:-10], MalformedCommandError, "is not a command"),
+        (OPERATOR_ENTRY.replace(b"\xa3one", b"\x07"), MalformedCommandError, "DeleteNamespace command: "),
+        (b"\x96" + OPERATOR_ENTRY[1:-10], MalformedCommandError, "is not a command"),
         (b"\x87" + bytes(range(1, 15)), MalformedCommandError, "is not a command"),
     ],
     ids=[
@@ -76,6 +76,6 @@ ASKED = encode_request(Request(DeleteNamespace("x"), operator=OperatorRequest("o
     ],
 )
 def test_unknown_and_malformed_commands_are_distinguished(entry: bytes, error: type[ValueError], words: str) -> None:
-    """A replica stops at the former, and answers the latter as every other replica does."""
+    """An unknown command stops the replica, whereas a malformed command gets the same error on every replica."""
     with pytest.raises(error, match=words):
         decode_request(entry)

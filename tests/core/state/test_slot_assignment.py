@@ -24,11 +24,11 @@ SLOTS = 24
 HISTORY = Path(__file__).with_name("slot_assignments.txt")
 
 
-def numbers(text: str) -> tuple[int, ...]:
+def parse_numbers(text: str) -> tuple[int, ...]:
     return tuple(int(each) for each in text.split())
 
 
-def candidate(text: str) -> Candidate:
+def parse_candidate(text: str) -> Candidate:
     incarnation, _, rest = text.partition(":")
     return Candidate(int(incarnation), int(rest.rstrip("cd")), cordoned="c" in rest, draining="d" in rest)
 
@@ -37,17 +37,19 @@ def test_assignments_match_the_golden_file() -> None:
     blocks = HISTORY.read_text(encoding="utf-8").split("\n\n")[1:]
     table = empty_table(SLOTS)
     for block in blocks:
-        said = dict(line.split(maxsplit=1) for line in block.splitlines())
-        words = said["hosts"].split()
-        hosts = [candidate(word) for word in words if ":" in word]
-        renamed = [numbers(word.replace(">", " ")) for word in words if ">" in word]
+        fields = dict(line.split(maxsplit=1) for line in block.splitlines())
+        words = fields["hosts"].split()
+        hosts = [parse_candidate(word) for word in words if ":" in word]
+        renamed = [parse_numbers(word.replace(">", " ")) for word in words if ">" in word]
         successors = {pair[0]: pair[1] for pair in renamed}
-        table = assign(table, hosts, int(said["version"]), successors, joined="joined" in words)
-        assert table == SlotTable(numbers(said["owners"]), numbers(said["since"])), f"version {said['version']}"
+        table = assign(table, hosts, int(fields["version"]), successors, joined="joined" in words)
+        assert table == SlotTable(parse_numbers(fields["owners"]), parse_numbers(fields["since"])), (
+            f"version {fields['version']}"
+        )
     assert len(blocks) == 40
 
 
-def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
+def join_and_check(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
     """Return the table after the last of `hosts` has joined."""
     after, newcomer = assign(before, hosts, 1, {}, joined=True), hosts[-1]
     received = Counter(new for old, new in zip(before.owners, after.owners, strict=True) if old != new)
@@ -58,8 +60,11 @@ def checked_join(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
 
 
 @pytest.mark.slow
-def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host() -> None:
-    """Five hosts join in turn; then the first host leaves and joins again."""
+def test_join_moves_few_slots() -> None:
+    """A join moves at most the new host's share, plus one slot for each other host.
+
+    Five hosts join in turn. Then the first host leaves and joins again.
+    """
     for slots, weights in product((7, 64), product((1, 3, 20), repeat=5)):
         hosts = [
             Candidate(incarnation, weight, cordoned=False, draining=False)
@@ -67,17 +72,20 @@ def test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_ho
         ]
         table = empty_table(slots)
         for count in range(1, len(hosts)):
-            table = checked_join(table, hosts[:count])
-        checked_join(assign(table, hosts[1:-1], 1, {}, joined=False), hosts[1:])
+            table = join_and_check(table, hosts[:count])
+        join_and_check(assign(table, hosts[1:-1], 1, {}, joined=False), hosts[1:])
 
 
-def test_one_host_can_receive_several_of_the_further_slots() -> None:
-    """The bound limits only the sum. Hosts without slots leave, so the heavy host's share grows but nothing moves."""
+def test_join_may_move_several_slots_to_existing_host() -> None:
+    """Only the total number of extra moves is bounded.
+
+    Hosts without slots leave first, which raises the heaviest host's share but moves no slots until the next join.
+    """
     *hosts, newcomer = (Candidate(n, 20 if n == 21 else 1, cordoned=False, draining=False) for n in range(1, 23))
     before = empty_table(16)
     for count in range(len(hosts)):
-        before = checked_join(before, hosts[: count + 1])
-    after = checked_join(before, [*(host for host in hosts if host.incarnation in before.owners), newcomer])
+        before = join_and_check(before, hosts[: count + 1])
+    after = join_and_check(before, [*(host for host in hosts if host.incarnation in before.owners), newcomer])
     assert after.owners.count(21) - before.owners.count(21) == 3
 
 
@@ -87,4 +95,4 @@ def test_seeded_bug_a_join_reassigns_all_slots(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(slot_assignment, "_make_room", keep_nothing)
     with pytest.raises(AssertionError, match="more than one further slot moves"):
-        test_a_join_moves_the_newcomers_share_and_at_most_one_slot_for_each_other_host()
+        test_join_moves_few_slots()

@@ -46,7 +46,7 @@ def test_a_successor_takes_exactly_its_predecessors_slots(weights: list[int]) ->
 
 
 @pytest.mark.parametrize("mark", [HostMark("g", cordoned=True), HostMark("g", draining=True), HostMark("g", weight=1)])
-def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_cap(mark: HostMark) -> None:
+def test_unmarked_host_regains_its_share(mark: HostMark) -> None:
     log = LogDriver()
     log.batch(*(record(name) for name in "abcdefg"), marks=(mark,))
     assert log.incarnation("g") not in log.owners()
@@ -54,24 +54,24 @@ def test_a_host_that_loses_its_mark_gets_its_share_although_nobody_is_above_the_
     assert log.owners().count(log.incarnation("g")) == SLOTS // 7
 
 
-def test_no_host_gets_more_than_its_share_rounded_up_although_it_would_be_the_least_loaded() -> None:
+def test_no_host_exceeds_its_rounded_up_share() -> None:
     log = LogDriver()
     log.batch(record("strong", weight=1000), *(record(name) for name in "abcdefghij"))
     assert log.owners().count(log.incarnation("strong")) == SLOTS // 2
 
 
-def test_a_mark_raises_the_version_only_if_it_moves_slots_of_some_type() -> None:
+def test_mark_raises_version_only_if_slots_move() -> None:
     log = LogDriver()
     log.batch(record("a", "A", "B"), record("b", "A"))
     codes = [log.batch(marks=(mark,)).code for mark in (HostMark("b", cordoned=True), HostMark("b", draining=True))]
     assert codes == [ResultCode.UNCHANGED, ResultCode.OK]
 
 
-def test_when_a_host_without_slots_leaves_no_slot_moves_and_no_fence_rises() -> None:
-    """Not even to host a, whose share is then 8 slots."""
+def test_departure_of_host_without_slots_moves_nothing() -> None:
+    """Tables and fencing tokens stay unchanged, even though host a then has 7 slots and a share of 8."""
     log = LogDriver()
     log.batch(record("idle"), marks=(HostMark("idle", cordoned=True),))
-    assert log.namespace.grants["cart"] == SlotGrants((0,) * SLOTS), "no slot has had an owner"
+    assert log.namespace.grants["cart"] == SlotGrants((0,) * SLOTS), "a slot that never had an owner has a grant"
     log.batch(record("b", weight=56), record("c", weight=44), record("leaves", weight=1))
     log.batch(record("a"))
     before = log.namespace
@@ -91,12 +91,10 @@ def test_a_late_removal_removes_no_other_incarnation() -> None:
 
 
 @pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [EARLIER_HOSTS]), (Policy.EVENTUAL, [])])
-def test_only_an_exclusive_namespace_waits_for_hosts_of_a_former_generation(
-    policy: Policy, waits_for: list[str]
-) -> None:
+def test_only_exclusive_policy_waits_for_former_generation(policy: Policy, waits_for: list[str]) -> None:
     log = Log(RaiseGeneration(1), CreateHostNamespace("shop", policy, 4))
     assert [each.name for each in log.state.host_namespaces["shop"].tombstones.values()] == waits_for
-    assert log.state.next_incarnation == 1 + len(waits_for), "no host gets the number of that tombstone"
+    assert log.state.next_incarnation == 1 + len(waits_for), "the tombstone's incarnation number was not reserved"
 
 
 def test_members_are_found_by_incarnation() -> None:
@@ -132,13 +130,15 @@ def test_unserved_actor_types_make_room_for_new_ones(policy: Policy, monkeypatch
         log.batch(removed=name)
         model.batch([], [(name, incarnation)])
         if exclusive:
-            assert log.batch(record("next", *others)).code is ResultCode.LIMIT, "its lease may still run"
+            assert log.batch(record("next", *others)).code is ResultCode.LIMIT, (
+                "an actor type was dropped while its host's lease may be valid"
+            )
             log.add(RemoveTombstones("shop", (incarnation,)))
             model.remove_tombstones(incarnation)
 
 
-def test_types_keep_sharing_their_table_after_a_handoff_in_several_commands() -> None:
-    """Otherwise each later change costs replicas and hosts as many times more as there are types."""
+def test_types_share_table_after_partial_handoff() -> None:
+    """Without a shared table, the cost of each later change would be multiplied by the number of actor types."""
     log = LogDriver()
     for name in "ab":
         log.batch(record(name, "A", "B"))
@@ -148,7 +148,7 @@ def test_types_keep_sharing_their_table_after_a_handoff_in_several_commands() ->
     assert log.namespace.grants["A"] != log.namespace.grants["B"]
 
 
-def test_fences_rise_only_for_current_grants_and_types_keep_sharing_grants() -> None:
+def test_fencing_tokens_rise_only_for_current_grants() -> None:
     log = LogDriver()
     log.batch(record("a", *"ABCD"))
     named = ("A", 1, 1), ("B", 1, 1), ("C", 0, 1), ("D", 1, 0)
@@ -161,14 +161,14 @@ def test_fences_rise_only_for_current_grants_and_types_keep_sharing_grants() -> 
 
 
 def test_the_actor_to_slot_mapping_is_stable() -> None:
-    """State and reminders are found by them, and hosts of different releases must agree."""
+    """State and reminders are looked up by slot, so hosts of different releases must compute the same slots."""
     assert [slot_of("Cart", "alice", bits) for bits in (4, 10, 16)] == [9, 583, 37313]
     assert slot_of("", "", 16) == 10078
     assert slot_of("Cart\ud800", "\udfff", 16) == 56945
 
 
 def test_the_slot_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And what was forgotten is found again, the same."""
+    """An actor type that was evicted from the cache still maps to the same slots."""
     monkeypatch.setattr(slot_records, "_KEPT_TYPES_MAX", 3)
     monkeypatch.setattr(slot_records, "_KEYED", kept := slot_records._KeyedHashes())
     sizes, slots = [], []

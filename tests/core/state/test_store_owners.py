@@ -48,8 +48,8 @@ NONE = StoreOwnership()
 OTHER = StoreOwnership("other/1", 7 << 32, 20_000)
 
 
-def ours(log: LogDriver, store_id: str = "db") -> StoreOwnership:
-    """The floor that hosts set in a store."""
+def get_claim(log: LogDriver, store_id: str = "db") -> StoreOwnership:
+    """Return the ownership record that this cluster's hosts write to the store."""
     return next(owned.floor for owned in log.namespace.stores if owned.store_id == store_id)
 
 
@@ -65,31 +65,31 @@ def start_takeover() -> LogDriver:
 
 @pytest.mark.parametrize("owner", ["other/r1/n1/3", f"other/r1/n1/3{FAILOVER}1", "r1/n1/3"])
 def test_each_takeover_needs_an_operator(owner: str) -> None:
-    """The last owner was written before clusters had ids."""
+    """The last value of `owner` has the old format, without a cluster id."""
     log, found = LogDriver(), evolve(OTHER, owner=owner)
     for store_id in ("one", "two"):
         join = CommitHostBatch(1, "shop", (host("a", found, store_id),))
-        log.rejected(join, ResultCode.CONFLICT, "--take-store or run: callboard namespace take-store shop")
+        log.assert_rejected(join, ResultCode.CONFLICT, "--take-store or run: callboard namespace take-store shop")
         assert log.add(TakeStore("shop"), join).code is ResultCode.OK
 
 
 def test_a_recreated_namespace_takes_its_store_automatically() -> None:
     log = LogDriver()
     log.batch(host("a", NONE))
-    found = ours(log)
+    found = get_claim(log)
     log.batch(removed="a")
     assert log.add(RemoveTombstones("shop", tuple(log.namespace.tombstones)), DeleteNamespace("shop")).succeeded
     log.add(CreateHostNamespace("shop", Policy.EXCLUSIVE, 4))
     assert log.batch(host("a", found)).code is ResultCode.OK
-    assert ours(log).fence > found.fence
-    log.rejected(CommitHostBatch(1, "shop", (host("b", NONE),)), ResultCode.CONFLICT, "may be an old dump")
+    assert get_claim(log).fence > found.fence
+    log.assert_rejected(CommitHostBatch(1, "shop", (host("b", NONE),)), ResultCode.CONFLICT, "may be an old dump")
 
 
 def test_a_new_store_is_taken_without_a_wait() -> None:
     log = LogDriver()
     assert log.batch(host("a", NONE)).code is ResultCode.OK
-    assert (ours(log).fence, ours(log).lease_ms) == (0, log.namespace.settings.lease_ms)
-    assert ours(log).owner.startswith(f"{log.state.cluster_id}/r1/n1/")
+    assert (get_claim(log).fence, get_claim(log).lease_ms) == (0, log.namespace.settings.lease_ms)
+    assert get_claim(log).owner.startswith(f"{log.state.cluster_id}/r1/n1/")
     assert not log.namespace.tombstones
     assert set(log.namespace.grants["cart"].fences) == {1}
 
@@ -100,63 +100,71 @@ def test_a_new_store_is_taken_without_a_wait() -> None:
 def test_a_store_of_another_cluster_is_taken_over_once(found: StoreOwnership) -> None:
     log = start_takeover()
     assert log.batch(host("a", found), host("b", found)).code is ResultCode.OK
-    assert ours(log).fence == (found.fence >> 32) + 1 << 32 > found.fence
+    assert get_claim(log).fence == (found.fence >> 32) + 1 << 32 > found.fence
     grants = log.namespace.grants["cart"]
-    assert min(grants.fences) > ours(log).fence
+    assert min(grants.fences) > get_claim(log).fence
     ((number, tombstone),) = log.namespace.tombstones.items()
     assert (tombstone.name, tombstone.lease_ms) == (EARLIER_HOSTS, max(found.lease_ms, log.namespace.settings.lease_ms))
-    assert grants.pending == dict.fromkeys(range(16), (number,)), "every slot waits for the hosts of the other cluster"
-    ownership = ours(log)
-    assert log.batch(host("c", found)).code is ResultCode.OK, "nobody has set the floor yet"
+    assert grants.pending == dict.fromkeys(range(16), (number,)), "every slot should wait for the other cluster's hosts"
+    ownership = get_claim(log)
+    assert log.batch(host("c", found)).code is ResultCode.OK, (
+        "a host was rejected before the new ownership record was written"
+    )
     assert log.batch(host("d", ownership)).code is ResultCode.OK
-    assert ours(log) == ownership
+    assert get_claim(log) == ownership
     assert len(log.namespace.tombstones) == 1
 
 
-def test_a_namespace_that_comes_back_to_its_store_waits_for_nobody_else() -> None:
-    """Two applications of one cluster, each with a store of its own, run one after the other."""
+def test_returning_to_own_store_needs_no_lease_wait() -> None:
+    """Two applications with separate stores take turns using one namespace."""
     log = LogDriver()
     log.batch(host("a", NONE, "one"))
-    one = ours(log, "one")
+    one = get_claim(log, "one")
     log.batch(host("b", NONE, "two"), removed="a")
     assert log.batch(host("c", one, "one"), removed="b").code is ResultCode.OK
-    assert ours(log, "one") == one
+    assert get_claim(log, "one") == one
     assert log.namespace.stores[-1].store_id == "one"
     assert find_changed_store_problem("shop", log.namespace, host("c", one, "one")) is None
     assert [each.name for each in log.namespace.tombstones.values()] == ["a", "b"]
 
     log.batch(host("d", evolve(OTHER, owner=""), "three"), removed="c")
     assert log.batch(host("e", one, "one"), removed="d").code is ResultCode.OK
-    assert [each.name for each in log.namespace.tombstones.values()].count(EARLIER_HOSTS) == 1, "of store three"
-    assert ours(log, "one").fence == ours(log, "three").fence == 8 << 32, "the hosts have fences of this generation"
-    assert ours(log, "one").owner != one.owner
+    assert [each.name for each in log.namespace.tombstones.values()].count(EARLIER_HOSTS) == 1, (
+        "only the takeover of store three should add a lease wait"
+    )
+    assert get_claim(log, "one").fence == get_claim(log, "three").fence == 8 << 32, (
+        "both stores should have the current generation"
+    )
+    assert get_claim(log, "one").owner != one.owner
     assert min(log.namespace.grants["cart"].fences) > 8 << 32
 
 
-def test_a_store_stays_foreign_until_its_ownership_record_is_raised() -> None:
-    """The namespace took it, but its host died before it set the floor, and other hosts used another store."""
+def test_store_stays_foreign_until_claim_is_written() -> None:
+    """The host that took over the store crashes before writing the ownership record, so the takeover is repeated."""
     log = start_takeover()
     log.batch(host("a", OTHER, "one"))
     log.batch(host("b", NONE, "two"), removed="a")
     log.batch(host("c", OTHER, "one"), removed="b")
     assert [each.name for each in log.namespace.tombstones.values()].count(EARLIER_HOSTS) == 2
-    assert ours(log, "one").fence == 9 << 32
+    assert get_claim(log, "one").fence == 9 << 32
 
 
 def test_a_third_cluster_waits_for_the_hosts_of_the_first() -> None:
-    """The second one may end while the first one's hosts still have leases."""
+    """The second cluster may lose the store while the leases of the first cluster's hosts are still valid."""
     second, third = start_takeover(), start_takeover()
     second.batch(host("a", OTHER))
     found = find_ownership(second.namespace, host("a", OTHER))
-    assert found == evolve(ours(second), lease_ms=OTHER.lease_ms)
+    assert found == evolve(get_claim(second), lease_ms=OTHER.lease_ms)
     third.batch(host("a", found))
     (former,) = third.namespace.tombstones.values()
     assert former.lease_ms == OTHER.lease_ms
     second.add(RemoveTombstones("shop", tuple(second.namespace.tombstones)))
-    assert find_ownership(second.namespace, host("b", found)) == ours(second), "all leases of the first one are over"
+    assert find_ownership(second.namespace, host("b", found)) == get_claim(second), (
+        "the record still includes the first cluster's expired lease"
+    )
 
 
-def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> None:
+def test_regaining_lost_store_requires_operator() -> None:
     log = LogDriver()
     log.batch(host("a", NONE))
     before = log.state
@@ -165,16 +173,16 @@ def test_a_cluster_that_lost_its_store_gets_it_back_from_an_operator_only() -> N
     assert result.detail.startswith("store db of host b belongs to another placement cluster")
     assert log.namespace is before.host_namespaces["shop"]
     assert log.add(TakeStore("shop")).code is ResultCode.OK
-    assert not log.namespace.members, "they come back, and find the floor of the other cluster"
+    assert not log.namespace.members, "take-store did not make the members rejoin"
     assert log.batch(host("b", OTHER)).code is ResultCode.OK
-    assert ours(log).fence == 8 << 32
+    assert get_claim(log).fence == 8 << 32
     assert log.batch(host("a", OTHER, process="p2")).code is ResultCode.OK
     assert log.batch(host("c", evolve(OTHER, owner="third/1"))).code is ResultCode.CONFLICT
 
 
 @pytest.mark.parametrize("reason", ["", "an operator wants it"])
-def test_members_without_that_store_restart_with_the_namespace(reason: str) -> None:
-    """Their fences would lie below the floor: hosts that know no floors, and a store with higher fences."""
+def test_takeover_removes_existing_members(reason: str) -> None:
+    """The existing members hold fencing tokens below those in the store, so they must rejoin to get new ones."""
     log = LogDriver()
     log.batch(host("a", None), host("old", None))
     before = log.namespace
@@ -199,12 +207,12 @@ def test_the_newest_stores_are_remembered() -> None:
     assert [owned.store_id for owned in log.namespace.stores] == [f"db-{n}" for n in range(1, STORES_KEPT + 1)]
 
 
-def test_only_hosts_that_support_ownership_records_are_told_to_write_one() -> None:
+def test_ownership_record_is_sent_only_if_supported() -> None:
     log = start_takeover()
     log.batch(host("nameless", OTHER, store_id=""))
     assert (find_ownership(log.namespace, host("a", NONE)), log.namespace.stores) == (None, ())
     log.batch(host("a", OTHER))
-    assert find_ownership(log.namespace, host("b", NONE)) == evolve(ours(log), lease_ms=OTHER.lease_ms)
+    assert find_ownership(log.namespace, host("b", NONE)) == evolve(get_claim(log), lease_ms=OTHER.lease_ms)
     assert find_ownership(log.namespace, host("b", None)) is None
     assert find_store_owner_problem("shop", log.namespace, host("b", None)) is None
     lost = find_store_owner_problem("shop", log.namespace, host("b", StoreOwnership("third", 9 << 32)))
@@ -226,25 +234,25 @@ def test_only_hosts_that_support_ownership_records_are_told_to_write_one() -> No
 )
 def test_ownership_records_are_bounded(ownership: StoreOwnership, text: str) -> None:
     log = start_takeover()
-    log.rejected(CommitHostBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
+    log.assert_rejected(CommitHostBatch(1, "shop", (host("a", ownership),)), ResultCode.INVALID, text)
     assert log.batch(host("a", StoreOwnership("o" * 255, FENCE_MAX, LEASE_MS_MAX))).code is ResultCode.OK
 
 
 def test_every_generation_has_a_successor() -> None:
-    """Each owner gets another generation than all before it, wherever the store's number stood."""
+    """Each takeover gets an unused generation, even if the store already has the highest possible fencing token."""
     seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), start_takeover()
     for number in range(20):
         assert log.batch(host("a", found, process=f"p{number}")).code is ResultCode.OK
         fences = {fence >> 32 for fence in log.namespace.grants["cart"].fences}
-        assert fences == {ours(log).fence >> 32}
+        assert fences == {get_claim(log).fence >> 32}
         assert fences.isdisjoint(seen)
         seen |= fences
-        found = ours(log)
+        found = get_claim(log)
         assert log.add(TakeStore("shop")).code is ResultCode.OK
 
 
 @pytest.mark.parametrize(("found", "own"), [(1 << 29, 0), (0, 1 << 29)])
-def test_the_successor_of_a_random_generation_is_stable_across_releases(found: int, own: int) -> None:
+def test_random_generation_is_stable_across_releases(found: int, own: int) -> None:
     assert generation_after(found, own, "r1/n1/7") == 1_057_981_188
 
 
@@ -253,8 +261,8 @@ def test_generations_are_random_only_after_the_maximum() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in RANDOM_GENERATIONS
 
 
-def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> None:
-    """The hosts of the other cluster may have renewed until then, long after this leader started its epoch."""
+def test_takeover_waits_for_longer_lease() -> None:
+    """The wait starts at the takeover, not with the epoch, because the other cluster's hosts may renew until then."""
     driver = LeaderDriver()
     driver.now_ms += 1_000_000
     driver.join(1, host("a", evolve(OTHER, owner=f"{driver.namespace.cluster_id}/1")))
@@ -263,7 +271,9 @@ def test_a_leader_waits_for_the_longer_lease_from_when_the_store_was_taken() -> 
     taken_ms, wait_ms = driver.now_ms, SETTINGS.wait_ms(OTHER.lease_ms)
     assert wait_ms > OTHER.lease_ms > SETTINGS.wait_ms()
     former = min(driver.namespace.tombstones)
-    assert [type(each) for each in driver.deregistration(1, former)] == [SendGone], "nobody speaks for all these hosts"
+    assert [type(each) for each in driver.deregistration(1, former)] == [SendGone], (
+        "one host deregistered the hosts of the other cluster"
+    )
     driver.at(taken_ms + wait_ms - 1)
     assert not driver.proposed(RemoveTombstones)
     driver.at(taken_ms + wait_ms)
@@ -281,24 +291,28 @@ def test_rejection_for_a_lost_store_names_the_recovery_command() -> None:
     assert closed.text.endswith("callboard namespace take-store shop")
     driver.hello(3, host("c", OTHER), incarnation=50)
     driver.check_quorum()
-    assert [type(each) for each in driver.effects] == [SendGone], "a member of a former cluster read its floor long ago"
+    assert [type(each) for each in driver.effects] == [SendGone], (
+        "a member of a former cluster should be told to rejoin, not rejected"
+    )
 
 
 @pytest.mark.parametrize("is_set", [True, False])
 def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> None:
-    """`is_set`: whether the floor of the first failover was in the store before the second one."""
+    """`is_set` is whether the ownership record is written between the first and the second failover."""
     log = LogDriver()
     log.batch(host("a", NONE), host("b", NONE))
-    stored = ours(log)
+    stored = get_claim(log)
     for number in (1, 2):
-        found, before = evolve(stored, owner=f"{stored.owner}{FAILOVER}{number}"), ours(log).fence
+        found, before = evolve(stored, owner=f"{stored.owner}{FAILOVER}{number}"), get_claim(log).fence
         assert log.batch(host("a", found, process=f"q{number}")).code is ResultCode.OK
-        assert list(log.namespace.members) == ["a"], "the others load their actors again, too"
-        assert (fence := ours(log).fence) > before
+        assert list(log.namespace.members) == ["a"], "the failover did not make the other members rejoin"
+        assert (fence := get_claim(log).fence) > before
         assert log.batch(host("b", found, process=f"q{number}")).code is ResultCode.OK
-        assert log.batch(host("late", stored, process=f"q{number}")).succeeded, "it read the floor before the failover"
-        assert (ours(log).fence, list(log.namespace.members)) == (fence, ["a", "b", "late"])
-        stored = ours(log) if is_set else stored
+        assert log.batch(host("late", stored, process=f"q{number}")).succeeded, (
+            "a host that read the ownership record before the failover was rejected"
+        )
+        assert (get_claim(log).fence, list(log.namespace.members)) == (fence, ["a", "b", "late"])
+        stored = get_claim(log) if is_set else stored
     assert "store db has failed over" in {each.reason for each in log.namespace.tombstones.values()}
     assert log.batch(host("c", evolve(OTHER, owner=f"other/1{FAILOVER}3"))).code is ResultCode.CONFLICT
 
@@ -307,10 +321,13 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
 @example(["fail over", "read", "fail over", "read", 1, 0], False)
 @example(["lose writes", "read", "fail over", "read", 1, 0], True)
 def test_late_hellos_need_no_operator(steps: list[str | int], was_foreign: bool) -> None:
-    """FailoversNeedNoOperator and FailoverEndsGeneration. A number delivers one of the hellos that were read."""
+    """Checks FailoversNeedNoOperator and FailoverEndsGeneration.
+
+    A "read" step queues a hello with the store's current ownership record. An integer step delivers a queued hello.
+    """
     log, standby = start_takeover(), OTHER if was_foreign else NONE
     log.batch(host("a", standby))
-    stored, hellos, ended = ours(log), list[StoreOwnership](), set[int]()
+    stored, hellos, ended = get_claim(log), list[StoreOwnership](), set[int]()
     for number, step in enumerate(steps):
         if step == "read":
             hellos.append(stored)
@@ -320,7 +337,7 @@ def test_late_hellos_need_no_operator(steps: list[str | int], was_foreign: bool)
         elif hellos:
             found = hellos.pop(step % len(hellos))
             if log.batch(host("a", found, process=f"q{number}")).succeeded and found.owner == stored.owner:
-                stored = ours(log)
+                stored = get_claim(log)
                 assert stored.fence not in ended
         assert find_store_owner_problem("shop", log.namespace, host("b", stored)) is None
 
@@ -328,10 +345,10 @@ def test_late_hellos_need_no_operator(steps: list[str | int], was_foreign: bool)
 def test_old_dumps_and_future_claims_are_rejected() -> None:
     log = LogDriver()
     log.batch(host("a", NONE))
-    dump, deposed = ours(log), log.namespace
+    dump, deposed = get_claim(log), log.namespace
     for number in (1, 2):
-        log.batch(host("a", fail_over(ours(log), number), process=f"q{number}"))
-    for namespace, found in ((log.namespace, dump), (log.namespace, fail_over(dump, 3)), (deposed, ours(log))):
+        log.batch(host("a", fail_over(get_claim(log), number), process=f"q{number}"))
+    for namespace, found in ((log.namespace, dump), (log.namespace, fail_over(dump, 3)), (deposed, get_claim(log))):
         assert "may be an old dump" in str(find_store_owner_problem("shop", namespace, host("b", found)))
 
 
@@ -340,12 +357,12 @@ def test_claims_stay_ordered_across_a_resize() -> None:
     log = LogDriver()
     log.state = log.state.advance_to(1000)
     log.batch(host("a", NONE))
-    dump = ours(log)
+    dump = get_claim(log)
     log.add(EndGroup("next", ("r2:1",)))
     log.state = Log(AwaitState("next"), TakeState("old", 0, 1, encode_state(log.state)), StartEpoch("r2", "n2")).state
     for number in (1, 2):
-        assert log.batch(host("a", fail_over(ours(log), number), process=f"q{number}")).succeeded
-        assert find_store_owner_problem("shop", log.namespace, host("b", ours(log))) is None
+        assert log.batch(host("a", fail_over(get_claim(log), number), process=f"q{number}")).succeeded
+        assert find_store_owner_problem("shop", log.namespace, host("b", get_claim(log))) is None
         log.state = log.state.advance_to(2000 * number)
     assert "may be an old dump" in str(find_store_owner_problem("shop", log.namespace, host("b", dump)))
 
@@ -363,11 +380,11 @@ def test_eventual_claim_is_repeated_after_a_failover() -> None:
     log = LogDriver(Policy.EVENTUAL)
     log.add(TakeStore("shop"))
     log.batch(host("a", OTHER))
-    first = ours(log)
+    first = get_claim(log)
     log.batch(host("b", fail_over(first, 1)))
-    assert ours(log) == first, "a claim that reached the store stays valid"
+    assert get_claim(log) == first, "a claim that reached the store stays valid"
     log.batch(host("c", fail_over(OTHER, 2)))
-    assert ours(log).fence > first.fence
+    assert get_claim(log).fence > first.fence
 
 
 def test_repeated_hello_cannot_hide_a_failover() -> None:
@@ -379,8 +396,8 @@ def test_repeated_hello_cannot_hide_a_failover() -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
-    """Tries each order of five steps. A store would serve two clusters that have the same generation."""
+def test_failover_never_reuses_generation() -> None:
+    """A store would accept writes from two clusters with the same generation. All five-step sequences are checked."""
     for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):
         logs = {"first takes": LogDriver(), "second takes": LogDriver()}
         logs["second takes"].add(StartEpoch("r2", "n2"))
@@ -394,14 +411,14 @@ def test_a_cluster_skips_the_generations_that_a_standby_has_missed() -> None:
             else:
                 logs[step].add(TakeStore("shop"))
                 assert logs[step].batch(host("a", stored, process=f"p{number}")).succeeded
-                stored = ours(logs[step])
+                stored = get_claim(logs[step])
                 assert takers.setdefault(stored.fence, step) == step, f"two clusters have one generation: {steps}"
 
 
-def test_seeded_bug_a_cluster_skips_no_generation_after_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_bug_failover_skips_no_generation(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.state.store_owners.FAILOVER_STEPS", (1,))
     with pytest.raises(AssertionError, match="two clusters have one generation"):
-        test_a_cluster_skips_the_generations_that_a_standby_has_missed()
+        test_failover_never_reuses_generation()
 
 
 # ---- OneStore
@@ -429,7 +446,9 @@ def test_durable_store_stays_required(other: HostRecord) -> None:
     log.batch(host("a", NONE))
     log.batch(removed="a")
     for _ in range(3):
-        log.rejected(CommitHostBatch(1, "shop", (other,), keeps_store=True), ResultCode.CONFLICT, "no durable state")
+        log.assert_rejected(
+            CommitHostBatch(1, "shop", (other,), keeps_store=True), ResultCode.CONFLICT, "no durable state"
+        )
         log.add(TakeStore("shop"))
 
 
@@ -437,9 +456,9 @@ def test_durable_store_stays_required(other: HostRecord) -> None:
 @pytest.mark.parametrize("order", [1, -1])
 def test_hosts_with_and_without_a_store_never_mix(other: HostRecord, order: int) -> None:
     log, hosts = LogDriver(), (host("a", NONE), other)[::order]
-    log.rejected(CommitHostBatch(1, "shop", hosts, keeps_store=True), ResultCode.CONFLICT, "store")
+    log.assert_rejected(CommitHostBatch(1, "shop", hosts, keeps_store=True), ResultCode.CONFLICT, "store")
     log.batch(hosts[0])
-    log.rejected(CommitHostBatch(1, "shop", hosts[1:], keeps_store=True), ResultCode.CONFLICT, "store")
+    log.assert_rejected(CommitHostBatch(1, "shop", hosts[1:], keeps_store=True), ResultCode.CONFLICT, "store")
 
 
 def test_dev_admits_a_host_without_the_store() -> None:
@@ -449,7 +468,7 @@ def test_dev_admits_a_host_without_the_store() -> None:
     assert not driver.of(CloseStream)
 
 
-def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
+def test_restored_namespace_requires_store_from_backup() -> None:
     log = LogDriver()
     log.add(CreateHostNamespace("restored", Policy.EXCLUSIVE, restored_store_id="db"))
     restored = log.state.host_namespaces["restored"]
@@ -460,7 +479,7 @@ def test_the_store_in_a_backup_counts_until_the_namespace_takes_one() -> None:
 
 
 @pytest.mark.parametrize("may_change", [False, True])
-def test_the_leader_names_both_stores_unless_it_is_for_development(may_change: bool) -> None:
+def test_changed_store_is_rejected_except_in_development(may_change: bool) -> None:
     driver = LeaderDriver(limits=LeaderLimits(stores_may_change=may_change))
     driver.join(1, host("a", NONE))
     driver.hello(2, host("a", NONE, "file", "p2"))
@@ -481,26 +500,28 @@ REJECTION = (
 )
 
 
-def keeps(name: str, store_id: str, process: str = "p1") -> HostRecord:
-    """A host that knows no floors."""
+def make_host_with_store(name: str, store_id: str, process: str = "p1") -> HostRecord:
+    """Return a host whose store does not support ownership records."""
     return host(name, None, store_id, process)
 
 
-def test_a_batch_with_another_store_than_the_first_committed_one_is_rejected_whole() -> None:
+def test_batch_with_conflicting_store_is_rejected() -> None:
     log = LogDriver()
-    two_stores = CommitHostBatch(1, "shop", (keeps("a", "file-1"), keeps("b", "file-2")))
-    log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
-    assert log.batch(keeps("a", "file-1"), keeps("none", "")).code is ResultCode.OK
-    log.rejected(two_stores, ResultCode.CONFLICT, REJECTION)
-    log.rejected(CommitHostBatch(1, "shop", (host("b", OTHER, "file-2"),)), ResultCode.CONFLICT, REJECTION)
-    assert log.batch(keeps("c", "file-1")).code is ResultCode.OK
-    assert LogDriver(Policy.EVENTUAL).add(two_stores).code is ResultCode.OK, "this policy has no fences"
+    two_stores = CommitHostBatch(1, "shop", (make_host_with_store("a", "file-1"), make_host_with_store("b", "file-2")))
+    log.assert_rejected(two_stores, ResultCode.CONFLICT, REJECTION)
+    assert log.batch(make_host_with_store("a", "file-1"), make_host_with_store("none", "")).code is ResultCode.OK
+    log.assert_rejected(two_stores, ResultCode.CONFLICT, REJECTION)
+    log.assert_rejected(CommitHostBatch(1, "shop", (host("b", OTHER, "file-2"),)), ResultCode.CONFLICT, REJECTION)
+    assert log.batch(make_host_with_store("c", "file-1")).code is ResultCode.OK
+    assert LogDriver(Policy.EVENTUAL).add(two_stores).code is ResultCode.OK, (
+        "policy eventual has no fencing tokens and should allow two stores"
+    )
 
 
-def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> None:
+def test_concurrent_join_with_other_store_is_rejected() -> None:
     driver = LeaderDriver()
     for stream_id, (name, store_id) in enumerate((("a", "file-1"), ("b", "file-2"), ("c", "file-1")), start=1):
-        driver.hello(stream_id, keeps(name, store_id))
+        driver.hello(stream_id, make_host_with_store(name, store_id))
     closed, welcomed = [], []
     for _ in range(6):
         driver.at(driver.now_ms + SETTINGS.tick_ms)
@@ -513,10 +534,10 @@ def test_hosts_of_two_stores_that_come_together_are_told_apart_by_the_log() -> N
     assert sorted(driver.namespace.members) == ["a", "c"]
 
 
-def test_a_random_generation_follows_the_maximum_store_generation() -> None:
+def test_random_generation_follows_maximum() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 1, "first") == MAX_NEW_GENERATION
     generated = generation_after(MAX_NEW_GENERATION, 1, "second")
     assert generated in RANDOM_GENERATIONS
     assert generation_after(generated, generated, "third") not in {generated, generated + 1}, (
-        "the store may have seen the next one"
+        "the new generation is one that the store may already have seen"
     )

@@ -17,7 +17,7 @@ from callboard.core.state.slot_assignment import empty_table
 from callboard.core.state.slot_records import LEASE_MS_MAX, HandoffSettings, HostNamespace
 from callboard.core.state.snapshot import MAGIC, SnapshotError, decode_state, encode_state
 from callboard.core.state.versions import MAX_COUNTER, MAX_GENERATION, Policy, Version, latest_generation
-from tests.support.log_driver import python_host, sidecar, two_namespaces
+from tests.support.log_driver import make_two_namespace_log, python_host, sidecar
 
 EXAMPLES = {
     "0s": 0,
@@ -92,7 +92,7 @@ def test_versions_on_the_wire() -> None:
         Version(0, MAX_COUNTER).next()
 
 
-def test_generations_stay_within_ten_years_of_the_clock_and_the_sql_integer_range() -> None:
+def test_generation_is_limited_by_clock_and_sql_range() -> None:
     assert latest_generation(1_000_000_000_999) == 1_000_000_000 + 10 * 365 * 24 * 3600
     assert latest_generation(1000 << 33) == (1 << 31) - 1
 
@@ -109,25 +109,25 @@ def test_a_snapshot_begins_with_magic_format_and_checksum() -> None:
     assert decode_state(written) == ReplicatedState(epoch=3)
 
 
-def test_equal_states_have_one_digest_whatever_the_order_in_memory() -> None:
+def test_state_digest_ignores_dict_order() -> None:
     replies = {number: CommandResult(ResultCode.OK, number) for number in (1, 2)}
-    log = two_namespaces()
+    log = make_two_namespace_log()
     log.add(CreateNamespace("another"), CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b"))))
     log.add(CommitHostBatch(1, "shop", (python_host(name="a"), python_host(name="b"))))
     state = evolve(log.state, sessions={7: Session(1, 1, replies)})
     dapr = state.namespaces["dapr"]
-    turned = evolve(dapr, members=dict(reversed(dapr.members.items())))
-    namespaces = dict(reversed({**state.namespaces, "dapr": turned}.items()))
+    reordered = evolve(dapr, members=dict(reversed(dapr.members.items())))
+    namespaces = dict(reversed({**state.namespaces, "dapr": reordered}.items()))
     sessions = {7: Session(1, 1, dict(reversed(replies.items())))}
     shop = state.host_namespaces["shop"]
-    turned_state = evolve(state, namespaces=namespaces, sessions=sessions)
-    turned_state = evolve(
-        turned_state, host_namespaces={"shop": evolve(shop, members=dict(reversed(shop.members.items())))}
+    reordered_state = evolve(state, namespaces=namespaces, sessions=sessions)
+    reordered_state = evolve(
+        reordered_state, host_namespaces={"shop": evolve(shop, members=dict(reversed(shop.members.items())))}
     )
-    assert snapshot.digest(turned_state) == snapshot.digest(state)
+    assert snapshot.digest(reordered_state) == snapshot.digest(state)
 
 
-def test_a_snapshot_with_tables_of_another_size_holds_no_state() -> None:
+def test_snapshot_with_wrong_table_size_is_rejected() -> None:
     namespace = HostNamespace(Policy.EVENTUAL, Version(), 3, tables={"T": empty_table(8)})
     stored = snapshot.to_stored(namespace)
     assert snapshot.from_stored(stored) == namespace
@@ -157,7 +157,7 @@ def test_invalid_snapshots_are_rejected() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\x93\x01\x02\x03", b"\x81\xa5epoch\xa1x", b"\xc1"])
-def test_a_malformed_snapshot_with_a_valid_checksum_is_rejected(body: bytes) -> None:
+def test_malformed_snapshot_with_valid_checksum_is_rejected(body: bytes) -> None:
     checksum = hashlib.blake2b(body, digest_size=16).digest()
     with pytest.raises(SnapshotError, match="cannot decode the snapshot"):
         decode_state(MAGIC + b"\x03" + checksum + body)

@@ -55,7 +55,7 @@ async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_durable_calls_share_commits(tmp_path: Path) -> None:
-    find_postgres()  # the benchmark itself would go on without it
+    find_postgres()  # the benchmark would otherwise run without PostgreSQL
     measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold", "awaiting"], runs=1, seconds=0.2)
     postgres, _sqlite = measured.values()
     (ours,), (row_lock,), (orm,), _ = postgres["cold actors"].values()

@@ -82,16 +82,16 @@ def key(incarnation: int, fence: int, begun_ms: int, leased_ms: int) -> Note:
     )
 
 
-WANTED = note("keys_wanted", 20, keys=["a", "b"], since_ns=10 * MS)
+EXPECTED_KEYS = note("keys_wanted", 20, keys=["a", "b"], since_ns=10 * MS)
 LATER_CLOCKS = (Fault("clock_rate", "h1", 5 * S * MS, 6 * S * MS),)
 WATCHED = note("watched", processes=["r1", "h1"])
-RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
+VALID_HISTORIES: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_single_activation, (turn("x", 0, 5), turn("x", 6, 8), turn("y", 9, 12, fence=2))),
     (check_turn_based, (turn("x", 0, 5, chain="1"), turn("x", 1, 4, chain="1"), turn("y", 3, 12))),
     (check_one_turn, (note("turn", token="1"), note("turn", token="2"))),
     (check_exactly_one, (settled(12), turn("x", 10, 11), turn("y", 12, 13))),
     (check_fences, (store(1), store(2), store(1, accepted=False))),
-    (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1050))),  # the store's times are not that sharp
+    (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1050))),  # within the timestamp tolerance
     (check_grants, (granted("x", 5), granted("y", 6), granted("x", 7), granted("x", 5, first=4))),
     (check_grants, (granted("x", 1), turn("x", 1, 2), granted("y", 2, first=4), granted("y", 2, at_ms=3))),
     (check_grants, (turn("x", 1, 9), granted("y", 2, at_ms=3, without=("k1",)))),
@@ -105,9 +105,9 @@ RIGHT: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...]], ...] = (
     (check_processes, (WATCHED, ended(expected=True))),
     (check_recovery, (settled(5),)),
     (check_single_owner, (key(1, 1, 0, 1), key(1, 1, 0, 2), key(1, 1, 3, 4), key(2, 2, 5, 6))),
-    (check_keys_run, (key(1, 1, 0, 11), WANTED, note("backed_off", 21, keys=["b"]))),
+    (check_keys_run, (key(1, 1, 0, 11), EXPECTED_KEYS, note("backed_off", 21, keys=["b"]))),
 )
-WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...] = (
+INVALID_HISTORIES: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...] = (
     (check_single_activation, (turn("x", 0, 100), turn("x", 10, 20), turn("y", 50, 60)), "two incarnations run"),
     (check_single_activation, (turn("x", 0, 5), turn("y", 6, 7, fence=2), turn("x", 8, 9)), "a stale fencing token"),
     (check_turn_based, (turn("x", 0, 5), turn("x", 4, 6)), "two turns of one actor"),
@@ -117,7 +117,7 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_exactly_one, (settled(20), turn("x", 10, 11)), "runs nowhere"),
     (check_single_owner, (key(1, 1, 0, 1), key(2, 2, 3, 3), key(1, 1, 0, 4)), "two functions run key a"),
     (check_single_owner, (key(1, 1, 0, 1), key(2, 1, 3, 4)), "did not rise"),
-    (check_keys_run, (key(1, 1, 0, 9), note("backed_off", 11, keys=["b"]), WANTED), "settled: a, b"),
+    (check_keys_run, (key(1, 1, 0, 9), note("backed_off", 11, keys=["b"]), EXPECTED_KEYS), "settled: a, b"),
     (check_fences, (store(2), store(1, 7)), "by x/3 under fence 1 at 7.000 ms was accepted after one under 2"),
     (check_fences, (store(1), store(1, accepted=False)), "was rejected although"),
     (check_fences, (turn("y", 1000, 1010, fence=2), store(1, 1500)), "a turn under 2 had ended"),
@@ -129,9 +129,9 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
     (check_tables, (table("x", 2), table("y", 2, "e")), "version 2 has digest d at x and e at y"),
     (check_replicas, (replica("r1", 5, "a"), replica("r2", 5, "b")), "position 5 has digest a at r1, b at r2"),
     (check_replicas, (replica("r1", 5, "a", leads=True), replica("r2", 6, "b", leads=True)), "epoch 1 is held by r1"),
-    (check_replicas, (vote(3, "r2"), vote(3, "r1")), "knew term 3 and voted for r2, and later term 3"),
-    (check_replicas, (vote(3, "r2"), vote(3, "nobody")), "later term 3 and voted for nobody"),
-    (check_replicas, (vote(3, "r2"), vote(2, "nobody")), "later term 2"),
+    (check_replicas, (vote(3, "r2"), vote(3, "r1")), "was in term 3 and voted for r2, but later in term 3"),
+    (check_replicas, (vote(3, "r2"), vote(3, "nobody")), "later in term 3 and voted for nobody"),
+    (check_replicas, (vote(3, "r2"), vote(2, "nobody")), "later in term 2"),
     (check_barrier_order, (note("order", violations=["lock 2 after lock 1"]),), "lock 2 after"),
     (check_logs, (log("Traceback (most recent call last):"),), "an internal error"),
     (check_logs, (log("host h1: leaked task <Task pending name='Task-9'>"),), "an internal error"),
@@ -140,12 +140,12 @@ WRONG: tuple[tuple[Callable[[History], CheckResult], tuple[Note, ...], str], ...
 )
 
 
-@pytest.mark.parametrize(("check", "notes"), RIGHT)
+@pytest.mark.parametrize(("check", "notes"), VALID_HISTORIES)
 def test_valid_histories_pass(check: Callable[[History], CheckResult], notes: tuple[Note, ...]) -> None:
     assert check(history(*notes)).verdict is Verdict.VALID
 
 
-@pytest.mark.parametrize(("check", "notes", "complaint"), WRONG)
+@pytest.mark.parametrize(("check", "notes", "complaint"), INVALID_HISTORIES)
 def test_seeded_bugs_are_found(
     check: Callable[[History], CheckResult], notes: tuple[Note, ...], complaint: str
 ) -> None:
@@ -166,7 +166,7 @@ def test_store_timestamps_are_used_only_until_a_clock_fault() -> None:
     assert check_fences(clocks).verdict is Verdict.VALID
 
 
-def test_each_acknowledged_append_has_its_own_save_before_its_answer() -> None:
+def test_append_must_be_saved_before_acknowledgement() -> None:
     appends = (
         operation("append", 0, S * MS, 1),
         operation("append", 0, 2 * S * MS, 2),
@@ -178,15 +178,17 @@ def test_each_acknowledged_append_has_its_own_save_before_its_answer() -> None:
         history(second, operations=appends),
         history(note("store", 1400, appended=1), second, operations=appends),
     )
-    assert check_saves(dropped).explanation == ("value 1 of k, answered at 1000.000 ms, has no save",)
-    assert check_saves(late).explanation == ("value 1 of k, answered at 1000.000 ms, was saved only at 1400.000 ms",)
+    assert check_saves(dropped).explanation == ("value 1 of k, acknowledged at 1000.000 ms, has no save",)
+    assert check_saves(late).explanation == (
+        "value 1 of k, acknowledged at 1000.000 ms, was saved only at 1400.000 ms",
+    )
     clocks = (Fault("clock_rate", "h1", 0, 1),)
     assert check_saves(evolve(late, faults=clocks)).verdict is Verdict.VALID
     assert check_saves(evolve(late, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
     assert check_saves(evolve(dropped, faults=clocks)).verdict is Verdict.INVALID
 
 
-def test_a_whole_cluster_has_to_write_within_its_bound() -> None:
+def test_healed_cluster_must_write_within_bound() -> None:
     whole, written = note("whole", 10 * S, writes_within_ms=14_000), operation("write", 0, 30 * S * MS, 7)
     late = history(whole, settled(31 * S), operations=(written,))
     assert "no mark was written for 20000 ms" in check_recovery(late).explanation[0]
@@ -198,11 +200,11 @@ NO_FAILOVER = "no long, isolated fault showed a failover"
 
 
 def taken_over(at_ms: int, slot: int = 0) -> tuple[Note, Note]:
-    """Host x has slot 0 from the start, and host y is granted `slot` at this time."""
+    """Return notes in which host x owns slot 0 from the start, and host y is granted `slot` at `at_ms`."""
     return note("granted", 0, host="x", first=0, count=1), note("granted", at_ms, host="y", first=slot, count=1)
 
 
-def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> None:
+def test_silent_host_must_fail_over() -> None:
     def verdict(*notes: Note, faults: tuple[Fault, ...] = (), until_s: int = 20, hit: str = "x") -> Verdict:
         pause = Fault("pause", hit, 10 * S * MS, until_s * S * MS, effect="stopped")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S), *notes)
@@ -221,12 +223,12 @@ def test_another_host_has_to_take_over_from_one_that_is_silent_for_long() -> Non
         is Verdict.NOT_EXERCISED
     )
     assert verdict(note("stall", 15 * S, late_ms=500), *taken_over(18 * S)) is Verdict.VALID, "despite the stall"
-    assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the bound had run out before"
+    assert verdict(note("stall", 19 * S, late_ms=500)) is Verdict.INVALID, "the stall came after the bound"
     assert verdict(faults=(Fault("kill", "replica-1", 0, 12 * S * MS),)) is Verdict.NOT_EXERCISED
 
 
 @pytest.mark.parametrize("hit", ["x", "a"])
-def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> None:
+def test_later_fault_does_not_excuse_slow_failover(hit: str) -> None:
     def verdict(at_s: int, target: str = "b") -> Verdict:
         kill = Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone")
         other = Fault("pause", target, at_s * S * MS, (at_s + 5) * S * MS)
@@ -245,8 +247,8 @@ def test_another_fault_excuses_no_failover_that_was_late_before_it(hit: str) -> 
     assert verdict(15) is Verdict.NOT_EXERCISED
 
 
-def test_the_loss_of_a_zone_is_checked_once_a_replica_outside_leads() -> None:
-    def found(hit: str, leader: str = "b", write_s: int = 20) -> str:
+def test_zone_loss_is_checked_after_leader_change() -> None:
+    def explain(hit: str, leader: str = "b", write_s: int = 20) -> str:
         notes = (
             note("failover", within_ms=6500),
             note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),
@@ -258,13 +260,13 @@ def test_the_loss_of_a_zone_is_checked_once_a_replica_outside_leads() -> None:
         written = operation("write", write_s * S * MS, write_s * S * MS)
         return "".join(check_failover(History((written,), (cut,), notes)).explanation)
 
-    assert found("a,h1,c1").startswith("no other host took over")
-    assert found("a,h1", write_s=31).startswith("no mark was written")
-    assert found("a,h1", leader="a") == ""
-    assert found("a,c,h1") == NO_FAILOVER
+    assert explain("a,h1,c1").startswith("no other host took over")
+    assert explain("a,h1", write_s=31).startswith("no mark was written")
+    assert explain("a,h1", leader="a") == ""
+    assert explain("a,c,h1") == NO_FAILOVER
 
 
-def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
+def test_quick_host_restart_is_not_a_failover() -> None:
     kill, written = (
         Fault("kill", "x", 10 * S * MS, 30 * S * MS, effect="gone"),
         operation("write", 11 * S * MS, 11 * S * MS),
@@ -275,7 +277,7 @@ def test_a_killed_host_is_silent_only_until_it_is_started_again() -> None:
 
 
 @pytest.mark.parametrize(("kind", "count"), [("kill", 1), ("restart", 0), ("tail_loss", 0)])
-def test_a_replica_that_returns_immediately_shows_no_failover(kind: str, count: int) -> None:
+def test_quick_replica_restart_is_not_a_failover(kind: str, count: int) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
     run = History(served, (Fault(kind, "a", 10 * S * MS, 30 * S * MS, effect="gone"),), (group,))
@@ -285,7 +287,7 @@ def test_a_replica_that_returns_immediately_shows_no_failover(kind: str, count: 
 @pytest.mark.parametrize(
     ("kind", "what"), [("full_disk", "exited"), ("full_disk", "started"), ("kill", "started"), ("pause", "stopped")]
 )
-def test_a_replica_that_is_away_for_only_half_of_its_fault_shows_no_failover(kind: str, what: str) -> None:
+def test_brief_replica_outage_is_not_a_failover(kind: str, what: str) -> None:
     group = note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S)
     served = tuple(operation(each, 20 * S * MS, 20 * S * MS, key="list/k1") for each in ("read", "write"))
     faults = (Fault(kind, "a (leader)", 10 * S * MS, 30 * S * MS, effect="gone"),)
@@ -294,8 +296,8 @@ def test_a_replica_that_is_away_for_only_half_of_its_fault_shows_no_failover(kin
     assert check_failover(History(served, faults, (group, half))).stats["lost_minorities"] == 0
 
 
-def test_a_majority_has_to_serve_without_the_others() -> None:
-    def found(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
+def test_majority_must_keep_serving() -> None:
+    def explain(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
         faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))
         writes = (operation("write", at_s * S * MS, at_s * S * MS) for at_s in (2, write_s))
         calls = (operation("read", at_s * S * MS, at_s * S * MS, key="list/k1") for at_s in (2, call_s))
@@ -306,19 +308,23 @@ def test_a_majority_has_to_serve_without_the_others() -> None:
         run = evolve(history(*notes, operations=(*writes, *calls)), faults=faults)
         return "".join(check_failover(run).explanation)
 
-    assert found(write_s=31).startswith("no mark was written for 20000 ms")
-    assert found(write_s=11).startswith("no mark was written for 19000 ms")
-    assert found(call_s=25).startswith("no actor answered for 15000 ms")
-    assert found() == found(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
-    assert found(note("stall", 25 * S + 1, late_ms=2000), call_s=25) == "", "the answer came before the note"
-    assert found(write_s=31, hit="a,b") == found(write_s=31, hit="x") == found(write_s=31, calm_s=15) == NO_FAILOVER
+    assert explain(write_s=31).startswith("no mark was written for 20000 ms")
+    assert explain(write_s=11).startswith("no mark was written for 19000 ms")
+    assert explain(call_s=25).startswith("no actor responded for 15000 ms")
+    assert explain() == explain(note("stall", 15 * S, late_ms=1000), call_s=25) == ""
+    assert explain(note("stall", 25 * S + 1, late_ms=2000), call_s=25) == "", "the reply preceded the note"
+    assert (
+        explain(write_s=31, hit="a,b") == explain(write_s=31, hit="x") == explain(write_s=31, calm_s=15) == NO_FAILOVER
+    )
     stall = note("stall", 20 * S, late_ms=7 * S)
-    assert found(stall, write_s=31) == found(stall, call_s=31) == NO_FAILOVER, "excused, but service never resumed"
-    assert found(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
+    assert explain(stall, write_s=31) == explain(stall, call_s=31) == NO_FAILOVER, "excused, but service never resumed"
+    assert explain(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 
-def test_a_successor_has_to_answer_callers_that_keep_calling() -> None:
-    def found(*calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y") -> tuple[str, ...]:
+def test_successor_must_serve_calls() -> None:
+    def explain(
+        *calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y"
+    ) -> tuple[str, ...]:
         cut = Fault("partition", hit, 10 * S * MS, 25 * S * MS, effect="cut")
         notes = (note("failover", within_ms=6500), turn("x", 9500, 9501), *taken_over(14 * S))
         operations = [operation("write", 10 * S * MS + 1, 11 * S * MS, 7)]
@@ -331,16 +337,16 @@ def test_a_successor_has_to_answer_callers_that_keep_calling() -> None:
         return check_failover(evolve(run, faults=(cut,))).explanation
 
     failed = (18, 22, Outcome.FAIL)
-    assert "no successor of x answered" in found((9, 10, Outcome.OK), failed, (24, 26, Outcome.OK))[0]
-    assert not found((14, 15, Outcome.OK), failed)
-    assert found((11, 12, Outcome.OK), failed, by="x"), "the silenced host is not its own successor"
-    assert not found((17, 21, Outcome.FAIL), (22, 26, Outcome.FAIL)), "before the bound, and beyond the fault"
-    assert not found(failed, hit="x,c1")
-    assert not found(failed, key="list/k2")
-    assert not found(failed, key="mark/k1")
+    assert "no successor of x served" in explain((9, 10, Outcome.OK), failed, (24, 26, Outcome.OK))[0]
+    assert not explain((14, 15, Outcome.OK), failed)
+    assert explain((11, 12, Outcome.OK), failed, by="x"), "the silenced host is not its own successor"
+    assert not explain((17, 21, Outcome.FAIL), (22, 26, Outcome.FAIL)), "before the bound, and beyond the fault"
+    assert not explain(failed, hit="x,c1")
+    assert not explain(failed, key="list/k2")
+    assert not explain(failed, key="mark/k1")
 
 
-def test_a_leader_that_stops_writing_when_a_host_dies_is_found_but_an_election_is_excused() -> None:
+def test_host_failover_is_checked_under_stable_leader() -> None:
     def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[Fault, ...] = ()) -> Verdict:
         kill = Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")
         notes = [note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S)]
@@ -351,7 +357,7 @@ def test_a_leader_that_stops_writing_when_a_host_dies_is_found_but_an_election_i
     stays = ((10, "r1", 1), (10, "r2", 0), (19, "r1", 1))
     assert verdict(*stays) is verdict((5, "r1", 0), *stays, (21, "r1", 0)) is Verdict.INVALID
     assert verdict() is verdict((10, "r1", 1), (11, "r1", 0)) is verdict(*stays, (19, "r2", 2)) is Verdict.NOT_EXERCISED
-    no_quorum = Fault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # these two still start when the host dies
+    no_quorum = Fault("kill", "r2,r3", 6 * S * MS, 9 * S * MS)  # still restarting when the host crashes
     assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.NOT_EXERCISED
 
 
@@ -367,7 +373,7 @@ def test_failovers_are_timed() -> None:
         Fault("kill", "a", 30 * S * MS, 50 * S * MS, effect="gone"),
     )
     writes = tuple(operation("write", at_s * S * MS, at_s * S * MS) for at_s in (11, *range(34, 50)))
-    assert measure_recovery(History(writes, faults, notes))["replica failover"] == [20], "no actor answered"
+    assert measure_recovery(History(writes, faults, notes))["replica failover"] == [20], "no actor responded"
     call = operation("read", 40 * S * MS, 40 * S * MS, key="list/k1")
     assert measure_recovery(History((*writes, call), faults, notes)) == {
         "replica failover": [4],
@@ -387,9 +393,9 @@ def test_acknowledged_work_appears_exactly_once() -> None:
     assert check_acknowledged_once(appended, {"a": [1]}).verdict is Verdict.VALID
     assert check_acknowledged_once(appended, {"a": [1, 2]}).verdict is Verdict.VALID
     for final, complaint in (
-        ([2], "acknowledged value 1 of a is there 0 times"),
-        ([1, 1], "acknowledged value 1 of a is there 2 times"),
-        ([1, 2, 2], "value 2 of a of unknown outcome is there 2 times"),
+        ([2], "acknowledged value 1 of a appears 0 times"),
+        ([1, 1], "acknowledged value 1 of a appears 2 times"),
+        ([1, 2, 2], "value 2 of a of unknown outcome appears 2 times"),
         ([1, 3], "value 3 of a was rejected"),
         ([1, 9], "value 9 of a was never appended"),
     ):

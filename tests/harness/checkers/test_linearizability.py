@@ -17,7 +17,7 @@ LIMIT_S = 60.0
 
 @st.composite
 def small_histories(draw: st.DrawFn) -> list[Operation]:
-    """Up to six operations on a register, overlapping in every way, answers right and wrong."""
+    """Generate up to six register operations with arbitrary overlaps and possibly incorrect results."""
     history = []
     for process in range(draw(st.integers(1, 6))):
         called = draw(st.integers(0, 12))
@@ -38,8 +38,8 @@ def test_the_checker_agrees_with_brute_force(history: list[Operation]) -> None:
 
 
 def test_stale_reads_are_found_and_valid_registers_pass() -> None:
-    grant = {str(seed): generate_register_history(seed, count=60) for seed in range(40)}
-    assert check(grant, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID
+    valid = {str(seed): generate_register_history(seed, count=60) for seed in range(40)}
+    assert check(valid, Register(), time_limit_s=LIMIT_S).verdict is Verdict.VALID
     stale = [generate_register_history(seed, count=60, stale_reads=True) for seed in range(20)]
     found = [check({"k": history}, Register(), time_limit_s=LIMIT_S).verdict for history in stale]
     assert found.count(Verdict.INVALID) >= 10
@@ -55,7 +55,7 @@ def test_an_illegal_key_is_found_among_many_legal_ones() -> None:
 
 
 def test_a_timeout_is_inconclusive() -> None:
-    # Many concurrent writes and one impossible read: every order of the writes has to be tried.
+    # Many concurrent writes and one impossible read: every order of the writes must be tried.
     history = [operation("write", 0, 1000, number, process=number) for number in range(25)]
     history.append(operation("read", 10, 20, result="never written", process=99))
     result = check({"k": history}, Register(), time_limit_s=0.0)

@@ -39,9 +39,7 @@ def test_membership_needs_joins_and_lists(only: Operation) -> None:
         (evolve(acked("join", 150), replica="r2"), Verdict.NOT_EXERCISED, 0),
     ],
 )
-def test_only_requests_to_the_minority_inside_the_partition_count(
-    sent: Operation, verdict: Verdict, writes: int
-) -> None:
+def test_minority_check_counts_only_partitioned_requests(sent: Operation, verdict: Verdict, writes: int) -> None:
     partition = note("minority", 200, replicas=["r1"], since_ns=100 * MS)
     result = check_minority(History((rejected("list", 120), sent), notes=(partition,)))
     assert (result.verdict, result.stats["writes"]) == (verdict, writes)

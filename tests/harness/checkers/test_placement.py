@@ -1,4 +1,4 @@
-"""Convergence is checked and timed, duplicate owners are measured, and the chart shows who is behind."""
+"""Tests the convergence checker, the measurement of duplicate owners, and the chart of table versions."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def healed(*samples: Note, **changes: Any) -> History:
         ([held("router", 60, 2), held("router", 300, 2, "locked"), held("router", 500, 2)], 400),
     ],
 )
-def test_convergence_lasts_until_the_last_process_agrees(samples: list[Note], took_ms: int) -> None:
+def test_convergence_time_is_set_by_slowest_process(samples: list[Note], took_ms: int) -> None:
     result = check_convergence(healed(*samples))
     assert (result.verdict, result.stats["took_ms"]) == (Verdict.VALID, took_ms)
 
@@ -79,7 +79,7 @@ def test_convergence_must_last(later: list[Note], complaint: str) -> None:
     assert complaint in " ".join(result.explanation)
 
 
-def test_a_table_that_never_changes_does_not_exercise_convergence() -> None:
+def test_static_table_does_not_exercise_convergence() -> None:
     assert check_convergence(healed(held("router", 0, 2), initial_version=2)).verdict is Verdict.NOT_EXERCISED
 
 
@@ -90,7 +90,7 @@ def test_duplicates_count_only_while_both_owners_run() -> None:
     assert measure_duplicates(history(*successor, *stale[:4], stale[-1])) == (0, 0), "h1 was frozen"
 
 
-def test_the_chart_shows_who_is_behind() -> None:
+def test_chart_marks_stale_processes() -> None:
     chart = plot_versions(View(healed(held("router", 0, 1))))
     assert "router: version 1 (behind)" in chart
     assert "h1: version 2 (newest)" in chart

@@ -94,7 +94,7 @@ def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.slow
-def test_a_recheck_of_other_keys_is_no_agreement(tmp_path: Path) -> None:
+def test_recheck_must_cover_same_keys(tmp_path: Path) -> None:
     check(tmp_path, operation("write", 0, 1, 7, key="mark/k"))
     result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 60)
     assert result.verdict is Verdict.INVALID
@@ -109,7 +109,7 @@ def test_a_timeout_is_inconclusive(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_failure_of_the_program_is_reported(tmp_path: Path) -> None:
+def test_porcupine_failure_is_reported(tmp_path: Path) -> None:
     find_binary()
     result = recheck(tmp_path / "missing.json", [], 1)
     assert result.verdict is Verdict.INVALID

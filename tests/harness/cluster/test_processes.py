@@ -13,51 +13,49 @@ import pytest
 from harness.cluster.processes import Cluster, PortLease, Process, ProcessError, UnexpectedExit, kill_all, wait_until
 
 
-def process(tmp_path: Path, code: str = "import time; time.sleep(600)") -> Process:
+def make_process(tmp_path: Path, code: str = "import time; time.sleep(600)") -> Process:
     return Process("p", [sys.executable, "-c", code], tmp_path / "log")
 
 
-async def ended(one: Process) -> None:
+async def wait_for_exit(one: Process) -> None:
     await wait_until(lambda: one.exit_code is not None, what="the end of the process")
 
 
 @pytest.mark.parametrize("hidden_by", ["nothing", "start", "kill"])
 async def test_an_unexpected_exit_is_reported_once(hidden_by: str, tmp_path: Path) -> None:
-    ends = process(tmp_path, "import sys; sys.exit(7)")
-    ends.start()
-    await ended(ends)
+    exiting = make_process(tmp_path, "import sys; sys.exit(7)")
+    exiting.start()
+    await wait_for_exit(exiting)
     if hidden_by == "start":
-        ends.start()
-        await ended(ends)
+        exiting.start()
+        await wait_for_exit(exiting)
     elif hidden_by == "kill":
-        ends.kill()
-    assert ends.pop_unexpected_exits() == [UnexpectedExit(7, expected=False)] * (2 if hidden_by == "start" else 1)
-    assert ends.pop_unexpected_exits() == []
-    ends.may_end = True
-    ends.start()
-    await ended(ends)
-    assert ends.pop_unexpected_exits() == [UnexpectedExit(7, expected=True)]
+        exiting.kill()
+    assert exiting.pop_unexpected_exits() == [UnexpectedExit(7, expected=False)] * (2 if hidden_by == "start" else 1)
+    assert exiting.pop_unexpected_exits() == []
+    exiting.may_end = True
+    exiting.start()
+    await wait_for_exit(exiting)
+    assert exiting.pop_unexpected_exits() == [UnexpectedExit(7, expected=True)]
 
 
 async def test_requested_exits_are_not_reported(tmp_path: Path) -> None:
-    runs, told = process(tmp_path), list[str]()
-    runs.listener = told.append
-    runs.start()
-    runs.kill()
-    runs.start()
-    assert await runs.stop() == -signal.SIGTERM
-    assert runs.pop_unexpected_exits() == []
-    assert told == ["started", "killed", "started", "leaving"]
-    runs.start()
-    os.kill(runs.pid, signal.SIGKILL)
-    await ended(runs)
-    assert runs.pop_unexpected_exits() == [UnexpectedExit(-signal.SIGKILL, expected=False)]
+    sleeper, events = make_process(tmp_path), list[str]()
+    sleeper.listener = events.append
+    sleeper.start()
+    sleeper.kill()
+    sleeper.start()
+    assert await sleeper.stop() == -signal.SIGTERM
+    assert sleeper.pop_unexpected_exits() == []
+    assert events == ["started", "killed", "started", "leaving"]
+    sleeper.start()
+    os.kill(sleeper.pid, signal.SIGKILL)
+    await wait_for_exit(sleeper)
+    assert sleeper.pop_unexpected_exits() == [UnexpectedExit(-signal.SIGKILL, expected=False)]
 
 
-async def test_a_process_that_does_not_die_does_not_keep_the_others_alive(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    stubborn, other = process(tmp_path), process(tmp_path)
+async def test_kill_all_continues_past_stuck_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stubborn, other = make_process(tmp_path), make_process(tmp_path)
     for one in (stubborn, other):
         one.start()
 
@@ -67,7 +65,7 @@ async def test_a_process_that_does_not_die_does_not_keep_the_others_alive(
     monkeypatch.setattr(stubborn._process, "wait", wait)
     with pytest.raises(subprocess.TimeoutExpired):
         kill_all([stubborn, other])
-    await ended(other)
+    await wait_for_exit(other)
     monkeypatch.undo()
     stubborn.kill()
 

@@ -22,5 +22,5 @@ from tests.support.claims import catching
 )
 @pytest.mark.slow
 def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
-    """One bug for each trace specification. `python -m tests.seeded_bugs` tries all of them."""
+    """This test seeds one bug per trace specification. `python -m tests.seeded_bugs` tries all bugs."""
     assert traces(BUGS[name], Limits()).found

@@ -27,15 +27,17 @@ from harness.demo.tour import Tour, run_tour, show
 from harness.modelcheck.traces import Trace, diagnose, validate_traces
 
 RUNS = 2
-"""`make verify ONLY=traces` has 200."""
+"""The number of simulated runs per specification. `make verify ONLY=traces` uses 200."""
 SEEDS_MAX = 100
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_traces_are_accepted(name: str) -> None:
-    """Each change of the code changes which seeds have the rare actions. So the test searches further seeds for them,
-    and has TLC judge those of their traces that add an action."""
+    """TLC must accept a set of traces that covers every action.
+
+    Any code change alters which seeds reach the rare actions, so the test searches more seeds until none is missing.
+    """
     subject = SUBJECTS[name]
     gathered = subject.simulate(range(RUNS), 3)
     missing = (
@@ -79,7 +81,7 @@ def test_a_rejected_trace_is_explained() -> None:
 
 
 @pytest.mark.slow
-def test_a_slot_may_have_no_owner_while_a_host_lives() -> None:
+def test_trace_with_unowned_slot_is_accepted() -> None:
     cordoned = (SUBJECTS["ExclusiveHandoff"].simulate([seed], 1) for seed in range(1, SEEDS_MAX, 4))
     gathered = next(it for it in cordoned if any(line.get("o") == 0 and line.get("m") for line in it.traces[0].lines))
     assert run("ExclusiveHandoff", gathered, whole=False).stuck == []
@@ -107,8 +109,8 @@ def test_a_trace_with_a_number_below_zero_is_rejected() -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_the_tour_holds_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tour_module, "PACE_S", 0.25)  # fewer calls than people are shown
+def test_demo_passes_and_its_traces_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tour_module, "PACE_S", 0.25)  # fewer calls than in the real demo
     tour, stats = asyncio.run(run_tour(tmp_path, Console(), Tour))
     show(tour, stats)
     assert tour.failures == []
@@ -138,7 +140,7 @@ def test_non_trace_files_give_a_one_line_error(tmp_path: Path) -> None:
         read_files([path])
 
 
-def test_a_file_of_a_run_on_virtual_time_is_rejected(tmp_path: Path) -> None:
+def test_virtual_time_trace_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
     reply = '{"at_ns": %d, "process": "host h1", "event": "RecvReply", "now_ms": %d, "serve_until_ms": 20000}\n'
     path.write_text(reply % (0, 1000) + reply % (7_000_000_000, 8000))

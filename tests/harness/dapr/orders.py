@@ -8,7 +8,11 @@ from callboard.server.dapr.generated.placement_pb2 import Host, PlacementOrder
 
 
 def order_bytes(operation: str, version: int = 0, hosts: Mapping[str, Iterable[str]] | None = None) -> bytes:
-    """An order; with `hosts` (host name to actor types; app ids are "app-" and the name) it carries tables."""
+    """Serialize a placement order.
+
+    If `hosts` is given, the order carries tables. `hosts` maps host names to actor types, and each app id is "app-"
+    followed by the host name.
+    """
     order = PlacementOrder(operation=operation, version=version)
     if hosts is not None:
         order.tables.version = str(version)

@@ -15,28 +15,28 @@ A = SidecarSpec("a:1", "a", ("cat",))
 B = SidecarSpec("b:1", "b", ("cat",))
 ELSEWHERE = SidecarSpec("a:1", "a", ("cat",), "other")
 
-Told = tuple[SidecarSpec, int, str, int]
+Delivery = tuple[SidecarSpec, int, str, int]
 
 
-def told(spec: SidecarSpec, attempt: int, *orders: str) -> list[Told]:
-    """Orders written as "lock 5"."""
+def deliver(spec: SidecarSpec, attempt: int, *orders: str) -> list[Delivery]:
+    """Parse orders such as "lock 5" into deliveries to one sidecar."""
     return [(spec, attempt, operation, int(version)) for operation, version in map(str.split, orders)]
 
 
-def violations(story: Iterable[Told]) -> list[str]:
-    """Return what the checks find in a story in which a:1 is the only host of all tables."""
+def find_violations(deliveries: Iterable[Delivery]) -> list[str]:
+    """Return the checker's violations for `deliveries`. Every table has a:1 as its only host."""
     checks = OrderChecker()
-    for spec, attempt, operation, version in story:
+    for spec, attempt, operation, version in deliveries:
         order: Order = read_order(order_bytes(operation, version, {"a:1": ["cat"]} if operation == "update" else None))
         checks.on_order(spec, attempt, order)
     return checks.violations
 
 
 def test_rounds_pushes_and_reconnects_are_in_order() -> None:
-    first = told(A, 1, "lock 5", "update 5", "unlock 5", "lock 5", "update 5", "unlock 5", "lock 6", "update 6")
-    again = told(A, 2, "lock 6", "update 6", "unlock 6")
-    others = told(B, 1, "lock 6", "update 6", "unlock 6") + told(ELSEWHERE, 1, "lock 1", "update 1", "unlock 1")
-    assert violations(first + again + others) == []
+    first = deliver(A, 1, "lock 5", "update 5", "unlock 5", "lock 5", "update 5", "unlock 5", "lock 6", "update 6")
+    again = deliver(A, 2, "lock 6", "update 6", "unlock 6")
+    others = deliver(B, 1, "lock 6", "update 6", "unlock 6") + deliver(ELSEWHERE, 1, "lock 1", "update 1", "unlock 1")
+    assert find_violations(first + again + others) == []
 
 
 @pytest.mark.parametrize(
@@ -55,12 +55,12 @@ def test_rounds_pushes_and_reconnects_are_in_order() -> None:
     ],
 )
 def test_barrier_order(orders: tuple[str, ...], fault: str) -> None:
-    assert violations(told(A, 1, *orders))[0] == f"BarrierOrder: default/a:1: {fault}"
+    assert find_violations(deliver(A, 1, *orders))[0] == f"BarrierOrder: default/a:1: {fault}"
 
 
-def test_table_monotonic_also_over_streams() -> None:
-    story = told(A, 1, "lock 5", "update 5", "unlock 5") + told(A, 2, "lock 4", "update 4", "unlock 4")
-    assert violations(story) == ["TableMonotonic: default/a:1: version 4 after 5"]
+def test_table_version_must_not_drop_after_reconnect() -> None:
+    deliveries = deliver(A, 1, "lock 5", "update 5", "unlock 5") + deliver(A, 2, "lock 4", "update 4", "unlock 4")
+    assert find_violations(deliveries) == ["TableMonotonic: default/a:1: version 4 after 5"]
 
 
 def test_a_new_process_may_receive_any_version() -> None:
@@ -73,7 +73,7 @@ def test_a_new_process_may_receive_any_version() -> None:
     assert checks.orders == 6
 
 
-def test_table_agreement_over_sidecars_and_time() -> None:
+def test_sidecars_must_agree_on_each_table_version() -> None:
     checks = OrderChecker()
     for spec, host in ((A, "a:1"), (B, "b:1"), (ELSEWHERE, "b:1")):
         checks.on_order(spec, 1, read_order(order_bytes("lock", 5)))
@@ -83,4 +83,4 @@ def test_table_agreement_over_sidecars_and_time() -> None:
 
 
 def test_violations_are_bounded() -> None:
-    assert len(violations(told(A, 1, *(["unlock 5"] * 1000)))) == 100
+    assert len(find_violations(deliver(A, 1, *(["unlock 5"] * 1000)))) == 100

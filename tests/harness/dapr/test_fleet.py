@@ -6,11 +6,11 @@ import pytest
 
 from harness.cluster.processes import DEADLINE_S
 from harness.dapr.fleet import Fleet, split_table
-from tests.support.replicas import serving
+from tests.support.replicas import run_replica
 
 
-async def test_sidecars_start_go_and_agree_on_complete_tables() -> None:
-    async with serving() as replica:
+async def test_sidecars_converge_after_joins_and_leaves() -> None:
+    async with run_replica() as replica:
         fleet = Fleet([f"127.0.0.1:{replica.grpc_port}"], lambda _number: ("Cart", "Lamp"))
         try:
             fleet.join(range(20))
@@ -28,7 +28,7 @@ async def test_sidecars_start_go_and_agree_on_complete_tables() -> None:
             fleet.close()
 
 
-def test_tables_are_split_off_whatever_their_size() -> None:
+def test_split_table_handles_any_size() -> None:
     for size, length in ((0, b"\x00"), (127, b"\x7f"), (128, b"\x80\x01"), (70_000, b"\xf0\xa2\x04")):
         assert split_table(b"\x0a" + length + b"t" * size + b"\x12\x04lock") == (b"t" * size, b"\x12\x04lock")
     assert split_table(b"\x12\x04lock") == (b"", b"\x12\x04lock")

@@ -24,7 +24,7 @@ from harness.dapr.tables import build_tables, read_order
 from tests.harness.dapr.orders import order_bytes
 
 
-def after(kind: type[SidecarProtocol], *steps: str) -> tuple[SidecarProtocol, list[Effect]]:
+def run_steps(kind: type[SidecarProtocol], *steps: str) -> tuple[SidecarProtocol, list[Effect]]:
     """Return a sidecar after orders such as "lock 5" and timers such as "fail-safe 1", and its last effects."""
     protocol = kind(SidecarSpec("a:1", "app-a:1", ("cat",)), 3, SidecarSettings(), Random(1))
     protocol.handle(Started(), 0.0)
@@ -37,23 +37,23 @@ def after(kind: type[SidecarProtocol], *steps: str) -> tuple[SidecarProtocol, li
 
 
 def test_a_modern_sidecar_rejects_orders_out_of_turn() -> None:
-    assert after(ModernSidecar, "lock 5", "update 5", "unlock 5")[0].settled
-    assert not after(ModernSidecar, "lock 5", "unlock 5")[0].settled
-    assert not after(ModernSidecar, "lock 5", "update 5", "unlock 4")[0].settled
-    assert CloseSend() in after(ModernSidecar, "lock 5", "update 4")[1]
-    assert CloseSend() in after(ModernSidecar, "dance 5")[1]
+    assert run_steps(ModernSidecar, "lock 5", "update 5", "unlock 5")[0].settled
+    assert not run_steps(ModernSidecar, "lock 5", "unlock 5")[0].settled
+    assert not run_steps(ModernSidecar, "lock 5", "update 5", "unlock 4")[0].settled
+    assert CloseSend() in run_steps(ModernSidecar, "lock 5", "update 4")[1]
+    assert CloseSend() in run_steps(ModernSidecar, "dance 5")[1]
 
 
-def test_a_sidecar_with_heartbeats_stays_locked_after_two_locks_or_a_late_unlock() -> None:
-    assert after(HeartbeatSidecar, "lock 5", "update 5", "unlock 5")[0].settled
+def test_unbalanced_locks_block_heartbeat_sidecar() -> None:
+    assert run_steps(HeartbeatSidecar, "lock 5", "update 5", "unlock 5")[0].settled
     twice = ("lock 5", "lock 6", "update 6", "unlock 6", "fail-safe 1")
-    assert after(HeartbeatSidecar, *twice)[0].locked
-    assert not after(HeartbeatSidecar, *twice, "fail-safe 2")[0].locked
+    assert run_steps(HeartbeatSidecar, *twice)[0].locked
+    assert not run_steps(HeartbeatSidecar, *twice, "fail-safe 2")[0].locked
     late = ("lock 5", "fail-safe 1", "update 5", "unlock 5")
-    assert after(HeartbeatSidecar, *late, "lock 6", "update 6", "unlock 6", "fail-safe 2")[0].wedged
+    assert run_steps(HeartbeatSidecar, *late, "lock 6", "update 6", "unlock 6", "fail-safe 2")[0].wedged
 
 
-def test_a_digest_names_the_content_of_tables_and_not_their_version_or_order() -> None:
+def test_digest_ignores_version_and_order() -> None:
     def digest(version: int, hosts: dict[str, list[str]]) -> str:
         return (read_order(order_bytes("update", version, hosts)).tables or build_tables([])).digest
 

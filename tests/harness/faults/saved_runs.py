@@ -14,8 +14,8 @@ from tests.support.histories import MS
 PAUSE = Fault("pause", "h1 <b>&", 1, 2, effect="stopped by SIGSTOP")
 
 
-def leave_run(directory: Path, *, stale: bool) -> None:
-    """Leave what a run has recorded in which an actor moved from h1 to h2; with `stale`, h1 acts once more."""
+def write_run(directory: Path, *, stale: bool) -> None:
+    """Save a run in which an actor moves from h1 to h2. With `stale`, h1 then runs a turn under its old token."""
     recorder = Recorder()
     for outcome in Outcome:
         recorder.complete(recorder.invoke(recorder.new_process(), "append", "list/k1", 1), outcome, [1])

@@ -18,7 +18,7 @@ from harness.faults.generator import COVERING_SEEDS, DURATION_S, draw
 from harness.faults.runner import SCHEDULE, RunReport
 from harness.faults.schedules import Schedule
 from harness.faults.schedules import save as save_schedule
-from tests.harness.faults.saved_runs import leave_run
+from tests.harness.faults.saved_runs import write_run
 
 
 def test_seeds_are_given_as_ranges() -> None:
@@ -51,8 +51,8 @@ def test_two_schedules_of_one_name_are_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_the_shortest_campaign_covers_all_policies_engines_and_stores(seed: int, tmp_path: Path) -> None:
-    leave_run(tmp_path / "earlier", stale=False)
+def test_shortest_campaign_covers_all_backends(seed: int, tmp_path: Path) -> None:
+    write_run(tmp_path / "earlier", stale=False)
     results = RunReport.from_directory(tmp_path / "earlier").write()
     (tmp_path / "earlier" / "results.json").write_text(json.dumps(results | {"stats": {"live_s": 2}}))
     options = argparse.Namespace(fault_schedule=[], fault_seeds=f"{seed}-", fault_time="1s")
@@ -62,7 +62,7 @@ def test_the_shortest_campaign_covers_all_policies_engines_and_stores(seed: int,
     assert {each.engine for each in runs} == {"pysyncobj", "etcd"}
 
 
-def test_a_campaign_reports_the_distribution_of_recovery_times() -> None:
+def test_campaign_reports_recovery_times() -> None:
     *_, measured, empty = describe_campaign({"recovery_s": {"failover": [*range(1, 21)], "convergence": []}})
     assert (measured.split(), empty.split()) == (
         ["failover", "20", "1.0", "10.5", "18.0", "20.0"],
@@ -71,32 +71,32 @@ def test_a_campaign_reports_the_distribution_of_recovery_times() -> None:
 
 
 @pytest.mark.slow
-def test_only_the_last_run_of_a_control_has_to_find_its_bug(tmp_path: Path) -> None:
+def test_only_last_control_run_must_find_bug(tmp_path: Path) -> None:
     for seed, exit_code in ((1, 1), (2, 0)):
-        leave_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
+        write_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
         save_schedule(Schedule("stale", seed, 9.0, (), expect=("single_activation",)), run / SCHEDULE)
         assert main([str(tmp_path)]) == exit_code
 
 
-def session_in(directory: Path, **options: str) -> Any:
+def make_config(directory: Path, **options: str) -> Any:
     usual: dict[str, Any] = {"fault_dir": ".", "fault_seeds": "", "fault_time": None, "fault_schedule": []}
     return SimpleNamespace(rootpath=directory, option=SimpleNamespace(**usual | options))
 
 
 @pytest.mark.parametrize("name", ["seeds", "time", "schedule"])
-def test_a_session_ignores_no_option_of_live_runs(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
+def test_fault_options_require_live_marker(tmp_path: Path, name: str, pytestconfig: pytest.Config) -> None:
     usual = pytestconfig.getini("addopts")
-    pytest_plugin.pytest_configure(session_in(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))
+    pytest_plugin.pytest_configure(make_config(tmp_path, markexpr="live", **{f"fault_{name}": "1"}))
     for markexpr in ("control", usual[usual.index("-m") + 1]):
         with pytest.raises(pytest.UsageError, match=f"--fault-{name} needs -m live"):
-            pytest_plugin.pytest_configure(session_in(tmp_path, markexpr=markexpr, **{f"fault_{name}": "1"}))
+            pytest_plugin.pytest_configure(make_config(tmp_path, markexpr=markexpr, **{f"fault_{name}": "1"}))
 
 
 @pytest.mark.parametrize("earlier", ["earlier", "controls/stale/run-1"])
-def test_earlier_runs_do_not_count_for_a_campaign(tmp_path: Path, earlier: str) -> None:
-    config = session_in(tmp_path)
+def test_directory_with_earlier_runs_is_rejected(tmp_path: Path, earlier: str) -> None:
+    config = make_config(tmp_path)
     pytest_plugin.pytest_configure(config)
-    leave_run(tmp_path / earlier, stale=False)
+    write_run(tmp_path / earlier, stale=False)
     with pytest.raises(pytest.UsageError, match="has earlier runs"):
         pytest_plugin.pytest_configure(config)
 

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture
 async def link(tmp_path: Path) -> AsyncIterator[Link]:
-    """A link to a server that answers each byte with itself."""
+    """Provide a proxied link to an echo server."""
 
     async def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError), closing(writer):
@@ -38,7 +38,7 @@ async def test_a_silent_link_lets_nothing_through_until_it_is_healed(link: Link)
     writer.write(b"2")
     assert not await link.is_responsive()
     await heal()
-    assert await reader.read() == b"", "no connection goes on with a hole in its data"
+    assert await reader.read() == b"", "a connection that lost data must be closed"
     writer.close()
     assert await link.is_responsive()
 
@@ -61,11 +61,11 @@ async def test_connections_end_with_a_reset(link: Link) -> None:
     with pytest.raises(ConnectionResetError):
         await reader.read(1)
     writer.close()
-    assert await link.is_responsive(), "new connections are welcome"
+    assert await link.is_responsive(), "new connections must succeed"
 
 
 @pytest.mark.parametrize("stream", [UPSTREAM, DOWNSTREAM])
-async def test_a_black_hole_holds_back_a_close_in_its_direction_until_the_heal(stream: str, tmp_path: Path) -> None:
+async def test_black_hole_delays_close_until_healed(stream: str, tmp_path: Path) -> None:
     accepted = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
     async with (
         await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), HOST, 0) as server,

@@ -1,4 +1,4 @@
-"""Tests the fault suite's schedules, gates, reports and campaigns."""
+"""Tests how the fault runner injects faults, and how it decides whether a run has passed."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ from tests.support.histories import history, note, operation, turn
 
 
 @pytest.mark.slow
-async def test_a_run_seeds_a_bug_of_callers_in_its_own_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command that a control prints would repeat the run without the bug otherwise."""
+async def test_runner_injects_client_bugs_in_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Callers run in the runner's process. Unless `run` injects their bug, a replay of a control would omit it."""
     correct, used = Client._attempt, []
 
-    async def go(_: _Run) -> None:
+    async def execute(_: _Run) -> None:
         used.append(Client._attempt)
 
-    monkeypatch.setattr(_Run, "execute", go)
+    monkeypatch.setattr(_Run, "execute", execute)
     await run(tmp_path, Schedule("again", 1, 0, (), bug="unknown_outcomes_retried"), lambda _: None)
     assert (used[0] is correct, Client._attempt is correct) == (False, True)
 
@@ -52,19 +52,19 @@ def test_each_worker_of_a_web_server_gets_actors() -> None:
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
-async def test_no_deadline_of_the_suite_ends_a_long_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The deadlines are for starting and settling. On virtual time, two faults of hours outlast a run of seconds."""
+async def test_long_fault_is_not_timed_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The runner's deadlines cover only startup and settling, so faults may last hours longer than the schedule."""
 
     async def long(_: FaultSpec, __: World) -> Course:
         yield "h1"
         yield "an effect"
 
-    async def go(self: _Run) -> None:
+    async def execute(self: _Run) -> None:
         await self._run_lane(self.schedule.faults, Mock(), time.monotonic())
 
     monkeypatch.setitem(NEMESES, "long", Nemesis(hits="processes"))
     monkeypatch.setitem(INJECTORS, "long", long)
-    monkeypatch.setattr(_Run, "execute", go)
+    monkeypatch.setattr(_Run, "execute", execute)
     fault = FaultSpec("long", 0, 10_000, "hosts", "h1")
     recorded = (await run(tmp_path, Schedule("long", 1, 1, (fault, fault)), lambda _: None)).history
     assert [(each.effect, each.problem) for each in recorded.faults] == [("an effect", "")] * 2
@@ -115,7 +115,7 @@ async def test_a_crash_after_sigterm_counts_as_an_unexpected_exit(
 
 
 @pytest.mark.virtual_time
-async def test_a_restart_ends_a_process_only_when_the_one_before_is_ready() -> None:
+async def test_rolling_restart_waits_for_readiness() -> None:
     calls = Mock()
     replicas = {"r1": calls.r1, "r2": calls.r2}
     for replica in replicas.values():
@@ -128,7 +128,7 @@ async def test_a_restart_ends_a_process_only_when_the_one_before_is_ready() -> N
     assert order.startswith("r1.stop r1.start ready ready r2.stop r2.start ready ready ")
 
 
-def world_of_h1(ready: AsyncMock) -> World:
+def make_single_host_world(ready: AsyncMock) -> World:
     host = Mock(started_ns=1, start_again=AsyncMock())
     host.name, host.reap = "h1", lambda: host.configure_mock(started_ns=2)
     cluster = Mock(processes=list, hosts={"h1": host}, ready=ready, schedule=Schedule("s", 1, 0, ()))
@@ -137,10 +137,8 @@ def world_of_h1(ready: AsyncMock) -> World:
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("duration_s", "is_ready", "is_asked"), [(1, True, True), (1, False, True), (9, True, False)])
-async def test_a_kill_lasts_until_its_process_is_ready_or_the_run_ends(
-    *, duration_s: int, is_ready: bool, is_asked: bool
-) -> None:
-    world = world_of_h1(ready := AsyncMock(return_value=is_ready))
+async def test_kill_fault_lasts_until_process_is_ready(*, duration_s: int, is_ready: bool, is_asked: bool) -> None:
+    world = make_single_host_world(ready := AsyncMock(return_value=is_ready))
     run = _Run(Path(), world.cluster.schedule, world.recorder, print)
     lane = asyncio.ensure_future(run._run_fault(FaultSpec("kill", 0, duration_s, "hosts", "h1"), world))
     await asyncio.wait([lane], timeout=2)
@@ -151,8 +149,8 @@ async def test_a_kill_lasts_until_its_process_is_ready_or_the_run_ends(
 
 
 @pytest.mark.parametrize(("target", "fails"), [("h2", True), ("h1,h2", True), ("h1", False), ("all", False)])
-async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fails: bool) -> None:
-    world = world_of_h1(AsyncMock(return_value=True))
+async def test_fault_must_hit_every_named_target(*, target: str, fails: bool) -> None:
+    world = make_single_host_world(AsyncMock(return_value=True))
     world.cluster.hosts["h2"] = Mock(alive=False)
     run = _Run(Path(), world.cluster.schedule, world.recorder, print)
     await run._run_fault(FaultSpec("kill", 0, 0, "hosts", target), world)
@@ -162,7 +160,7 @@ async def test_a_fault_has_to_hit_each_process_that_it_names(*, target: str, fai
 @pytest.mark.parametrize("kind", ["kill", "host_removed"])
 @pytest.mark.parametrize("is_generated", [True, False])
 async def test_only_a_generated_fault_may_have_no_target(*, kind: str, is_generated: bool) -> None:
-    world, spec = world_of_h1(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
+    world, spec = make_single_host_world(AsyncMock(return_value=True)), FaultSpec(kind, 0, 0, "hosts")
     world.cluster.hosts["h1"] = Mock(alive=False)
     schedule = draw(1) if is_generated else evolve(draw(1), generated=False)
     await _Run(Path(), schedule, world.recorder, print)._run_fault(spec, world)
@@ -172,7 +170,7 @@ async def test_only_a_generated_fault_may_have_no_target(*, kind: str, is_genera
 # -- verdicts --------------------------------------------------------------------------------------------
 
 
-def test_gates_name_what_a_run_did_not_exercise() -> None:
+def test_coverage_gaps_are_listed() -> None:
     moved = history(turn("h1", 0, 5), turn("h2", 6, 8, fence=2))
     kill = Fault("kill", "h1", 1, 2, effect="killed, and gone")
     assert list_unexercised(evolve(moved, faults=(PAUSE, kill, Fault("kill", "nobody", 1, 2)))) == []
@@ -183,11 +181,11 @@ def test_gates_name_what_a_run_did_not_exercise() -> None:
     assert list_unexercised(evolve(moved, faults=(Fault("kill", "nobody", 1, 2),))) == ["no fault found a target"]
     seen, unseen, unanswered = (operation("read", 0, returned, key="list/k1") for returned in (5, 5, None))
     traced = note("turn", **turn("h1", 0, 5).fields, token=str(seen.number))
-    (gate,) = list_unexercised(history(traced, operations=(seen, unseen, unanswered)))
-    assert f"for 1 of the answered calls, first operation {unseen.number}," in gate
+    (problem,) = list_unexercised(history(traced, operations=(seen, unseen, unanswered)))
+    assert f"for 1 of the answered calls, first operation {unseen.number}," in problem
 
 
-async def test_a_fault_of_the_leader_reports_if_no_replica_led(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_fault_records_missing_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def aimed(spec: FaultSpec, world: World) -> Course:
         yield ",".join(await world.pick(spec.target, world.cluster.replicas))
         yield "an effect"
@@ -205,9 +203,7 @@ async def test_a_fault_of_the_leader_reports_if_no_replica_led(tmp_path: Path, m
 
 
 @pytest.mark.parametrize("effect", ["", "an effect"])
-async def test_a_run_that_ends_early_records_the_fault_that_lasts(
-    effect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cancelled_run_records_active_fault(effect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def endless(_: FaultSpec, __: World) -> Course:
         yield "h1"
         injected.set()
@@ -231,7 +227,7 @@ def report(*results: tuple[str, Verdict], expect: tuple[str, ...] = (), failure:
     return RunReport(Path("run"), Schedule("s", 1, 10, (), expect=expect), history(*notes), checked, ["no read"])
 
 
-def test_a_run_fails_on_errors_findings_or_gates() -> None:
+def test_run_fails_on_errors_findings_or_coverage_gaps() -> None:
     checked = ("tables", Verdict.VALID), ("fences", Verdict.INVALID), ("logs", Verdict.NOT_EXERCISED)
     assert report(*checked).problems == ["fences", "logs", "no read"]
     assert report(*checked, failure="r1 does not run").problems == ["r1 does not run", "fences"]
@@ -256,7 +252,7 @@ def test_a_schedule_can_require_a_fault_dependent_checker(checker: str) -> None:
     assert run.problems == [checker]
 
 
-def test_a_control_counts_only_by_the_expected_finding() -> None:
+def test_control_requires_expected_finding() -> None:
     def passes(line: str, *notes: Note) -> bool:
         run = history(*notes, note("log", process="h1", line=f"Traceback (most recent call last): {line}"))
         control = next(each for each in CONTROLS if each.name == "a_task_is_lost")
@@ -268,10 +264,10 @@ def test_a_control_counts_only_by_the_expected_finding() -> None:
     assert not passes("RuntimeError: seeded: nobody takes this")
 
 
-# -- what a run leaves -----------------------------------------------------------------------------------
+# -- recorded histories ----------------------------------------------------------------------------------
 
 
-def test_a_history_without_its_faults_or_last_reads_does_not_count() -> None:
+def test_incomplete_history_is_reported() -> None:
     schedule = Schedule("s", 1, 9, (FaultSpec("pause", 1, 1, "hosts", "h1"),) * 2)
     appended = (operation("append", 0, 5, key="list/k1"),)
     whole = evolve(history(note("final", key="list/k1", value=[]), operations=appended), faults=(PAUSE, PAUSE))
@@ -294,7 +290,7 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
         await _Run(tmp_path, draw(1), Recorder(), print).execute()
 
 
-async def test_the_bound_of_a_whole_cluster_includes_the_election_after_the_heal(tmp_path: Path) -> None:
+async def test_recovery_bound_includes_election(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
     collaborators = patch.multiple(

@@ -27,7 +27,7 @@ from harness.faults.validation import check
 from harness.faults.verdicts import list_checkers
 
 
-def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_path: Path) -> None:
+def test_schedules_are_valid_and_cover_all_faults(tmp_path: Path) -> None:
     schedules = [draw(seed) for seed in range(60)]
     assert {fault.kind for schedule in (*schedules, *SCENARIOS) for fault in schedule.faults} == NEMESES.keys()
     for schedule in schedules:
@@ -97,7 +97,7 @@ def test_all_kinds_are_used_and_generated_one_after_the_other_in_each_lane(tmp_p
         ({"web_server": "unicorn"}, "web_server 'unicorn' must be one of"),
     ],
 )
-def test_a_misspelled_fault_is_rejected(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
+def test_invalid_schedule_is_rejected(changes: dict[str, Any], complaint: str, tmp_path: Path) -> None:
     example = json.loads((REPOSITORY / "harness" / "README.md").read_text().split("```json")[1].split("```")[0])
     options = argparse.Namespace(fault_schedule=[tmp_path / SCHEDULE])
     (tmp_path / SCHEDULE).write_text(json.dumps(example))
@@ -111,14 +111,14 @@ def test_a_misspelled_fault_is_rejected(changes: dict[str, Any], complaint: str,
 
 
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
-def test_a_fault_of_a_hosts_own_process_is_rejected_under_a_web_server(kind: str) -> None:
+def test_host_process_faults_reject_web_server(kind: str) -> None:
     fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
     check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"))
     with pytest.raises(ValueError, match=f"{kind} does not apply to web_server workers"):
         check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"))
 
 
-def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine() -> None:
+def test_link_and_disk_fault_constraints() -> None:
     cut = FaultSpec("partition", 1, 9, "a", "h1")
     check(Schedule("two", 1, 10, (cut, cut, evolve(cut, kind="pause", lane="b"))))
     with pytest.raises(ValueError, match="need one lane, not a, b"):
@@ -127,7 +127,7 @@ def test_faults_of_links_need_one_lane_and_faults_of_disks_the_embedded_engine()
         check(Schedule("disk", 1, 10, (evolve(cut, kind="tail_loss", target="one"),), engine="etcd"))
 
 
-def test_replicas_hosts_and_callers_can_be_cut_off_from_the_replicas_alone() -> None:
+def test_partition_from_replicas_spares_other_links() -> None:
     of_replica = [("r1", "r2"), ("r2", "r1" + RAFT), ("r1", "r1" + ETCD)]
     pairs = [*of_replica, ("r2", "r1" + ETCD), ("h1", "r1"), ("c1", "r1"), ("c1", "h1"), ("h1", "h2")]
     links = {pair: SimpleNamespace(source=pair[0], target=pair[1]) for pair in pairs}
@@ -154,7 +154,7 @@ def test_a_minority_has_no_path_to_a_quorum(*, etcd: bool, cut: str, minority: s
     assert find_minority([links[each] for each in cut.split()], world) == set(minority)
 
 
-def test_each_generated_schedule_begins_with_a_long_fault_of_the_leader_on_its_own() -> None:
+def test_generated_schedules_start_with_leader_fault() -> None:
     for schedule in (each for each in map(draw, range(140)) if each.replicas >= 3):
         first, *others = schedule.faults
         assert (first.target, schedule.require) == ("leader", ("failover",))
@@ -167,7 +167,7 @@ def test_each_checker_has_a_control() -> None:
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 
 
-def test_scenarios_check_the_wait_for_a_lease_and_the_takeover_after_a_crash() -> None:
+def test_scenarios_cover_lease_wait_and_host_failover() -> None:
     removing = [each for each in SCENARIOS if any(fault.kind == "host_removed" for fault in each.faults)]
     assert any(1000 * each.duration_s < each.times.lease_ms for each in removing)
     alone = [each.faults[0] for each in SCENARIOS if len(each.faults) == 1 and each.times == SHORT]
@@ -176,7 +176,7 @@ def test_scenarios_check_the_wait_for_a_lease_and_the_takeover_after_a_crash() -
 
 
 @pytest.mark.parametrize("engine", ["etcd", "pysyncobj"])
-def test_the_freeze_after_a_crash_of_the_leader_begins_late_enough_to_be_checked(engine: str) -> None:
+def test_scenario_allows_recovery_before_leader_freeze(engine: str) -> None:
     [scenario] = [each for each in SCENARIOS if each.name == f"leader-stays-away-on-{engine}"]
     crash, freeze = scenario.faults
     slow_start_ms, recovery_ms = 5000, scenario.times.failure_timeout_ms + GRANTED_MS

@@ -46,7 +46,7 @@ from harness.faults.workload_host import Journal, State, Trace, TracedHost, real
 @pytest.mark.process
 @pytest.mark.slow
 async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
-    """Else an early fault may freeze a host that has no actor, and the run passes without a zombie."""
+    """Otherwise an early fault could freeze a host without actors, and the run would never test a stale owner."""
     async with FaultCluster(tmp_path, Schedule("dealt", 1, 1, (), replicas=1, hosts=2)) as cluster:
         for host in cluster.hosts.values():
             host.start()
@@ -64,8 +64,8 @@ async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_a_killed_host_that_is_still_a_member_does_not_count_as_its_successor(tmp_path: Path) -> None:
-    """Else a run counts as settled before the successor takes its actors back, and `exactly_one` sees two places."""
+async def test_wait_members_ignores_killed_incarnation(tmp_path: Path) -> None:
+    """Otherwise a run could settle before the restarted host regains its actors, and `exactly_one` would fail."""
     async with FaultCluster(tmp_path, Schedule("short", 1, 1, (), replicas=1, hosts=1)) as cluster:
         host, incarnations = cluster.hosts["h1"], []
         for _ in range(2):
@@ -76,7 +76,7 @@ async def test_a_killed_host_that_is_still_a_member_does_not_count_as_its_succes
     assert incarnations[0] < incarnations[1]
 
 
-async def test_an_operation_has_failed_only_if_it_definitely_did_not_happen() -> None:
+async def test_only_definite_errors_are_recorded_as_failed() -> None:
     recorder = Recorder()
     caller = Caller(recorder)
 
@@ -96,7 +96,7 @@ async def test_an_operation_has_failed_only_if_it_definitely_did_not_happen() ->
     ):
         assert await caller.record_operation("append", "list/k", 1, raising(error)) is outcome
     processes = [operation.process for operation in recorder.history().operations]
-    assert processes == [1, 1, 1, 1, 2, 3], "whose operation has no answer goes on as another process"
+    assert processes == [1, 1, 1, 1, 2, 3], "a caller needs a new process id after an unknown outcome"
 
 
 @pytest.mark.parametrize(
@@ -108,9 +108,7 @@ async def test_an_operation_has_failed_only_if_it_definitely_did_not_happen() ->
         ("read", OutcomeUnknownError("gone"), Verdict.VALID),
     ],
 )
-async def test_a_failed_call_may_have_a_turn_unless_its_error_is_definite(
-    function: str, error: Exception, verdict: Verdict
-) -> None:
+async def test_turn_after_definite_error_is_a_violation(function: str, error: Exception, verdict: Verdict) -> None:
     recorder = Recorder()
 
     async def call(token: str) -> None:
@@ -123,7 +121,7 @@ async def test_a_failed_call_may_have_a_turn_unless_its_error_is_definite(
     assert (outcome, check_one_turn(recorder.history()).verdict) == (Outcome.FAIL, verdict)
 
 
-async def test_a_run_settles_only_when_each_caller_has_got_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_settles_after_every_caller_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes = {source: [Outcome.OK, Outcome.FAIL] for source in ("c1", "c2")}
     monkeypatch.setattr(Callers, "read_list", AsyncMock(side_effect=lambda _, source, _key: outcomes[source].pop()))
     monkeypatch.setattr(Callers, "read_mark", read_mark := AsyncMock(return_value=Outcome.OK))
@@ -134,7 +132,7 @@ async def test_a_run_settles_only_when_each_caller_has_got_answers(monkeypatch: 
     assert [each.args[1] for each in read_mark.call_args_list] == ["c1", "c2"]
 
 
-async def test_the_final_read_under_eventual_includes_a_duplicates_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eventual_final_read_sees_all_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     stored, cached = [7], list[int]()
 
     async def call(_callers: Callers, _source: str, _key: str, method: str, *_: object) -> list[int]:
@@ -149,13 +147,13 @@ async def test_the_final_read_under_eventual_includes_a_duplicates_writes(monkey
     assert [each.fields["value"] for each in recorder.history().iter_notes("final")] == [stored]
 
 
-def test_every_kind_of_membership_operation_must_succeed_after_the_heal() -> None:
+def test_membership_operations_must_succeed_after_heal() -> None:
     missing = Callers(Mock(), Recorder(), random.Random(1)).list_missing(Phase.AFTER)
     assert {f"{each} ({MEMBERS})" for each in ("join", "leave", "remove", "list")} <= set(missing)
 
 
 @pytest.mark.parametrize(("code", "result"), [(Code.NOT_FOUND, []), (Code.UNAVAILABLE, None)])
-async def test_a_replica_that_denies_the_namespace_lists_no_members(
+async def test_unknown_namespace_is_recorded_as_empty(
     code: Code, result: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(MembershipWorkload, "_ask", AsyncMock(side_effect=StatusError(code, "")))
@@ -186,7 +184,7 @@ async def test_a_watch_holds_only_tables_whose_deltas_apply(damage: dict[str, An
     assert [each.fields["version"] for each in recorder.history().iter_notes("placement")] == held
 
 
-def test_only_eventual_allows_version_conflicts_and_they_hide_nothing(tmp_path: Path) -> None:
+def test_only_eventual_allows_version_conflicts(tmp_path: Path) -> None:
     turn, task = "WARNING an actor raised an exception: turn='a'\n", "a task failed\n"
     traceback = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\n'
     conflict = f"{traceback}callboard.host.common.errors.VersionConflictError: a has version 2, not 1\n"
@@ -207,7 +205,7 @@ def test_the_exception_of_a_logged_traceback_is_kept(tmp_path: Path) -> None:
     assert find_bad_lines(log) == ["2026-01-01T00:00:00.000Z ERROR of a host"]
 
 
-def test_the_errors_that_callers_log_during_a_run_are_noted(tmp_path: Path) -> None:
+def test_caller_error_logs_are_recorded(tmp_path: Path) -> None:
     recorder, logger = Recorder(), logging.getLogger("asyncio")
     with capture_caller_logs(tmp_path / "log", recorder):
         logger.warning("slow")
@@ -266,7 +264,7 @@ def test_a_slot_released_with_retained_actors_counts_as_ended(monkeypatch: pytes
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
     object.__new__(TracedHost).apply_effect(Retained(cast("Any", SimpleNamespace(actor_type="Journal", slot=7))))
-    assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "else the page shows two owners"
+    assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "the report would show 2 owners"
 
 
 def test_a_grant_ends_under_the_incarnation_that_held_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -305,7 +303,7 @@ def test_a_power_cut_discards_unsynced_writes(tmp_path: Path) -> None:
     assert lose_tail(journal, witness.synced_bytes(seen, journal)) == 0
 
 
-def test_host_clock_rate_is_measured_within_its_current_process(tmp_path: Path) -> None:
+def test_clock_rate_ignores_earlier_processes(tmp_path: Path) -> None:
     host = HostProcess("h1", 1, tmp_path, module=[], options={})
 
     def write(first_ns: int, last_ns: int, rate: float) -> None:
@@ -316,12 +314,12 @@ def test_host_clock_rate_is_measured_within_its_current_process(tmp_path: Path) 
 
     write(1, 1 + 2 * MEASURED_FROM_NS, 0.991)
     host.started_ns = 3 * MEASURED_FROM_NS
-    assert measure_ppm(host) is None, "an earlier process wrote that"
+    assert measure_ppm(host) is None, "samples from an earlier process must be ignored"
     write(4 * MEASURED_FROM_NS, 5 * MEASURED_FROM_NS, 1.009)
     assert measure_ppm(host) == 9_000
 
 
-def test_a_warning_of_python_in_the_callers_process_is_noted(tmp_path: Path) -> None:
+def test_caller_warnings_are_recorded(tmp_path: Path) -> None:
     recorder = Recorder()
     with capture_caller_logs(tmp_path / "log", recorder):
         asyncio.sleep(0)  # type: ignore[unused-coroutine]

@@ -75,19 +75,19 @@ def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("CHECK_DEADLOCK FALSE INVARIANT Zero", "Invariant Zero is violated"),
         ("CHECK_DEADLOCK TRUE \\* not CHECK_DEADLOCK FALSE\n(* nor\nCHECK_DEADLOCK FALSE\n*)", "Deadlock reached"),
     ],
 )
 @pytest.mark.slow
-def test_check_deadlock_and_the_rest_of_its_line_count(tmp_path: Path, line: str, said: str) -> None:
+def test_check_deadlock_line_is_parsed(tmp_path: Path, line: str, message: str) -> None:
     write_model(
         tmp_path / "Own", "Init == x = 0\nNext == x = 0 /\\ x' = 1\nZero == x = 0", f"INIT Init NEXT Next\n{line}"
     )
     output = check(tmp_path, "Own.tla").stdout
-    assert said in output
+    assert message in output
     assert output.endswith(f"--explain {tmp_path}/Own.tla\n")
 
 
@@ -104,9 +104,9 @@ def test_the_summary_explains_the_result(tmp_path: Path) -> None:
 def test_the_output_adds_what_tlc_omits(tmp_path: Path) -> None:
     model = "Spec == x = TRUE /\\ [][x' = ~x]_x /\\ WF_x(x' = ~x)\nC == x\nP == <>[]~x"
     write_model(tmp_path / "SIMPLE", model, "SPECIFICATION Spec CONSTRAINT C PROPERTY P CHECK_DEADLOCK FALSE")
-    said = check(tmp_path, "SIMPLE.tla").stdout
-    assert ("bound the model by guards" in said, "random behaviours" in said) == (True, False)
-    assert "CHECK_DEADLOCK FALSE" in said
+    message = check(tmp_path, "SIMPLE.tla").stdout
+    assert ("bound the model by guards" in message, "random behaviours" in message) == (True, False)
+    assert "CHECK_DEADLOCK FALSE" in message
     model = "INSTANCE TLC\nInit == x = TRUE\nNext == Assert(x, 0) /\\ x' = ~x"
     write_model(tmp_path / "Own", model, "INIT Init NEXT Next")
     assert "make its condition an INVARIANT" in check(tmp_path, "Own.tla").stdout
@@ -114,14 +114,14 @@ def test_the_output_adds_what_tlc_omits(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_error_in_a_configuration_has_the_line_of_the_users_file(tmp_path: Path) -> None:
+def test_config_error_has_original_line_number(tmp_path: Path) -> None:
     config = "(* one\ntwo *) CHECK_DEADLOCK\nFALSE INIT Init NEXT Next \\* three\nINVARIANTT Init"
     write_model(tmp_path / "Own", "Init == x = 0\nNext == x' = x", config)
     assert "configuration file at line 4" in check(tmp_path, "Own.tla").stdout
 
 
 @pytest.mark.slow
-def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: Path) -> None:
+def test_stale_pluscal_translation_fails(tmp_path: Path) -> None:
     algorithm = "(* --algorithm Own\nvariables x = 0;\nbegin A: x := 1;\nend algorithm; *)"
     begin, end = f"\\* BEGIN TRANSLATION PCal-{'0' * 32}", f"\\* END TRANSLATION TLA-{'0' * 32}"
     write_model(tmp_path / "Own", f"{algorithm}\n{begin}\nInit == x = 0\nNext == x' = x\n{end}", "INIT Init NEXT Next")
@@ -132,7 +132,7 @@ def test_an_algorithm_that_differs_from_its_translation_does_not_pass(tmp_path: 
 
 
 @pytest.mark.slow
-def test_one_worker_checks_temporal_properties_since_several_can_miss_a_violation(tmp_path: Path) -> None:
+def test_temporal_properties_use_one_worker(tmp_path: Path) -> None:
     write_model(
         tmp_path / "Own", "Init == x = TRUE\nNext == x' = ~x\nEnds == <>[]x", "INIT Init NEXT Next PROPERTY Ends"
     )
@@ -157,19 +157,19 @@ def test_a_model_with_a_misspelled_constant_does_not_pass(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_model_of_the_checkout_passes_without_a_complaint() -> None:
+def test_shipped_model_passes_without_warnings() -> None:
     done = check(CHECK.parents[1], "Connection")
     assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.slow
-def test_the_advice_after_a_copy_with_a_view_does_not_lead_to_the_checkout(tmp_path: Path) -> None:
+def test_view_advice_refers_to_copied_spec(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
 
 
 @pytest.mark.slow
-def test_no_tool_reports_success_while_a_model_leaves_out_an_action(tmp_path: Path) -> None:
+def test_all_tools_reject_model_with_missing_action(tmp_path: Path) -> None:
     root = CHECK.parents[1]
     for directory in ("tla", "harness"):
         shutil.copytree(root / directory, tmp_path / directory)

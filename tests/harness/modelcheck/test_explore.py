@@ -9,7 +9,7 @@ import pytest
 from harness.modelcheck.explore.__main__ import GRAPHS, REPOSITORY, build_pages, write
 from harness.modelcheck.explore.tours import TOURS
 from harness.modelcheck.manifest import load_suite
-from tests.support.browser import page_of
+from tests.support.browser import open_page
 
 DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"
@@ -22,11 +22,11 @@ def test_each_tour_names_a_model_that_yields_a_trace() -> None:
 
 
 @pytest.mark.slow
-async def test_a_tour_leads_to_its_end_and_a_model_goes_both_ways(tmp_path: Path) -> None:
+async def test_explorer_steps_forward_and_back(tmp_path: Path) -> None:
     target = tmp_path / "explore.html"
     content = build_pages([DUPLICATE], {MOVE: GRAPHS[MOVE]})
     write(target, content)
-    async with page_of(target.as_uri()) as page:
+    async with open_page(target.as_uri()) as page:
         for _ in content[0]["steps"]:
             await page.click("#choices button")
         assert "SingleActivation does not hold here." in await page.inner_text("#choices")

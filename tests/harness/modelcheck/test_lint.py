@@ -60,7 +60,7 @@ Next ==
 """
 
 
-def faults_after(old: str, new: str) -> list[str]:
+def lint_edited(old: str, new: str) -> list[str]:
     assert GOOD.count(old) == 1
     return lint_text(GOOD.replace(old, new), "Good.tla")
 
@@ -81,14 +81,14 @@ def test_a_good_module_has_no_faults() -> None:
         "  VARIABLE secret",
     ],
 )
-def test_a_definition_that_the_lint_cannot_read_is_a_fault(hidden: str) -> None:
+def test_unparsable_definition_is_reported(hidden: str) -> None:
     text = GOOD.replace("Init ==", f"{hidden}\nInit ==")
     for (fault,) in (lint_text(text, "Good.tla"), lint_text(GOOD, "Good.tla", hidden), lint_next(text, text)):
         assert f"cannot read `{hidden.splitlines()[-1].strip()}`" in fault
 
 
 def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
-    assert faults_after("table + epoch", "LET a == LET b == 1 IN b\n    c ++ d == table\n  IN a ++ epoch") == []
+    assert lint_edited("table + epoch", "LET a == LET b == 1 IN b\n    c ++ d == table\n  IN a ++ epoch") == []
 
 
 @pytest.mark.parametrize(
@@ -121,10 +121,10 @@ def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
     ],
 )
 def test_a_seeded_fault_is_reported(old: str, new: str, message: str) -> None:
-    assert any(message in fault for fault in faults_after(old, new)), faults_after(old, new)
+    assert any(message in fault for fault in lint_edited(old, new)), lint_edited(old, new)
 
 
-def test_a_module_without_marks_is_not_passed_silently() -> None:
+def test_module_without_annotations_is_reported() -> None:
     assert lint_text("---- MODULE Bare ----\nInit == TRUE\n====", "Bare.tla")
 
 
@@ -174,7 +174,7 @@ def test_an_action_that_was_taken_out_of_next_is_reported() -> None:
         ),
     ],
 )
-def test_a_condition_in_next_that_a_model_would_ignore_is_reported(old: str, new: str, ignored: str) -> None:
+def test_ignored_condition_in_next_is_reported(old: str, new: str, ignored: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     (fault,) = lint_next(read_module(path), replace_once(read_whole_text(path), old, new))
     assert fault == f"MCNext does not evaluate Next, so TLC would ignore `{ignored}` there: put it into an action"
@@ -183,14 +183,14 @@ def test_a_condition_in_next_that_a_model_would_ignore_is_reported(old: str, new
 @pytest.mark.parametrize(
     "line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Deregistration(1))"]
 )
-def test_a_line_that_both_lists_have_is_accepted(line: str) -> None:
+def test_disjunct_in_both_next_and_mcnext_is_accepted(line: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     changed = read_whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
     assert changed.count(line) == 2
     assert not list(lint_next(read_module(path), changed))
 
 
-def test_a_guard_of_a_wrapper_does_not_count_as_a_choice_of_the_list() -> None:
+def test_wrapper_guard_does_not_excuse_narrowed_next() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     changed = replace_once(
         read_whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
@@ -210,55 +210,55 @@ def test_a_view_that_is_not_defined_is_reported() -> None:
     assert list(lint_view(GOOD, "MyView")) == ["a config names the VIEW MyView, which is not defined"]
 
 
-def faults_of_own(directory: Path, text: str, cfg: str = "") -> list[str]:
+def lint_user_model(directory: Path, text: str, cfg: str = "") -> list[str]:
     (directory / "Own.tla").write_text(f"---- MODULE Own ----\n{text}\n====\n")
     return list(lint_model(directory / "Own.tla", parse_cfg(cfg), REPOSITORY / "tla"))
 
 
 @pytest.mark.parametrize("text", [" EXTENDS TLC, \\* and\n  MCLeases", "L == INSTANCE MCLeases"])
-def test_the_modules_that_a_model_outside_the_checkout_uses_are_checked(tmp_path: Path, text: str) -> None:
+def test_imports_of_user_model_are_linted(tmp_path: Path, text: str) -> None:
     leases = read_module(REPOSITORY / "tla" / "leases" / "Leases.tla")
     added = "\n\\* @actor: environment\nIdle == UNCHANGED vars\n\nNext ==\n    \\/ Idle"
     (tmp_path / "Leases.tla").write_text(replace_once(leases, "\nNext ==", added))
-    assert "MCLeases.tla: action Idle is not in MCNext, so TLC never takes it" in faults_of_own(tmp_path, text)
+    assert "MCLeases.tla: action Idle is not in MCNext, so TLC never takes it" in lint_user_model(tmp_path, text)
 
 
 def test_an_unrelated_model_need_not_follow_the_conventions(tmp_path: Path) -> None:
-    assert not faults_of_own(tmp_path, "VARIABLE x\nSpec == x = 0 /\\ [][x' = 1]_x\nView == 0", "VIEW View")
+    assert not lint_user_model(tmp_path, "VARIABLE x\nSpec == x = 0 /\\ [][x' = 1]_x\nView == 0", "VIEW View")
 
 
 @pytest.mark.slow
-def test_an_invariant_does_not_pass_as_a_property(tmp_path: Path) -> None:
+def test_invariant_listed_as_property_is_rejected(tmp_path: Path) -> None:
     case = "(CASE granted = {} -> TRUE [] OTHER -> FALSE)"
     invariants = ("granted = <<>> \\* not []P", case, "I!OneOwner", "granted.Spec", r'"\f" = ""', "Set")
     temporal = ("I!Spec", f"{case} ~> {case}", f"{case} => [](granted \\in [Hosts -> Hosts])", "WF_vars(Next)")
     bodies = {f"P{number}": body for number, body in enumerate((*invariants, *temporal))}
     text = "EXTENDS Placement\nI == INSTANCE Placement\nSet == TRUE\n"
     text += "\n".join(f"{name} == {body}" for name, body in bodies.items())
-    faults = faults_of_own(tmp_path, text, f"PROPERTY Served OneOwner {' '.join(bodies)}")
+    faults = lint_user_model(tmp_path, text, f"PROPERTY Served OneOwner {' '.join(bodies)}")
     rejected = ["OneOwner", *list(bodies)[: len(invariants)]]
     assert faults == [
         f"TLC checks PROPERTY {name} only in initial states: list it under INVARIANT" for name in rejected
     ]
-    assert not faults_of_own(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY {rejected[-1]}")
+    assert not lint_user_model(tmp_path, text, f"CONSTANT Set <- Spec PROPERTY {rejected[-1]}")
 
 
-def test_a_configuration_has_to_check_something(tmp_path: Path) -> None:
-    assert "checks nothing" in faults_of_own(tmp_path, "VARIABLE x", "CHECK_DEADLOCK FALSE")[0]
+def test_config_must_check_something(tmp_path: Path) -> None:
+    assert "checks nothing" in lint_user_model(tmp_path, "VARIABLE x", "CHECK_DEADLOCK FALSE")[0]
 
 
 def test_only_constants_and_definitions_take_values(tmp_path: Path) -> None:
     text = "CONSTANTS F(_, _), \\* Delay\n  Text\nVARIABLE wait\nWait == 1"
-    faults = faults_of_own(tmp_path, text, 'CONSTANT h1 = h1 Wait = 1 Text = "a = b" Nat = {0} wait\n= 0 Delay=0')
+    faults = lint_user_model(tmp_path, text, 'CONSTANT h1 = h1 Wait = 1 Text = "a = b" Nat = {0} wait\n= 0 Delay=0')
     assert [fault.split()[2] for fault in faults] == ["wait", "Delay"]
 
 
 @pytest.mark.parametrize("text", [r"MySpec == Init /\ [][MCNext /\ members' = members]_vars", "CalmNext == MCLose"])
 def test_a_model_of_a_user_may_leave_out_steps(tmp_path: Path, text: str) -> None:
-    assert faults_of_own(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []
+    assert lint_user_model(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []
 
 
-def test_a_later_list_does_not_hide_what_the_list_of_the_spec_lacks() -> None:
+def test_later_definition_does_not_hide_missing_action() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     later = "MCStartEpoch\nMCLaterNext == MCNext \\/ MCLose"
     own, whole = (
@@ -272,10 +272,10 @@ def test_comments_and_strings_end_where_tlc_ends_them(hidden: str) -> None:
     assert blank(f"A {hidden} B (* *)").split() == ["A", "B"]
 
 
-def test_a_line_in_a_comment_does_not_end_a_module(tmp_path: Path) -> None:
-    assert not faults_of_own(tmp_path, "(*\nMy model\n========\n*)\nCONSTANT N", "CONSTANT N = 1")
+def test_end_marker_in_comment_is_ignored(tmp_path: Path) -> None:
+    assert not lint_user_model(tmp_path, "(*\nMy model\n========\n*)\nCONSTANT N", "CONSTANT N = 1")
 
 
-def test_an_operator_is_used_as_the_domain_of_a_function_but_not_as_a_field() -> None:
+def test_find_calls_includes_domains_but_not_fields() -> None:
     module = parse_module("Peers == {}\nField == 0\n")
     assert [name for name, *_ in module.find_calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]

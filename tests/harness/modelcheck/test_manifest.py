@@ -26,7 +26,7 @@ def load_changed(tmp_path: Path, file: str, old: str, new: str) -> None:
     load_suite(directory)
 
 
-def test_the_tests_own_manifest_is_good() -> None:
+def test_fixture_manifest_is_valid() -> None:
     suite = load_suite(SPECS)
     assert [config.name for config in suite.configs] == [
         "MCCounter",
@@ -76,7 +76,7 @@ def test_a_config_that_checks_nothing_is_rejected(tmp_path: Path) -> None:
         load_changed(tmp_path, "counter/Counter.toml", "INVARIANT Bounded", "INVARIANT")
 
 
-def test_a_violated_property_that_tlc_would_not_name_must_stand_alone(tmp_path: Path) -> None:
+def test_expected_temporal_violation_needs_own_config(tmp_path: Path) -> None:
     violates, changed = 'violates = "NeverFull"', 'violates = "Returns"\ncfg = "PROPERTIES Steps Returns"'
     with pytest.raises(TlaError, match="must check no other property"):
         load_changed(tmp_path, "counter/Counter.toml", violates, changed)
@@ -106,12 +106,12 @@ def test_counterexamples_in_readmes_have_files() -> None:
 
 
 def test_no_cfg_needs_a_newer_tlc() -> None:
-    """Replace the keyword with the line `cfgfile.NO_DEADLOCK`."""
+    """TLC before August 2020 rejects CHECK_DEADLOCK. Use the line in `cfgfile.NO_DEADLOCK` instead."""
     assert [path for path in TLA.rglob("*.cfg") if "CHECK_DEADLOCK" in path.read_text(encoding="utf-8")] == []
 
 
-def test_a_property_counts_only_where_something_can_break_it() -> None:
-    """A mutant breaks it, or a run without fairness, which every liveness config has beside it."""
+def test_every_property_can_fail() -> None:
+    """Each property needs a mutant that violates it. Liveness configs rely on their run without fairness instead."""
     suite = load_suite(TLA)
     broken = {(mutant.source.parent, mutant.killed_by) for mutant in suite.mutants}
     for config in suite.configs:
@@ -127,7 +127,7 @@ def test_the_projects_own_manifests_and_mutants_apply() -> None:
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 
-def test_what_a_model_checks_under_a_view_it_also_checks_without_one() -> None:
+def test_properties_are_also_checked_without_view() -> None:
     checked: dict[bool, set[tuple[str, str]]] = {True: set(), False: set()}
     for config in load_suite(TLA).configs:
         if not config.violates and config.simulate is None:

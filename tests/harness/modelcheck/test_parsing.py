@@ -55,7 +55,7 @@ def test_a_violation_of_the_initial_predicate_keeps_its_state() -> None:
     assert output.trace[0].variables == {"count": "7"}
 
 
-def test_only_the_last_coverage_block_counts_and_places_are_added_up() -> None:
+def test_last_coverage_block_is_summed_per_action() -> None:
     first = message(2201, "Coverage") + message(2772, "<Send line 1, col 1 to line 1, col 4 of module M>: 0:0")
     last = (
         message(2201, "Coverage")
@@ -79,7 +79,7 @@ def test_a_value_over_several_lines_is_one_value() -> None:
     "text",
     ["-1", '"a b"', "TRUE", "r1", "<<>>", "{}", '<<1, "x">>', "{{2}, <<1>>}", "[a |-> 1, b |-> {}]", "(r1 :> 2)"],
 )
-def test_values_are_written_as_they_were_read(text: str) -> None:
+def test_values_round_trip(text: str) -> None:
     assert to_tla(parse_value(text)) == text
 
 
@@ -168,8 +168,8 @@ def test_the_right_property_must_be_violated() -> None:
     assert not check_violation("Agree", CFG, run(12, violated)).ok
     assert not check_violation("Bounded", CFG, run(0, violated)).ok
     assert not check_violation("Bounded", CFG, run(0, GOOD_OUTPUT)).ok
-    broken_off = check_violation("Bounded", CFG, run(255, attrs.evolve(violated, errors=["NullPointerException"])))
-    assert "TLC found Bounded violated, and then stopped" in broken_off.surprises[0]
-    # TLC names no temporal property, and a refinement's action by its place: the only property of the cfg is meant.
+    aborted = check_violation("Bounded", CFG, run(255, attrs.evolve(violated, errors=["NullPointerException"])))
+    assert "TLC found Bounded violated, and then stopped" in aborted.surprises[0]
+    # TLC does not name a violated temporal or refinement property, so the config's only property is assumed.
     assert check_violation("Steps", CFG, run(13, Output(violated="(temporal)"))).ok
     assert check_violation("Steps", CFG, run(13, Output(violated="line 7, col 17 to line 7, col 26 of module A"))).ok

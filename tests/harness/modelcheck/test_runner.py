@@ -44,12 +44,12 @@ def change(specs: Path, file: str, old: str, new: str) -> None:
     (specs / file).write_text(text.replace(old, new), encoding="utf-8")
 
 
-def runs_of(result: Result) -> dict[str, dict[str, Any]]:
+def parse_runs(result: Result) -> dict[str, dict[str, Any]]:
     return {run["name"]: run for run in json.loads(result.stdout)["runs"]}
 
 
 @pytest.mark.slow
-def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
+def test_modules_outside_quick_tier_parse() -> None:
     def modules(*tiers: str) -> set[Path]:
         tasks = plan(load_suite(REPOSITORY / "tla"), tiers=frozenset(tiers))
         return {task.job.directory / f"{task.job.module}.tla" for task in tasks if task.category == "config"}
@@ -59,14 +59,14 @@ def test_tlc_can_read_the_modules_that_the_quick_tier_leaves_out() -> None:
 
 
 @pytest.mark.slow
-def test_a_module_with_an_unknown_name_is_rejected_with_the_line_and_the_name(tmp_path: Path) -> None:
+def test_unknown_name_is_reported_with_line(tmp_path: Path) -> None:
     (tmp_path / "Own.tla").write_text("---- MODULE Own ----\nOne == misspelt\n====\n")
     with pytest.raises(TlaError, match=r"line 2, .*misspelt"):
         tlc.check_syntax(tmp_path / "Own.tla")
 
 
 @pytest.mark.slow
-def test_an_error_of_tlc_is_not_a_counterexample_and_a_misspelled_module_is_reported(run: Run, specs: Path) -> None:
+def test_tlc_error_and_unknown_module_are_reported(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count' = count + 1", "count' = <<1>>[count + 1]")
     explained = run("--explain", "MCCounter")
     assert (explained.exit_code, "MCCounter could not be explained" in explained.output) == (2, True)
@@ -75,14 +75,14 @@ def test_an_error_of_tlc_is_not_a_counterexample_and_a_misspelled_module_is_repo
 
 
 @pytest.mark.slow
-def test_expected_results_pass_and_unexpected_ones_are_reported(run: Run, specs: Path, tmp_path: Path) -> None:
-    """One test, because TLC does not repeat the runs that the changes of the manifest leave as they were."""
+def test_only_unexpected_results_fail(run: Run, specs: Path, tmp_path: Path) -> None:
+    """Both cases share one test so that the second can reuse cached TLC results."""
     result = run("--tier", "all", "-o", "json")
     assert result.exit_code == 0, result.output
     document = json.loads(result.stdout)
     assert document["ok"]
     assert document["mutants"] == {"killed": 3, "total": 3}
-    runs = runs_of(result)
+    runs = parse_runs(result)
     assert runs["MCCounter"]["states_distinct"] == 8
     assert runs["MCCounter_ReachFull"]["violated"] == "NeverFull"
     assert runs["MCCounter_Live without fairness"]["violated"] == "Returns"
@@ -103,7 +103,7 @@ def test_expected_results_pass_and_unexpected_ones_are_reported(run: Run, specs:
     change(specs, "counter/Counter.toml", "Limit + 1", "Limit + 0")
     result = run("--tier", "all", "-o", "json")
     assert result.exit_code == 1
-    surprises = {name: " ".join(r["surprises"]) for name, r in runs_of(result).items() if not r["ok"]}
+    surprises = {name: " ".join(r["surprises"]) for name, r in parse_runs(result).items() if not r["ok"]}
     assert "distinct is 8, but the manifest says 9" in surprises["MCCounter"]
     assert "action Overflow never fired" in surprises["MCCounter"]
     assert "NeverFull is violated instead of Bounded" in surprises["MCCounter_ReachFull"]
@@ -117,19 +117,19 @@ def test_a_property_that_holds_without_fairness_is_unexpected(run: Run, specs: P
     change(specs, "counter/Counter.tla", "Returns == []<>(count = 0)", "Returns == []<>(count <= 3)")
     result = run("--only", "MCCounter_Live*", "-o", "json")
     assert result.exit_code == 1
-    surprising = [name for name, r in runs_of(result).items() if not r["ok"]]
+    surprising = [name for name, r in parse_runs(result).items() if not r["ok"]]
     assert surprising == ["MCCounter_Live without fairness"]
 
 
 @pytest.mark.slow
-def test_a_deadlock_is_found_where_it_is_asked_for(run: Run, specs: Path) -> None:
+def test_deadlock_is_found_when_enabled(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Restart == /\\ count = Limit", "Restart == /\\ FALSE")
     change(specs, "counter/Counter.toml", "coverage = true", "coverage = false")
     change(specs, "counter/MCCounter.cfg", "CHECK_DEADLOCK FALSE", "CHECK_DEADLOCK TRUE")
     change(specs, "counter/Counter.toml", 'coverage_exempt = { Overflow = "the limit is never passed" }', "")
     result = run("--only", "MCCounter", "-o", "json")
     assert result.exit_code == 1
-    assert runs_of(result)["MCCounter"]["violated"] == "Deadlock"
+    assert parse_runs(result)["MCCounter"]["violated"] == "Deadlock"
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ def test_a_parse_failure_is_unexpected(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= ")
     result = run("--only", "MCCounter", "-o", "json")
     assert result.exit_code == 1
-    assert runs_of(result)["MCCounter"]["result"] == "error"
+    assert parse_runs(result)["MCCounter"]["result"] == "error"
 
 
 @pytest.mark.slow
@@ -151,10 +151,8 @@ def test_an_unfinished_run_is_inconclusive(run: Run, specs: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_changed(
-    run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def takes_an_earlier_result() -> bool:
+def test_completed_run_is_cached_until_spec_changes(run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def uses_cache() -> bool:
         result = run("--only", "MCCounter")
         assert result.exit_code == 0, result.output
         return "1 of them cached from earlier runs" in result.stdout
@@ -162,17 +160,15 @@ def test_a_run_is_repeated_only_if_it_was_killed_or_its_specification_has_change
     with monkeypatch.context() as patched:
         patched.setattr(execute, "run_tlc", lambda *given: attrs.evolve(tlc.run_tlc(*given), exit_code=143))
         assert run("--only", "MCCounter").exit_code == 1
-    assert not takes_an_earlier_result()
-    assert takes_an_earlier_result()
+    assert not uses_cache()
+    assert uses_cache()
     change(specs, "counter/Counter.tla", "NeverFull == count # 3", "NeverFull == count # 2")
-    assert not takes_an_earlier_result()
+    assert not uses_cache()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["_prepare", "_wait"])
-def test_a_result_is_kept_for_the_text_that_tlc_has_read(
-    step: str, run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_edit_during_run_invalidates_cache(step: str, run: Run, specs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     original = getattr(tlc, step)
 
     def after_an_edit(*given: Any) -> Any:
@@ -233,10 +229,14 @@ def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_change_of_the_text_that_a_mutant_quotes_stops_no_config(run: Run, specs: Path) -> None:
+def test_stale_mutant_does_not_block_configs(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
     result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")
-    assert (result.exit_code, json.loads(result.stdout)["ok"], runs_of(result)["MCCounter"]["ok"]) == (1, False, True)
+    assert (result.exit_code, json.loads(result.stdout)["ok"], parse_runs(result)["MCCounter"]["ok"]) == (
+        1,
+        False,
+        True,
+    )
     assert "NOT RUN" in result.stderr
 
 
@@ -250,10 +250,10 @@ def test_a_misspelled_constant_stops_everything(run: Run, specs: Path, file: str
 
 
 @pytest.mark.slow
-def test_a_file_that_is_in_no_manifest_is_explained_with_tlcs_numbers_of_states(run: Run, specs: Path) -> None:
+def test_explain_works_without_manifest(run: Run, specs: Path) -> None:
     own = specs / "own" / "My_Own.tla"
     own.parent.mkdir()
-    for name in ("Counter.tla", "Unused.tla"):  # a copy of tla/handoff has such a link to nothing
+    for name in ("Counter.tla", "Unused.tla"):  # a copy of tla/handoff has such a dangling symlink
         own.with_name(name).symlink_to(f"../{name}")
     own.write_text("---- MODULE My_Own ----\nEXTENDS MCCounter\nStays == <>[](count = 3)\n====\n")
     assert "My_Own.cfg" in run("--explain", str(own)).stderr

@@ -23,7 +23,7 @@ def test_the_major_version_is_read(tmp_path: Path, version: str, major: int) -> 
     assert tools.java_major_version(fake_java(tmp_path, version)) == major
 
 
-def test_java_home_comes_first_and_an_old_java_is_passed_over(tmp_path: Path) -> None:
+def test_java_home_is_preferred_unless_too_old(tmp_path: Path) -> None:
     new, old = fake_java(tmp_path / "new", "21.0.1"), fake_java(tmp_path / "old", "1.8.0")
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "new"), "PATH": str(old.parent)}) == new
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "old"), "PATH": str(new.parent)}) == new
@@ -43,7 +43,7 @@ def test_missing_tlc_is_reported_with_the_remedy(monkeypatch: pytest.MonkeyPatch
         tools.find_tlc({})
 
 
-def test_another_tlc_is_used_on_request_only_and_with_a_note(tmp_path: Path) -> None:
+def test_tlc_override_is_used_with_warning(tmp_path: Path) -> None:
     jar = tmp_path / "tla2tools.jar"
     jar.write_bytes(b"another TLC")
     found, notes = tools.find_tlc({"TLA2TOOLS_JAR": str(jar)})

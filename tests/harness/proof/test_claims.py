@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 INTEGER = z3.IntSort()
 NATURAL = SymbolicSet(lambda each: each >= 0, INTEGER)
-LETTERS = messages(a=Kind({"kind": "a", "n": INTEGER}), b=Kind({"kind": "b", "m": INTEGER}))
+MESSAGES = messages(a=Kind({"kind": "a", "n": INTEGER}), b=Kind({"kind": "b", "m": INTEGER}))
 
 STATES = r"""
 VARIABLES x, y, f, r, s, q
@@ -48,7 +48,7 @@ SHAPES: Mapping[str, Shape] = {
     "q": growing(NUMBER),
 }
 
-# What the states above may be asked: some of these claims are true, and some are false.
+# Claims about the states above. Some are true and some are false.
 CLAIMS = [
     r"x \div 2 = 0 - ((0 - x) \div 2)",
     r"x \div 2 <= (x % 2) + 1",
@@ -139,7 +139,7 @@ CLAIMS = [
     r"/\ x = x" + "\n      " + r"/\ \/ x = 1" + "\n      " + r"   \/ x = 2",
 ]
 
-# TLC refuses to evaluate each of these, or to read it.
+# TLC fails to parse or evaluate each of these claims.
 REJECTED = [
     r"f[3] = f[3]",
     r"[i \in 1..3 |-> i][7] = 7",
@@ -171,7 +171,7 @@ REJECTED = [
 ]
 
 
-def theory(
+def make_theory(
     directory: Path,
     text: str,
     variables: Mapping[str, Shape],
@@ -181,25 +181,27 @@ def theory(
     of_steps: tuple[str, ...] = (),
     constants: Mapping[str, Value] | None = None,
 ) -> Theory:
-    """A proof about a small module."""
+    """Write `text` as a small TLA+ module, and return the theory to prove about it."""
     path = directory / "Toy.tla"
     path.write_text(f"---- MODULE Toy ----\nEXTENDS Integers, FiniteSets, Sequences, TLC\n{text}\n====\n")
     return Theory(path, lemmas, theorems, of_steps, {"Nat": NATURAL, **(constants or {})}, variables)
 
 
-def gaps_or_rejection(toy: Theory) -> list[str]:
-    """What the prover cannot show, or why it refuses the module."""
+def try_to_prove(toy: Theory) -> list[str]:
+    """Return the obligations that the prover cannot prove, or the error with which it rejects the module."""
     try:
         return list(find_gaps(generate_obligations(toy)))
     except TlaError as error:
         return [str(error)]
 
 
-def test_claims_about_states_that_are_proved_hold_for_tlc(tmp_path: Path) -> None:
+def test_prover_agrees_with_tlc_on_state_claims(tmp_path: Path) -> None:
     names = [f"Claim{at}" for at in range(len(CLAIMS))]
     claims = "\n".join(f"{name} ==\n      {claim}" for name, claim in zip(names, CLAIMS, strict=True))
     asked = "\n".join(f'    /\\ {name} \\/ PrintT("{name} fails")' for name in names)
-    toy = theory(tmp_path, f"{STATES}{claims}\nAsked ==\n{asked}", SHAPES, lemmas=("Bounds",), theorems=tuple(names))
+    toy = make_theory(
+        tmp_path, f"{STATES}{claims}\nAsked ==\n{asked}", SHAPES, lemmas=("Bounds",), theorems=tuple(names)
+    )
     job = Job("claims", tmp_path, "Toy", "INIT Init\nNEXT Next\nINVARIANTS Bounds Asked\n", short=True)
     run = run_tlc(job, find_tools(), tmp_path / "output", threading.Event())
     assert run.exit_code == 0, run.output.errors
@@ -211,15 +213,15 @@ def test_claims_about_states_that_are_proved_hold_for_tlc(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("claim", REJECTED)
 def test_meaningless_claims_are_not_proved(tmp_path: Path, claim: str) -> None:
-    toy = theory(tmp_path, f"{STATES}\nClaim ==\n    {claim}", SHAPES, lemmas=("Bounds",))
-    assert any(re.match(r"Toy\.tla:\d+:\d+: ", gap) for gap in gaps_or_rejection(toy))
+    toy = make_theory(tmp_path, f"{STATES}\nClaim ==\n    {claim}", SHAPES, lemmas=("Bounds",))
+    assert any(re.match(r"Toy\.tla:\d+:\d+: ", gap) for gap in try_to_prove(toy))
 
 
 NUMBERS: Mapping[str, Shape] = {"x": NUMBER, "y": NUMBER}
-TALKING: Mapping[str, Shape] = {"x": NUMBER, "msgs": LETTERS}
+WITH_MESSAGES: Mapping[str, Shape] = {"x": NUMBER, "msgs": MESSAGES}
 
-# For each module: its variables, its text with the claim, and how a gap that the prover finds begins, or its refusal.
-# TLC refutes or refuses every claim.
+# Each case has its variables, the module text with the claim, and the prefix of the expected gap or error.
+# TLC refutes or rejects every claim.
 FALSE_CLAIMS: dict[str, tuple[Mapping[str, Shape], str, str]] = {
     "an operator primes its parameter": (
         NUMBERS,
@@ -240,8 +242,8 @@ Kept(v) == LET w == v IN Same(w)
 Step == [][Kept(y)]_y""",
         "Step after Next: refuted",
     ),
-    "nobody listed the kind of a message": (
-        TALKING,
+    "a message has an undeclared kind": (
+        WITH_MESSAGES,
         r"""
 Init == x = 0 /\ msgs = {}
 Next == \/ msgs' = msgs \cup {[kind |-> "c", n |-> 1]} /\ x' = x
@@ -249,16 +251,16 @@ Next == \/ msgs' = msgs \cup {[kind |-> "c", n |-> 1]} /\ x' = x
 Claim == x = 0""",
         "Toy.tla:5:12: no declared element kind",
     ),
-    "a message has a field more": (
-        TALKING,
+    "a message has an extra field": (
+        WITH_MESSAGES,
         r"""
 Init == x = 0 /\ msgs = {}
 Next == msgs' = msgs \cup {[kind |-> "a", n |-> 1, more |-> 2]} /\ x' = x
 Claim == msgs = {}""",
         "Toy.tla:5:9: no declared element kind",
     ),
-    "a message has a text for a number": (
-        TALKING,
+    "a message has a string instead of a number": (
+        WITH_MESSAGES,
         r"""
 Init == x = 0 /\ msgs = {}
 Next == msgs' = msgs \cup {[kind |-> "a", n |-> "one"]} /\ x' = x
@@ -266,7 +268,7 @@ Claim == msgs = {}""",
         "Toy.tla:5:9: no declared element kind",
     ),
     "the start has a message of no kind": (
-        TALKING,
+        WITH_MESSAGES,
         r"""
 Init == x = 0 /\ (msgs = {} \/ msgs = {[kind |-> "c"]})
 Next == UNCHANGED <<x, msgs>>
@@ -274,7 +276,7 @@ Claim == msgs = {}""",
         "Toy.tla:4:32: no declared element kind",
     ),
     "a subset has messages of the second kind": (
-        TALKING,
+        WITH_MESSAGES,
         r"""
 Init == x = 0 /\ msgs = {[kind |-> "a", n |-> 1], [kind |-> "b", m |-> 1]}
 Next == \E part \in SUBSET msgs : msgs' = msgs /\ x' = (IF [kind |-> "b", m |-> 1] \in part THEN 5 ELSE x)
@@ -289,7 +291,7 @@ Next == UNCHANGED <<x, y>>
 Step == <<TRUE>>_x""",
         "Toy.tla:6:9: Step has to be of the form",
     ),
-    "not always is another thing than never": (
+    "not always differs from never": (
         NUMBERS,
         r"""
 Init == x = 0 /\ y = 0
@@ -314,7 +316,7 @@ Next == UNCHANGED <<x, y>>
 Claim == x = 7""",
         "the start: impossible",
     ),
-    "a way of taking the step is always closed": (
+    "a disjunct is never enabled": (
         NUMBERS,
         r"""
 Init == x = 0 /\ y = 0
@@ -412,21 +414,21 @@ def test_a_false_claim_is_not_proved(tmp_path: Path, name: str) -> None:
     variables, text, reason = FALSE_CLAIMS[name]
     declared = f"VARIABLES {', '.join(variables)}\n"
     theorems, of_steps = ((name,) if f"{name} ==" in text else () for name in ("Claim", "Step"))
-    toy = theory(tmp_path, declared + text.strip(), variables, theorems=theorems, of_steps=of_steps)
-    found = gaps_or_rejection(toy)
+    toy = make_theory(tmp_path, declared + text.strip(), variables, theorems=theorems, of_steps=of_steps)
+    found = try_to_prove(toy)
     assert any(gap.startswith(reason) for gap in found), found
 
 
 def test_a_module_that_tlc_rejects_has_no_proof(tmp_path: Path) -> None:
-    """Does the conjunction come first, or the disjunction? TLC wants parentheses."""
+    """TLC rejects a mix of conjunction and disjunction without parentheses, so the prover must too."""
     text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == TRUE \\/ TRUE /\\ FALSE"
     with pytest.raises(TlaError, match=r"TLC cannot parse Toy\.tla: .*Precedence conflict"):
-        prove(theory(tmp_path, text, NUMBERS))
+        prove(make_theory(tmp_path, text, NUMBERS))
 
 
 def test_a_local_definition_does_not_replace_the_claim(tmp_path: Path) -> None:
     (tmp_path / "Base.tla").write_text("---- MODULE Base ----\nLOCAL Claim == TRUE\n====\n")
-    toy = theory(
+    toy = make_theory(
         tmp_path, "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == FALSE", NUMBERS
     )
     path = tmp_path / "Toy.tla"
@@ -442,11 +444,11 @@ def test_a_step_may_choose_a_function_over_strings(tmp_path: Path, claim: str, i
         f"VARIABLE x\nInit == x = 0\n\\* @actor: host\nSay == {step}\nNext == Say\nBounds == {claim}\nClaim == Bounds"
     )
     assert (
-        not list(find_gaps(generate_obligations(theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))
+        not list(find_gaps(generate_obligations(make_theory(tmp_path, text, {"x": NUMBER}, lemmas=("Bounds",)))))
     ) is is_proved
 
 
-def test_the_proof_names_a_number_that_is_not_decimal(tmp_path: Path) -> None:
+def test_non_decimal_number_is_rejected(tmp_path: Path) -> None:
     text = "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == x < \\h10"
     with pytest.raises(TlaError, match=r"Toy\.tla:.*cannot read the number \\h10"):
-        prove(theory(tmp_path, text, NUMBERS))
+        prove(make_theory(tmp_path, text, NUMBERS))

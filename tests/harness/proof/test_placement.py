@@ -22,24 +22,24 @@ TABLES_MAX = 3
 OF_HOSTS = ("Install", "Serve", "Stop", "LeaseEnds")
 
 
-def replies(text: str) -> list[str]:
-    """What z3 says to each question."""
+def run_z3(text: str) -> list[str]:
+    """Run z3 on `text`, and return its result for each query."""
     command = [str(Path(sys.executable).with_name("z3")), "-in"]
     return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
 
 def test_a_dropped_rule_is_detected() -> None:
     text = PAGE.read_text()
-    assert replies(text) == ["unsat"] * 9
-    has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # an earlier owner, when Grant comes
+    assert run_z3(text) == ["unsat"] * 9
+    has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # Grant's condition on earlier owners
     assert text.count(has_stopped) == 1
-    assert "sat" in replies(text.replace(has_stopped, "true) (not (lease s h))"))
+    assert "sat" in run_z3(text.replace(has_stopped, "true) (not (lease s h))"))
 
 
 def test_the_proof_has_the_same_steps_as_the_specification() -> None:
     """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
     graph = build_state_graph(make_config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
-    questions = [
+    queries = [
         PAGE.read_text().split("; The questions")[0],
         "(declare-const s State) (declare-const t State) (declare-const a Host) (declare-const b Host)",
         "(assert (distinct a b Nobody)) (assert (forall ((h Host)) (or (= h a) (= h b) (= h Nobody))))",
@@ -47,27 +47,27 @@ def test_the_proof_has_the_same_steps_as_the_specification() -> None:
     expected: list[str] = []
     for place, state in list(enumerate(graph.states))[::60]:
         steps = graph.leaving[place]
-        targets = [facts("t", graph.states[each.target]) for each in steps]
-        questions += ["(push)", asserted(facts("s", state))]
+        targets = [encode_state("t", graph.states[each.target]) for each in steps]
+        queries += ["(push)", encode_assertions(encode_state("s", state))]
         for step, target in zip(steps, targets, strict=True):
-            questions += ["(push)", asserted([step_of(step.action), *target]), "(check-sat)", "(pop)"]
+            queries += ["(push)", encode_assertions([encode_step(step.action), *target]), "(check-sat)", "(pop)"]
         others = (f"(not (and {' '.join(target)}))" for target in targets)
-        any_step = f"(or {' '.join(map(step_of, ('Change', 'Grant', *OF_HOSTS)))})"
-        questions += [asserted([any_step, f"(<= (newest t) {TABLES_MAX})", *others]), "(check-sat)", "(pop)"]
+        any_step = f"(or {' '.join(map(encode_step, ('Change', 'Grant', *OF_HOSTS)))})"
+        queries += [encode_assertions([any_step, f"(<= (newest t) {TABLES_MAX})", *others]), "(check-sat)", "(pop)"]
         expected += ["sat"] * len(steps) + ["unsat"]
-    assert replies("\n".join(questions)) == expected
+    assert run_z3("\n".join(queries)) == expected
 
 
-def step_of(action: str) -> str:
+def encode_step(action: str) -> str:
     return f"(or ({action} s t a) ({action} s t b))" if action in OF_HOSTS else f"({action} s t)"
 
 
-def asserted(formulas: Iterable[str]) -> str:
+def encode_assertions(formulas: Iterable[str]) -> str:
     return " ".join(f"(assert {each})" for each in formulas)
 
 
-def facts(name: str, state: State) -> list[str]:
-    """All that the proof's functions say of a state of TLC."""
+def encode_state(name: str, state: State) -> list[str]:
+    """Encode a TLC state as SMT formulas over the proof's functions."""
 
     def found() -> Iterator[tuple[str, bool]]:
         for number, table in enumerate(state["tables"], 1):

@@ -16,8 +16,8 @@ from harness.proof.theorems import THEORIES, TLA, list_mutants
 pytestmark = pytest.mark.slow
 
 
-def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
-    """In every fourth state of a small model."""
+def test_prover_and_tlc_agree_on_successors() -> None:
+    """The test compares the successors of every fourth state of a small model."""
     config = load_suite(TLA, ["ExclusiveHandoff"]).config("MCExclusiveHandoff_Small")
     graph = build_state_graph(make_config_task(config).job)
     path = config.file.with_name(f"{config.module}.tla")
@@ -41,7 +41,7 @@ def test_a_module_has_the_same_steps_for_tlc_and_for_the_proof() -> None:
         ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendReply"),
     ],
 )
-def test_a_dropped_rule_leaves_a_gap(module: str, mutant: str, gap: str) -> None:
+def test_proof_fails_if_rule_is_dropped(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
     (dropped,) = (each for each in list_mutants(module, theory) if each.name == mutant)
     assert (find_gap_after(theory, dropped) or "").startswith(gap)

@@ -21,7 +21,7 @@ def test_goals_that_no_run_has_met_are_reported() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_whose_search_gives_up_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undecided_linearizability_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkers, "SEARCH_S", float("inf"))
     decided = run_plan(draw(1))
     monkeypatch.setattr(checkers, "SEARCH_S", -1)

@@ -13,14 +13,14 @@ from callboard.consensus.disk import RealDisk
 from harness.simulation.disk import SimDisk, SimulatedCrash
 
 
-def _after_power_loss(disk: SimDisk, seed: int) -> SimDisk:
+def _cut_power(disk: SimDisk, seed: int) -> SimDisk:
     disk.kill()
     disk.revive(power_lost=True, choice=random.Random(seed))
     return disk
 
 
-def _written(*writes: bytes) -> SimDisk:
-    """A disk whose file "log" holds b"synced", and these writes, which are not synced."""
+def _make_disk(*writes: bytes) -> SimDisk:
+    """Return a disk whose file "log" holds b"synced", followed by the unsynced `writes`."""
     disk = SimDisk({"log": b"synced"})
     handle = disk.append("log")
     for data in writes:
@@ -28,34 +28,34 @@ def _written(*writes: bytes) -> SimDisk:
     return disk
 
 
-def test_unsynced_bytes_are_lost_torn_or_kept_and_synced_ones_survive() -> None:
-    seen = {_after_power_loss(_written(b"ab"), seed).read("log") for seed in range(200)}
+def test_power_loss_affects_only_unsynced_bytes() -> None:
+    seen = {_cut_power(_make_disk(b"ab"), seed).read("log") for seed in range(200)}
     assert seen == {b"synced", b"synceda", b"syncedab", b"synced\0\0"}
 
 
-def test_of_two_unsynced_writes_the_second_alone_may_survive() -> None:
-    assert b"synced\0b" in {_after_power_loss(_written(b"a", b"b"), seed).read("log") for seed in range(200)}
+def test_unsynced_writes_may_persist_out_of_order() -> None:
+    assert b"synced\0b" in {_cut_power(_make_disk(b"a", b"b"), seed).read("log") for seed in range(200)}
 
 
-def test_a_kill_keeps_everything_written_and_it_is_still_unsynced() -> None:
+def test_kill_keeps_writes_but_does_not_sync_them() -> None:
     lengths = set()
     for seed in range(50):
-        disk = _written(b"two")
+        disk = _make_disk(b"two")
         disk.kill()
         disk.revive(power_lost=False, choice=random.Random(1))
         assert disk.read("log") == b"syncedtwo"
-        lengths.add(len(_after_power_loss(disk, seed).read("log")))
+        lengths.add(len(_cut_power(disk, seed).read("log")))
     assert min(lengths) == len(b"synced")
 
 
-def test_a_name_without_a_synced_directory_may_be_lost_although_its_bytes_are_synced() -> None:
+def test_new_file_may_be_lost_without_directory_sync() -> None:
     found = set()
     for seed in range(50):
         disk = SimDisk()
         handle = disk.create("new")
         handle.write(b"x")
         handle.sync()
-        found.add("new" in _after_power_loss(disk, seed).list_files())
+        found.add("new" in _cut_power(disk, seed).list_files())
     assert found == {True, False}
 
 
@@ -64,12 +64,12 @@ def test_a_rename_never_loses_both_names() -> None:
     for seed in range(100):
         disk = SimDisk({"log": b"old", "log.tmp": b"new"})
         disk.rename("log.tmp", "log")
-        seen.add(_after_power_loss(disk, seed).read("log"))
+        seen.add(_cut_power(disk, seed).read("log"))
     assert seen == {b"old", b"new"}
 
 
 @pytest.mark.parametrize("writes", [0, 1, 2])
-def test_the_process_ends_at_the_chosen_write(writes: int) -> None:
+def test_crash_occurs_at_chosen_write(writes: int) -> None:
     disk = SimDisk({"log": b""})
     disk.crash_after(writes)
     handle = disk.append("log")
@@ -83,7 +83,7 @@ def test_the_process_ends_at_the_chosen_write(writes: int) -> None:
     assert len(disk.read("log")) == 4 * writes + 2, "the last write is cut in the middle"
 
 
-def test_an_operation_fails_once() -> None:
+def test_injected_error_occurs_once() -> None:
     disk = SimDisk({"log": b""})
     disk.fail_next("sync", errno.EIO)
     handle = disk.append("log")
@@ -94,7 +94,7 @@ def test_an_operation_fails_once() -> None:
     handle.sync()
 
 
-def test_the_real_disk_has_the_kernel_sync_files_and_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_disk_syncs_files_and_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda descriptor: synced.append(os.fstat(descriptor).st_ino))

@@ -10,7 +10,7 @@ import pytest
 from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
 
 
-def test_callbacks_run_in_the_order_of_their_registration_and_no_timer_is_early() -> None:
+def test_callbacks_keep_order_and_timers_are_not_early() -> None:
     random, loop = Random(1), PerturbedLoop()
     loop.perturbations = Perturbations(Random(2), delay_ms=20)
     registered, ran, due_and_fired = list[int](), list[int](), list[tuple[float, float]]()

@@ -12,8 +12,8 @@ SECOND_NS = 1_000_000_000
 ENDS_NS = 10 * SECOND_NS
 
 
-def checked(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdict:
-    """The verdict on one call that fails at `at_ns`. The condition did not hold for a time that ended at ENDS_NS."""
+def check_failed_call(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verdict:
+    """Return the verdict for a call that fails at `at_ns`, if `condition` was false for `lasts_ns` until ENDS_NS."""
     moments = iter((0, ENDS_NS - lasts_ns, ENDS_NS, 1, at_ns))
     recorder = Recorder(lambda: next(moments), Phase.DURING)
     for holds in (True, False, True):
@@ -24,17 +24,19 @@ def checked(condition: str, lasts_ns: int, outcome: Outcome, at_ns: int) -> Verd
 
 
 @pytest.mark.parametrize(("condition", "serves_ns"), [("a_host_takes_slots", 0), ("most_replicas_run", SECOND_NS)])
-def test_calls_may_fail_only_while_nobody_can_serve_them(condition: str, serves_ns: int) -> None:
+def test_calls_may_fail_only_during_outage(condition: str, serves_ns: int) -> None:
     lasts_ns, begins_ns = 4 * SECOND_NS, ENDS_NS - 4 * SECOND_NS + serves_ns
     for at_ns in (begins_ns, ENDS_NS + RECOVERY_NS):
-        assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.VALID
+        assert check_failed_call(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.VALID
     for at_ns in (begins_ns - 1, ENDS_NS + RECOVERY_NS + 1):
-        assert checked(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.INVALID
-    assert checked(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, "such calls definitely did not run"
+        assert check_failed_call(condition, lasts_ns, Outcome.FAIL, at_ns) is Verdict.INVALID
+    assert check_failed_call(condition, lasts_ns, Outcome.INFO, ENDS_NS) is Verdict.INVALID, (
+        "such calls definitely did not run"
+    )
 
 
-def test_leases_outlast_a_short_time_without_most_replicas() -> None:
-    assert checked("most_replicas_run", SECOND_NS - 1, Outcome.FAIL, ENDS_NS) is Verdict.INVALID
+def test_brief_quorum_loss_does_not_excuse_failures() -> None:
+    assert check_failed_call("most_replicas_run", SECOND_NS - 1, Outcome.FAIL, ENDS_NS) is Verdict.INVALID
 
 
 @pytest.mark.parametrize(
@@ -47,9 +49,7 @@ def test_leases_outlast_a_short_time_without_most_replicas() -> None:
         (ENDS_NS + 1, ENDS_NS + 2, Verdict.INVALID),
     ],
 )
-def test_a_host_that_stops_unheard_while_most_replicas_are_down_counts_as_failed(
-    left_ns: int, failed_ns: int, verdict: Verdict
-) -> None:
+def test_shutdown_without_quorum_counts_as_crash(left_ns: int, failed_ns: int, verdict: Verdict) -> None:
     moments = iter((ENDS_NS - 2, ENDS_NS, left_ns, 1, failed_ns))
     recorder = Recorder(lambda: next(moments), Phase.DURING)
     for holds in (False, True):

@@ -13,7 +13,7 @@ from harness.simulation.raft_checkers import Checkers
 
 
 def _log(*terms: int) -> list[LogEntry]:
-    """Entries 1, 2, ... with these terms; the command says both."""
+    """Build a log with one entry per term in `terms`. Each command encodes its index and term."""
     return [(b"%d/%d" % (index, term), index, term) for index, term in enumerate(terms, 1)]
 
 
@@ -39,7 +39,7 @@ def _two_leaders(checkers: Checkers) -> None:
     checkers.observe("B", _view(2, _log(0, 2), leads=True))
 
 
-def _leader_cuts(checkers: Checkers) -> None:
+def _leader_truncates(checkers: Checkers) -> None:
     checkers.observe("A", _view(2, _log(0, 1, 2, 2), leads=True))
     checkers.observe("A", _view(2, _log(0, 1, 2), leads=True))
 
@@ -63,7 +63,7 @@ def _gap(checkers: Checkers) -> None:
     checkers.observe("A", _view(1, [*_log(0), (b"5/1", 5, 1)]))
 
 
-def _nothing_left(checkers: Checkers) -> None:
+def _empty_log(checkers: Checkers) -> None:
     checkers.observe("A", _view(1, []))
 
 
@@ -81,12 +81,12 @@ def _other_entry_committed(checkers: Checkers) -> None:
     ("rule", "wrong"),
     [
         ("ElectionSafety", _two_leaders),
-        ("LeaderAppendOnly", _leader_cuts),
+        ("LeaderAppendOnly", _leader_truncates),
         ("LeaderAppendOnly", _leader_replaces),
         ("LogMatching", _other_command),
         ("LogMatching", _other_prefix),
         ("LogMatching", _gap),
-        ("LogMatching", _nothing_left),
+        ("LogMatching", _empty_log),
         ("LeaderCompleteness", _leader_lacks_committed),
         ("StateMachineSafety", _other_entry_committed),
     ],

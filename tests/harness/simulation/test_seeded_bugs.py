@@ -27,14 +27,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 RECORDED = Path(__file__).with_name("seeds.json")
 SEEDS: dict[str, int] = json.loads(RECORDED.read_text(encoding="utf-8"))
-"""For the bugs that seed 1 does not show: a seed that does."""
+"""A seed that exposes each bug. Bugs that seed 1 exposes are omitted."""
 IDLE = evolve(SMALL, duration_ms=3000, think_ms=(1000, 3000))
 BUSY = evolve(IDLE, callers=2, think_ms=(5, 100))
 LONG = evolve(BUSY, long_percent=50, resist_percent=0)
 """Half of the turns are long."""
 SIDECARS = evolve(IDLE, sidecars=3)
 SHORT = evolve(TIMES, lease_ms=300, drain_ms=50, margin_ms=50, tick_ms=50, failure_timeout_ms=400)
-"""Leases that end while accesses to a slow store are on their way."""
+"""These leases are short enough to expire while requests to a slow store are in flight."""
 LONG_TIMEOUTS = evolve(TIMES, failure_timeout_ms=6000)
 
 JOINS = Fault(500, "join"), Fault(1500, "join")
@@ -56,19 +56,19 @@ CRASHES = tuple(Fault(500 * number, "kill_replica", number, 0, 100) for number i
 
 
 def cut(for_ms: int) -> Fault:
-    """A host reaches no replica."""
+    """Return a fault that partitions one host from all replicas."""
     return Fault(500, "cut_host", 0, 0, for_ms)
 
 
-def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
-    """Return a seed with which the plan's violation matches `wanted`: `first`, or else the lowest that does."""
+def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
+    """Return a seed for which the plan's violation matches `expected`. Try `first`, and then count up from 1."""
     found, seeds = set[str](), list[int]([first, *range(1, SEEDS_MAX + 1)])
     for seed in seeds:
         result = run_plan(evolve(plan, seed=seed))
-        if re.search(f"^(also )?{wanted}", f"{result.violated}: {result.text}", re.DOTALL | re.MULTILINE):
+        if re.search(f"^(also )?{expected}", f"{result.violated}: {result.text}", re.DOTALL | re.MULTILINE):
             return seed
         found.add(f"{result.violated or 'nothing'} {result.text[:60]}")
-    pytest.fail(f"no seed up to {SEEDS_MAX} shows {wanted!r}, but: {sorted(found)[:10]}")
+    pytest.fail(f"no seed up to {SEEDS_MAX} produces {expected!r}; found: {sorted(found)[:10]}")
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         catching(
             "hosts_that_are_out_keep_their_table", "Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)
         ),
-        # -- rights of hosts
+        # -- grants and leases
         catching("grant_ignores_pending", "SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
         catching("fences_do_not_rise", "FenceMonotonic: .* gets", IDLE),
         catching(
@@ -184,7 +184,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "lease_check_ignores_the_fence",
-            "TurnsInsideGrants: .* lets an effect pass",
+            "TurnsInsideGrants: .* allows an effect",
             evolve(LONG, handoff=LONG_TIMEOUTS, long_ms=3000, resist_percent=100, faults=(cut(2300),)),
         ),
         catching("admits_up_to_the_cancel_deadline", "DrainIsGiven", evolve(BUSY, faults=(cut(2400),))),
@@ -203,7 +203,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
             "CallsStayInCluster",
             evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),)),
         ),
-        # -- what has to come right
+        # -- liveness
         catching("the_silent_stay", "Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
         catching("installed_tables_are_not_noted", "Convergence: .* after recovery, without any fault", IDLE),
         catching("tombstones_stay", "EventuallyServed: slot", evolve(IDLE, faults=LOST)),
@@ -227,7 +227,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "unknown_outcomes_retried",
-            "DefiniteOrUnknown: .* is (there 2 times|not linearizable)",
+            "DefiniteOrUnknown: .* (appears 2 times|is not linearizable)",
             evolve(BUSY, faults=tuple(Fault(500 * number, "reset_all") for number in range(1, 6))),
         ),
         catching(
@@ -254,7 +254,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "the_runtime_skips_the_lease_check",
-            "TurnsInsideGrants: .* begins a turn",
+            "TurnsInsideGrants: .* starts a turn",
             evolve(
                 BUSY,
                 duration_ms=4000,
@@ -330,7 +330,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "timeout_cuts_everyone",
-            "SlowHostIsolation: .* is cut although",
+            "SlowHostIsolation: .* is disconnected although",
             evolve(
                 SIDECARS,
                 duration_ms=5000,
@@ -339,7 +339,7 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
         ),
         catching(
             "no_timeout",
-            "SlowHostIsolation: round .* cut nobody",
+            "SlowHostIsolation: round .* without timing out",
             evolve(
                 SIDECARS,
                 duration_ms=6000,
@@ -356,13 +356,13 @@ def seed_that_shows(wanted: str, plan: Plan, first: int) -> int:
 )
 def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
     with inject_bug(BUGS[bug]):
-        seed = seed_that_shows(finding, plan, SEEDS.get(bug, 1))
+        seed = find_failing_seed(finding, plan, SEEDS.get(bug, 1))
     if os.environ.get("RECORD_SEEDS"):
         SEEDS[bug] = seed
         seeds = {name: each for name, each in sorted(SEEDS.items()) if each != 1}
         RECORDED.write_text(json.dumps(seeds, indent=1) + "\n", encoding="utf-8")
 
 
-def test_clocks_whose_rates_differ_by_more_than_the_bound_are_found() -> None:
-    """Hosts count their leases by their own clocks, which the settings allow to be wrong by one per cent."""
-    seed_that_shows("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)
+def test_excessive_clock_drift_is_detected() -> None:
+    """Hosts time their leases with their own clocks, and the settings tolerate a rate error of only 1%."""
+    find_failing_seed("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)

@@ -41,7 +41,7 @@ class Account(Actor):
         return "billing"
 
 
-def accounts_of_crm(named: str = "") -> type[Actor]:
+def make_crm_account_class(named: str = "") -> type[Actor]:
     class Account(Actor):
         type_name = named
 
@@ -73,7 +73,7 @@ class Unclear(Actor):
 
 
 class Shelf:
-    """Nothing says how it could travel."""
+    """A plain class, which cannot be serialized."""
 
 
 class Keeps(Actor):
@@ -104,7 +104,7 @@ class Abstract(Actor, ABC):
     async def add(self) -> None: ...
 
 
-def local_types() -> type[Actor]:
+def make_class_with_local_type() -> type[Actor]:
     class Hidden: ...
 
     class Local(Actor):
@@ -117,7 +117,10 @@ def local_types() -> type[Actor]:
 @pytest.mark.parametrize(
     ("actors", "text"),
     [
-        ([Account, accounts_of_crm()], r"two actor classes are named Account: .*\.Account and .*crm.*Account; give"),
+        (
+            [Account, make_crm_account_class()],
+            r"two actor classes are named Account: .*\.Account and .*crm.*Account; give",
+        ),
         ([Forgot], r"^Forgot\.owner overrides a method and needs @method too$"),
         ([Many], r"^Many\.add: `\*skus: 'str'` cannot be passed by name$"),
         ([Nameless], r"^Nameless\.add: `sku: 'str'` cannot be passed by name$"),
@@ -130,7 +133,10 @@ def local_types() -> type[Actor]:
             r"^Keeps\.put: shelves cannot be serialized: Shelf is not a dataclass, attrs class, msgspec Struct or",
         ),
         ([Lends], r"^Lends\.take: its result cannot be serialized: Shelf is not a dataclass"),
-        ([local_types()], r"Local\.put: name 'Hidden' is not defined; names in annotations must be defined"),
+        (
+            [make_class_with_local_type()],
+            r"Local\.put: name 'Hidden' is not defined; names in annotations must be defined",
+        ),
     ],
 )
 def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]], text: str) -> None:
@@ -140,8 +146,8 @@ def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]
         ActorTestCluster(actors)
 
 
-def test_a_method_that_is_not_async_is_rejected() -> None:
-    """Also by type checkers: mypy fails if its error below is gone."""
+def test_sync_method_is_rejected() -> None:
+    """Type checkers must reject the method too: otherwise mypy reports the unused ignore comment below."""
     with pytest.raises(TypeError, match="add is not async: declare it with"):
 
         @method  # type: ignore[type-var]
@@ -164,14 +170,14 @@ class Customer(Actor):
         return {address.city: address}
 
 
-async def test_pydantic_models_travel_with_their_aliases() -> None:
+async def test_pydantic_models_with_aliases_round_trip() -> None:
     address = Address(town="Ulm", since=datetime(2026, 1, 2, tzinfo=UTC))
     async with ActorTestCluster(actors=[Customer], hosts=2) as cluster:
         customer = cluster.client.actor(Customer, "a")
         assert await customer.move(address, [None, address]) == {"Ulm": address}
         with pytest.raises(AttributeError, match="has no @method: only the actor itself can use it"):
             await customer.on_activate()
-        assert dir(customer) == ["move"], "Python completes names, and corrects a wrong one, by this list"
+        assert dir(customer) == ["move"], "dir() must list exactly the methods, for completion and suggestions"
         with pytest.warns(RuntimeWarning, match=r"^coroutine 'Customer\.move' was never awaited$"):
             customer.move(address, [])  # type: ignore[unused-coroutine]
 
@@ -202,7 +208,7 @@ async def test_common_mistakes_report_the_value_and_the_fix() -> None:
             await cluster.advance(-1)
 
 
-async def test_a_dataclass_may_have_its_persistent_attribute_as_a_field() -> None:
+async def test_persistent_attribute_can_be_dataclass_field() -> None:
     @dataclass
     class Credit(Account):
         cents: int = persistent(int)
@@ -212,7 +218,7 @@ async def test_a_dataclass_may_have_its_persistent_attribute_as_a_field() -> Non
 
 
 @pytest.mark.parametrize("decorate", [attrs.define, attrs.define(slots=False), dataclass(slots=True)])
-async def test_a_field_that_hides_the_persistent_attribute_is_rejected(decorate: Any) -> None:
+async def test_field_hiding_persistent_attribute_is_rejected(decorate: Any) -> None:
     class Annotated(Account):
         cents: int = persistent(int)
 
@@ -235,8 +241,8 @@ async def test_a_field_that_hides_the_persistent_attribute_is_rejected(decorate:
             cluster.client.actor(plain, "a").cents = 3
 
 
-async def test_classes_of_one_name_can_live_side_by_side() -> None:
-    other = accounts_of_crm("CrmAccount")
+async def test_type_name_distinguishes_classes_with_same_name() -> None:
+    other = make_crm_account_class("CrmAccount")
     async with ActorTestCluster(actors=[Account, other]) as cluster:
         assert await cluster.client.actor(Account, "a").owner() == "billing"
         assert await cluster.client.actor(other, "a").owner() == "crm"  # type: ignore[attr-defined]
@@ -256,15 +262,15 @@ def test_undialable_addresses_are_rejected(listen: str, advertise: str | None, t
         Host(listen=listen, advertise=advertise, cluster="127.0.0.1:50005", actors=[Account])
 
 
-NO_NAME = "is not a name of 1 to 255 bytes without control characters"
+INVALID_NAME = "is not a name of 1 to 255 bytes without control characters"
 
 
 @pytest.mark.parametrize(
     ("given", "text"),
     [
-        ({"name": "h\n1"}, rf"^name: 'h\\n1' {NO_NAME}"),
-        ({"namespace": "caf\udce9"}, rf"^namespace: 'caf\\udce9' {NO_NAME}"),  # no message can have it
-        ({"namespace": ""}, rf"^namespace: '' {NO_NAME}"),
+        ({"name": "h\n1"}, rf"^name: 'h\\n1' {INVALID_NAME}"),
+        ({"namespace": "caf\udce9"}, rf"^namespace: 'caf\\udce9' {INVALID_NAME}"),  # not valid UTF-8
+        ({"namespace": ""}, rf"^namespace: '' {INVALID_NAME}"),
         ({"namespace": "my shop"}, "^namespace: 'my shop' has spaces or slashes"),
         ({"policy": "exclusiv"}, "^policy 'exclusiv' is neither eventual nor exclusive"),
         ({"listen": "127.0.0.1"}, "^listen: .* is not host:port"),
@@ -277,7 +283,7 @@ NO_NAME = "is not a name of 1 to 255 bytes without control characters"
             {"actors": [type("Cart", (Account,), {"idle_timeout_ms": "5m"})]},
             "^Cart.idle_timeout_ms: '5m' is not a whole",
         ),
-        ({"actors": [type("Cart", (Account,), {"type_name": "\0"})]}, rf"^Cart.type_name: '\\x00' {NO_NAME}"),
+        ({"actors": [type("Cart", (Account,), {"type_name": "\0"})]}, rf"^Cart.type_name: '\\x00' {INVALID_NAME}"),
         (
             {"actors": [type("Cart", (Account,), {"__init__": lambda _, sku: sku})]},
             "^Cart: .* without arguments: .*'sku'",
@@ -304,17 +310,17 @@ def test_a_host_reports_invalid_arguments(given: dict[str, Any], text: str, monk
         (ReminderSettings, {"page": 0}, "^page: 0 is not a whole number of at least 1"),
     ],
 )
-def test_settings_name_the_field_that_is_wrong(settings: Any, given: dict[str, Any], text: str) -> None:
+def test_invalid_setting_is_named(settings: Any, given: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         settings(**given)
 
 
-def test_a_host_may_listen_on_all_addresses_if_it_names_one() -> None:
+def test_wildcard_listen_works_with_advertise() -> None:
     host = Host(listen="0.0.0.0:7301", advertise="10.0.0.1:7301", cluster="127.0.0.1:50005", actors=[Account])
     assert host.address == "10.0.0.1:7301"
 
 
-def test_a_program_whose_host_cannot_start_exits_with_a_one_line_error() -> None:
+def test_startup_failure_exits_with_one_line_error() -> None:
     async def main() -> None:
         async with Host(listen="7301", cluster="127.0.0.1:1", actors=[Account]):
             raise NotImplementedError
@@ -324,8 +330,11 @@ def test_a_program_whose_host_cannot_start_exits_with_a_one_line_error() -> None
     assert ended.value.code == "listen: '7301' is not host:port with a port from 0 to 65535"
 
 
-def test_annotations_that_no_call_needs_may_have_names_that_only_type_checkers_know() -> None:
-    """Python 3.14 evaluates annotations late without the import from `__future__`."""
+def test_unused_annotations_are_not_evaluated() -> None:
+    """Annotations outside `@method` may use names that are imported only for type checking.
+
+    Python 3.14 evaluates annotations lazily, so there the source is compiled without the `__future__` import.
+    """
     source = """
 class Job(Actor):
     pool: Pool
@@ -337,7 +346,7 @@ class Job(Actor):
     assert ActorType.from_class(names["Job"]).name == "Job"
 
 
-async def test_state_that_is_declared_in_init_is_rejected() -> None:
+async def test_state_declared_in_init_is_rejected() -> None:
     class Late(Account):
         def __init__(self) -> None:
             self.cents = persistent(int)
@@ -348,7 +357,7 @@ async def test_state_that_is_declared_in_init_is_rejected() -> None:
 
 
 def with_user(function: Callable[..., Awaitable[Any]], *, wraps: bool = True, hides: bool = False) -> Any:
-    """A decorator that adds an argument."""
+    """Decorate `function` so that it receives a `user` argument."""
 
     async def wrapper(actor: Actor, *arguments: Any) -> Any:
         return await function(actor, *arguments, user="ann")
@@ -364,19 +373,19 @@ async def greet(self: Actor, user: str) -> str:
 
 
 async def query(self: Actor, user: asyncio.Lock) -> None:
-    """Its added argument cannot travel."""
+    """Take an argument that cannot be serialized, and that the decorator supplies."""
 
 
-def actor_class(**methods: Any) -> Any:
+def make_actor_class(**methods: Any) -> Any:
     return type("Desk", (Actor,), methods)
 
 
-async def test_errors_about_a_decorated_method_name_the_decorator() -> None:
+async def test_decorated_method_errors_mention_decorator() -> None:
     with pytest.raises(TypeError, match=r"user cannot be serialized: .* if its decorator adds or removes an argument"):
-        ActorType.from_class(actor_class(query=method(with_user(query))))
+        ActorType.from_class(make_actor_class(query=method(with_user(query))))
     with pytest.raises(TypeError, match=r"the decorator of Desk\.greet needs functools\.wraps"):
-        ActorType.from_class(actor_class(greet=method(with_user(greet, wraps=False))))
-    desk = actor_class(greet=method(with_user(greet)), advised=method(with_user(query, hides=True)))
+        ActorType.from_class(make_actor_class(greet=method(with_user(greet, wraps=False))))
+    desk = make_actor_class(greet=method(with_user(greet)), advised=method(with_user(query, hides=True)))
     async with ActorTestCluster(actors=[desk]) as cluster:
         with pytest.raises(BadCallError, match=r"missing a required argument: 'user'; if its decorator adds"):
             await cluster.client.actor(desk, "a").greet()
@@ -393,7 +402,7 @@ async def yields(self: Actor) -> int:  # type: ignore[misc]
 
 
 async def takes_actor(self: Actor, mail: Mail) -> None:
-    """Wants a reference."""
+    """Take an actor as an argument, which is not allowed."""
 
 
 @pytest.mark.parametrize(
@@ -401,10 +410,13 @@ async def takes_actor(self: Actor, mail: Mail) -> None:
     [
         (lambda: Mail().context, r"Mail\.context is not set yet: use it in on_activate or later, not in __init__"),
         (lambda: persistent(Totals()), r"persistent takes a class .* not Totals\(count=0\)"),  # type: ignore[arg-type]
-        (lambda: ActorType.from_class(actor_class(on_reminder=greet)), r"needs the parameters \(self, name, payload\)"),
-        (lambda: ActorType.from_class(actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
         (
-            lambda: ActorType.from_class(actor_class(take=method(takes_actor))),
+            lambda: ActorType.from_class(make_actor_class(on_reminder=greet)),
+            r"needs the parameters \(self, name, payload\)",
+        ),
+        (lambda: ActorType.from_class(make_actor_class(yields=method(yields))), "needs the result AsyncIterator"),  # type: ignore[type-var]
+        (
+            lambda: ActorType.from_class(make_actor_class(take=method(takes_actor))),
             "Mail is an actor class: pass the actor's id",
         ),
     ],
@@ -417,8 +429,8 @@ def test_mistakes_in_a_class_are_reported(mistake: Callable[[], object], text: s
 Numbers = TypeAliasType("Numbers", AsyncIterator[int])
 
 
-def test_an_alias_of_a_stream_is_not_a_mistake() -> None:
+def test_stream_type_alias_is_accepted() -> None:
     async def count(self: Actor) -> Numbers:
         yield 1
 
-    assert ActorType.from_class(actor_class(count=method(count))).methods["count"].streams
+    assert ActorType.from_class(make_actor_class(count=method(count))).methods["count"].streams

@@ -51,7 +51,7 @@ class InModel(pydantic.BaseModel):
 
 
 class Cart(Actor):
-    """Recreated for each of the classes above."""
+    """An actor that `make_cart_class` subclasses for each of the state classes above."""
 
     cart = persistent(InDataclass)
     reentrant = True
@@ -108,17 +108,17 @@ class Slow(Actor):
         return self.count
 
 
-def cart_in(kind: type) -> type[Cart]:
+def make_cart_class(kind: type) -> type[Cart]:
     return type("Cart", (Cart,), {"cart": persistent(kind)})
 
 
-async def stored(cluster: ActorTestCluster) -> Stored:
+async def load_stored(cluster: ActorTestCluster) -> Stored:
     return await cluster.store.load(ActorKey("test", "Cart", "a"), 0)
 
 
 @pytest.mark.parametrize("kind", [InDataclass, InAttrs, InStruct, InModel])
-async def test_every_kind_of_class_moves_with_its_actor(kind: type) -> None:
-    cart_class = cart_in(kind)
+async def test_each_kind_of_state_class_survives_crash(kind: type) -> None:
+    cart_class = make_cart_class(kind)
     async with ActorTestCluster(actors=[cart_class], hosts=2) as cluster:
         cart = cluster.client.actor(cart_class, "a")
         assert [await cart.add("tea"), await cart.add("tea"), await cart.add("milk")] == [1, 2, 1]
@@ -130,26 +130,27 @@ async def test_a_failed_turn_changes_nothing() -> None:
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await cart.add("tea")
-        before = await stored(cluster)
+        before = await load_stored(cluster)
         with pytest.raises(ActorFailedError, match="ValueError: out of stock"):
             await cart.add("tea", fail=True)
         assert await cart.peek() == {"tea": 1}
         with pytest.raises(ActorFailedError, match=r"StateError: Cart\.cart of test/Cart/a cannot be saved: Expected"):
             await cart.put("tea", "two")
         assert await cart.peek() == {"tea": 1}
-        assert await stored(cluster) == before, "and turns that only read write nothing"
+        assert await load_stored(cluster) == before, "a failed or read-only turn wrote to the store"
         for _ in range(2):
             with pytest.raises(ActorFailedError):
                 await cart.try_and_fail()
         assert await cart.peek() == {"tea": 1, "tries": 2}
 
 
-async def test_a_cancelled_turn_rolls_back_except_for_shared_changes() -> None:
+async def test_cancelled_turn_rolls_back() -> None:
+    """An interleaving call, however, sees the uncommitted changes of a turn that is still running."""
     async with ActorTestCluster(actors=[Slow]) as cluster:
         with pytest.raises(CallError):
             await cluster.client.actor(Slow, "a", timeout_ms=1000).add_slowly()
         slow = cluster.client.actor(Slow, "a")
-        assert await slow.add_interleaved() == 100, "the turn was undone"
+        assert await slow.add_interleaved() == 100, "the cancelled turn was not rolled back"
         adding = asyncio.ensure_future(slow.add_slowly())
         await cluster.advance(10)
         assert await slow.add_interleaved() == 201
@@ -157,7 +158,7 @@ async def test_a_cancelled_turn_rolls_back_except_for_shared_changes() -> None:
         assert await adding == 201
 
 
-class FarStore(MemoryStore):
+class SlowAccessStore(MemoryStore):
     """Takes 150 ms for each access."""
 
     async def load(self, key: ActorKey, fence: int) -> Stored:
@@ -169,9 +170,9 @@ class FarStore(MemoryStore):
         return await super().commit(commit)
 
 
-async def test_an_actor_catches_up_after_timeouts_under_steady_load() -> None:
-    """A cancelled save costs the next turn a load, so that it would be cancelled in its save too, and so on."""
-    async with ActorTestCluster(actors=[Cart], store=FarStore()) as cluster:
+async def test_actor_recovers_from_timeouts_under_load() -> None:
+    """A cancelled commit forces the next turn to reload. That delay must not make every later turn time out too."""
+    async with ActorTestCluster(actors=[Cart], store=SlowAccessStore()) as cluster:
         cart = cluster.client.actor(Cart, "a", timeout_ms=1000)
         await cart.add("tea")
         calls = [asyncio.ensure_future(cart.add("tea")) for _ in range(10)]
@@ -202,7 +203,7 @@ class Job(Actor):
             await asyncio.sleep(4)
 
 
-async def test_a_reader_that_leaves_an_interleaving_stream_undoes_no_change_of_a_task() -> None:
+async def test_abandoned_stream_keeps_background_changes() -> None:
     async with ActorTestCluster(actors=[Job]) as cluster:
         job = cluster.client.actor(Job, "a")
         await job.start()
@@ -218,10 +219,10 @@ async def test_a_deleted_actor_starts_with_fresh_state() -> None:
         cart = cluster.client.actor(Cart, "a")
         await cart.add("tea")
         await cart.delete()
-        assert (await stored(cluster)).value is None
+        assert (await load_stored(cluster)).value is None
         assert await cart.peek() == {}
         await cart.leave()
-        assert await cart.peek() == {"ended: requested": 1}, "what on_deactivate changes is saved"
+        assert await cart.peek() == {"ended: requested": 1}, "the change made by on_deactivate was not saved"
 
 
 async def test_a_change_after_delete_fails_the_turn() -> None:
@@ -231,10 +232,10 @@ async def test_a_change_after_delete_fails_the_turn() -> None:
         with pytest.raises(ActorFailedError, match="changed after `delete`"):
             await cart.delete(then_add=True)
         assert await cart.peek() == {"tea": 1}
-        assert (await stored(cluster)).version == 1, "and the defaults needed no write of their own"
+        assert (await load_stored(cluster)).version == 1, "the failed turn or the defaults caused an extra write"
 
 
-async def test_an_interleaving_call_after_a_delete_finds_the_new_actor() -> None:
+async def test_interleaving_call_after_delete_gets_new_actor() -> None:
     class Room(Actor):
         said = persistent(list[str])
 
@@ -270,7 +271,7 @@ class Price:
 
 
 def upgrade(version: int, old: Any) -> Any:
-    """Version 0 was text, version 1 had whole euros."""
+    """Convert an older price: version 0 stored cents as text, and version 1 stored whole euros."""
     if version == 0:
         return {"cents": int(old)}
     return {"cents": 100 * old["euros"]}
@@ -284,7 +285,7 @@ class Priced(Actor):
         return self.price.cents
 
 
-async def test_earlier_versions_are_upgraded_and_later_ones_rejected() -> None:
+async def test_older_state_is_upgraded_and_newer_is_rejected() -> None:
     store = MemoryStore()
     for actor_id, value in (
         ("blob", b"250"),
@@ -304,11 +305,11 @@ async def test_earlier_versions_are_upgraded_and_later_ones_rejected() -> None:
         assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300, "currency": "EUR"}))
 
 
-async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> None:
+async def test_added_field_keeps_first_generated_default() -> None:
     @dataclass
     class Account:
         cents: int = 0
-        number: int = field(default_factory=count().__next__)  # as `uuid4`
+        number: int = field(default_factory=count().__next__)  # differs on each call, like `uuid4`
         currency: str = "EUR"
 
     class Customer(Actor):
@@ -370,7 +371,7 @@ class ModelTrial(pydantic.BaseModel):
 
 @pytest.mark.parametrize("kind", [Trial, NestedTrial, LateTrial, AttrsTrial, StructTrial, ModelTrial])
 @pytest.mark.parametrize("is_added", [False, True])
-async def test_a_default_that_changes_slowly_is_computed_once(kind: type[Any], is_added: bool) -> None:
+async def test_time_dependent_default_is_computed_once(kind: type[Any], is_added: bool) -> None:
     class Customer(Actor):
         trial = persistent(kind)
 
@@ -401,7 +402,7 @@ class Bought(Event):
 
 
 async def test_fields_that_a_reload_would_lose_are_rejected() -> None:
-    """A set is encoded in any order, and a whole number may stand for a float: neither counts as a loss."""
+    """A set that changes its order, or an int in a float field, does not count as data loss."""
 
     @dataclass
     class History:
@@ -449,8 +450,8 @@ class Purchase(msgspec.Struct):
     stage: Draft | Order | None = None
 
 
-def test_unchanged_items_are_checked_against_another_member_of_a_union() -> None:
-    """Else the state is saved, and no host can load it."""
+def test_unchanged_items_are_rechecked_in_union() -> None:
+    """Items that were valid for one union member may be invalid for another. No host could load such a state."""
     texts: Any = ["tea"]
     for former, value in (
         (Uniform(values=[1]), Uniform.model_construct(values=[1, *texts])),
@@ -496,7 +497,7 @@ def test_state_errors_are_raised_where_they_occur() -> None:
         ActorType.from_class(BeginsWithFive)
 
 
-async def test_a_task_that_outlives_its_method_may_call_the_actor_during_the_save() -> None:
+async def test_task_can_call_its_actor_during_commit() -> None:
     class SlowStore(MemoryStore):
         async def commit(self, *arguments: Any, **options: Any) -> Any:
             await asyncio.sleep(1)
@@ -541,7 +542,7 @@ class Queued:
     item: InDataclass | None = field(default=None, compare=False)
 
 
-async def test_a_subclass_is_rejected_also_in_a_field_that_equality_leaves_out() -> None:
+async def test_subclass_in_uncompared_field_is_rejected() -> None:
     class Queue(Actor):
         first = persistent(Queued)
 
@@ -555,7 +556,7 @@ async def test_a_subclass_is_rejected_also_in_a_field_that_equality_leaves_out()
             await cluster.client.actor(Queue, "a").put(special=True)
 
 
-async def test_on_activate_cannot_delete_the_state_that_the_first_method_would_change() -> None:
+async def test_on_activate_cannot_delete_state() -> None:
     class Session(Actor):
         async def on_activate(self) -> None:
             await self.context.delete()
@@ -593,19 +594,19 @@ class Derived(pydantic.BaseModel):
         return self
 
 
-def renamed(fields: Any) -> Any:
+def rename_note(fields: Any) -> Any:
     return fields | {"text": fields["note"]} if isinstance(fields, dict) and "note" in fields else fields
 
 
 class Renamed(Derived):
-    rename = pydantic.model_validator(mode="before")(renamed)
+    rename = pydantic.model_validator(mode="before")(rename_note)
 
 
-RENAMES = pydantic.BeforeValidator(renamed)
+RENAMES = pydantic.BeforeValidator(rename_note)
 
 
 @pytest.mark.parametrize("kind", [Renamed, Annotated[Derived, RENAMES], Annotated[Text, RENAMES]])
-async def test_unknown_fields_stay_unless_they_would_change_the_value(kind: Any) -> None:
+async def test_unknown_fields_are_kept_unless_validator_reads_them(kind: Any) -> None:
     class Before(Actor):
         type_name = "Notes"
         notes = persistent(list[Noted])
@@ -657,14 +658,14 @@ class Chat(Actor):
         return self.said
 
 
-async def test_a_stream_that_catches_its_cancellation_does_not_wait_for_its_reader() -> None:
+async def test_stream_that_catches_cancellation_frees_actor() -> None:
     async with ActorTestCluster([Chat]) as cluster:
         async for _ in cluster.client.actor(Chat, "a", timeout_ms=60_000).reply():
             break
         assert await cluster.client.actor(Chat, "a").get() == ["a"]
 
 
-async def test_a_manual_load_does_not_hide_a_save_with_unknown_outcome() -> None:
+async def test_manual_load_resolves_unknown_commit_outcome() -> None:
     class LosesReply(MemoryStore):
         async def commit(self, *arguments: Any, **options: Any) -> int:
             if (version := await super().commit(*arguments, **options)) == 1:

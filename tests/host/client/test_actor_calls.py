@@ -27,7 +27,7 @@ from callboard.testing import ActorTestCluster
 
 
 class Session(Actor):
-    """A conversation. `ended`: how its turns came to an end."""
+    """A conversation that records in `ended` how each of its turns ended."""
 
     mailbox_max = 2
     ended: ClassVar[list[str]] = []
@@ -82,7 +82,7 @@ class Session(Actor):
 
 @pytest.fixture(params=["near", "far"])
 async def session(request: pytest.FixtureRequest) -> AsyncIterator[Session]:
-    """A session in the caller's own host, or in another one."""
+    """Yield a reference to a session on the caller's own host, or on another host."""
     Session.ended = []
     async with ActorTestCluster(actors=[Session], hosts=2, calls=CallSettings(payload_bytes_max=2_000)) as cluster:
         home = "host-1" if request.param == "near" else "host-2"
@@ -104,7 +104,8 @@ class Export(Actor):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reader", ["host-1", "host-2"])
-async def test_a_stream_lasts_while_its_reader_takes_results_wherever_its_changes_fall(reader: str) -> None:
+async def test_slow_reader_does_not_time_out_stateful_stream(reader: str) -> None:
+    """Each result that is read extends the deadline, however often the stream changes the actor's state."""
     async with ActorTestCluster(actors=[Export], hosts=2) as cluster:
         export = cluster.hosts[reader].client.actor(Export, "a")
         for every in (1, 10, AHEAD_MAX, AHEAD_MAX + 1, 70):
@@ -135,12 +136,14 @@ async def test_an_abandoned_call_cancels_its_turn(session: Session) -> None:
         await asyncio.wait_for(session.think(), 60)  # the deadline of calls is 10 s
     await asyncio.sleep(0.1)
     assert Session.ended == ["cancelled"] * 2
-    assert await session.pass_on([]), "the actor serves others"
+    assert await session.pass_on([]), "the actor no longer serves calls"
 
 
 @pytest.mark.parametrize(("timeout_s", "error"), [(None, OutcomeUnknownError), (1.5, TimeoutError)])
-async def test_later_calls_to_a_silent_host_fail_definitely(timeout_s: float | None, error: type[Exception]) -> None:
-    """A silent connection is not used again, also if its callers never wait until their deadlines."""
+async def test_later_calls_to_unresponsive_host_fail_definitely(
+    timeout_s: float | None, error: type[Exception]
+) -> None:
+    """An unresponsive connection is not reused, even if its callers give up before their deadlines."""
     async with ActorTestCluster(actors=[Session], calls=CallSettings(timeout_ms=2_000)) as cluster:
         session = cluster.client.actor(Session, "a")
         assert await session.pass_on([]) == ["a"]
@@ -166,18 +169,18 @@ async def test_streamed_results_apply_backpressure(session: Session) -> None:
 
 
 @pytest.mark.slow
-async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -> None:
+async def test_stream_stays_open_while_both_sides_make_progress(session: Session) -> None:
     parts = session.reply(1_000, pause_ms=9_000)
     taken = [await anext(parts) for _ in range(5)]
-    assert taken[-1] == "4", "each part has the time of a call"
+    assert taken[-1] == "4", "each result must get a full call timeout"
     await parts.aclose()  # type: ignore[attr-defined]
     await asyncio.sleep(0.1)
     assert Session.ended == ["answered 5"]
     with pytest.raises(OutcomeUnknownError, match="was still running at the call's deadline"):
         [part async for part in session.reply(2, pause_ms=60_000)]
-    parts = session.reply(60)  # more than the actor may be ahead
+    parts = session.reply(60)  # more results than the stream buffers
     for part in range(60):
-        assert await anext(parts) == str(part), "a slow reader gets everything"
+        assert await anext(parts) == str(part), "a slow reader missed a result"
         await asyncio.sleep(9)
     parts = session.reply(1_000)
     await anext(parts)
@@ -187,9 +190,7 @@ async def test_a_stream_lasts_while_both_sides_make_progress(session: Session) -
         [part async for part in parts]
 
 
-async def test_a_reader_that_leaves_while_results_come_is_not_a_failure_of_the_actor(
-    session: Session, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_closing_stream_early_logs_no_actor_failure(session: Session, caplog: pytest.LogCaptureFixture) -> None:
     parts = session.reply(1_000)
     await anext(parts)
     await parts.aclose()  # type: ignore[attr-defined]
@@ -201,10 +202,10 @@ async def test_a_reader_that_leaves_while_results_come_is_not_a_failure_of_the_a
 async def test_event_subscribers_do_not_delay_a_move() -> None:
     async with ActorTestCluster(actors=[Session], hosts=2) as cluster:
         followed = asyncio.ensure_future(_count(cluster.client))
-        await asyncio.sleep(700)  # longer than an idle activation lives
+        await asyncio.sleep(700)  # longer than the idle timeout
         began_ms = cluster.clock.now_ms()
         await cluster.move(Session, "a")
-        assert cluster.clock.now_ms() - began_ms < 1_000, "the drain time was not needed"
+        assert cluster.clock.now_ms() - began_ms < 1_000, "the move waited for the drain timeout"
         assert await followed >= 700
         assert await cluster.client.actor(Session, "a").pass_on([])
 
@@ -217,10 +218,10 @@ async def _count(client: Client) -> int:
             count += 1
     except OutcomeUnknownError:
         return count
-    raise AssertionError("the stream ended by itself")
+    raise AssertionError("the stream ended without OutcomeUnknownError")
 
 
-async def test_a_host_reports_its_payload_limit_before_the_method_runs() -> None:
+async def test_oversized_argument_is_rejected_before_method_runs() -> None:
     Session.ended = []
     async with ActorTestCluster(actors=[Session], calls=CallSettings(payload_bytes_max=2_000)) as cluster:
         cluster.client.settings = cluster.client.pool._settings = CallSettings(payload_bytes_max=10_000)
@@ -249,7 +250,7 @@ class Lobby(Actor):
             self.left.append(number)
 
 
-async def test_each_follower_cleans_up_when_its_actor_moves() -> None:
+async def test_all_streams_clean_up_when_actor_moves() -> None:
     Lobby.left.clear()
     async with ActorTestCluster(actors=[Lobby], hosts=2) as cluster:
         streams = [cluster.client.actor(Lobby, "a").follow(number) for number in range(3)]
@@ -279,7 +280,7 @@ class Batch(Actor):
 
 
 @pytest.mark.parametrize(("reentrant", "reports"), [(False, 3), (True, 1)])
-async def test_branches_of_one_chain_take_turns_unless_the_actor_is_reentrant(
+async def test_parallel_callbacks_overlap_only_if_reentrant(
     reentrant: bool, reports: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Batch, "reentrant", reentrant)
@@ -287,7 +288,7 @@ async def test_branches_of_one_chain_take_turns_unless_the_actor_is_reentrant(
         assert await cluster.client.actor(Batch, "all").fan_out() == reports
 
 
-async def test_a_requested_leave_is_not_an_unexpected_stop() -> None:
+async def test_exit_after_graceful_shutdown_raises_nothing() -> None:
     async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
         host = cluster.hosts["host-1"]
         await cluster.stop("host-1")
@@ -310,7 +311,7 @@ class Survey(Actor):
         return self.steps
 
 
-async def test_a_task_does_not_belong_to_a_stream_whose_method_has_returned() -> None:
+async def test_task_of_finished_stream_can_call_its_actor() -> None:
     async with ActorTestCluster(actors=[Survey]) as cluster:
         survey = cluster.client.actor(Survey, "a")
         async for _ in survey.begin():
@@ -332,14 +333,14 @@ class Hall(Actor):
         return int(guests)
 
 
-async def test_interleaving_calls_that_waited_for_the_activation_are_bounded_too() -> None:
+async def test_mailbox_limits_interleaving_calls_during_activation() -> None:
     async with ActorTestCluster(actors=[Hall]) as cluster:
         calls = [cluster.client.actor(Hall, "a").stay() for _ in range(20)]
         results = await asyncio.gather(*calls, return_exceptions=True)
         assert max(each for each in results if isinstance(each, int)) == Hall.mailbox_max
 
 
-async def test_a_frozen_exception_of_on_activate_reaches_the_caller() -> None:
+async def test_frozen_activation_exception_reaches_caller() -> None:
     @dataclass(frozen=True)
     class ClosedError(Exception):
         pass
@@ -354,7 +355,7 @@ async def test_a_frozen_exception_of_on_activate_reaches_the_caller() -> None:
         assert failed.value.error_type.endswith("ClosedError")
 
 
-async def test_a_new_host_does_not_get_a_name_that_the_test_has_used() -> None:
+async def test_generated_host_name_skips_used_names() -> None:
     async with ActorTestCluster(actors=[Hall], hosts=1) as cluster:
         await cluster.add_host("host-2")
         assert await cluster.add_host() == "host-3"

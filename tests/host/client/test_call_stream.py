@@ -44,7 +44,7 @@ class Caller:
         self.failures += [each.failure for each in map(InvokeReply.FromString, read.replies) if each.failure.text]
 
     def call(self, methods: Iterable[str], first: int = 1, results_wait_ms: int = 0) -> None:
-        """One message with calls."""
+        """Send one message that contains a call to each of `methods`."""
         requests = [
             InvokeRequest(
                 actor_type="A", method=method, number=number, timeout_ms=600_000, results_wait_ms=results_wait_ms
@@ -56,8 +56,11 @@ class Caller:
 
 
 class Actors:
-    """Answers calls by method name: "large" and "small", instantly or after a "slow" second; "stream"; those
-    that "wait" until `woken` is set. `kept_bytes`: of results that were made."""
+    """Fake actors whose behavior depends on words in the method name.
+
+    "large" and "small" set the result's size, "slow" adds a second, and "waits" blocks until `woken` is set. A
+    streaming call yields 100 MB. `kept_bytes` is the total size of all results produced.
+    """
 
     def __init__(self) -> None:
         self.kept_bytes = 0
@@ -123,7 +126,7 @@ async def test_unread_streamed_results_are_bounded(caller: Caller, actors: Actor
     serving = serve(caller, actors)
     caller.call(["stream"] * 30, results_wait_ms=600_000)
     await advance(UNREAD_MS - 1000)
-    assert actors.kept_bytes <= REPLY_BYTES_MAX + 30 * MB, "each turn has made one that waits for room"
+    assert actors.kept_bytes <= REPLY_BYTES_MAX + 30 * MB, "a turn produced more than one result beyond the buffer"
     await advance(2000)
     assert serving.result().code is Code.RESOURCE_EXHAUSTED
 
@@ -141,7 +144,7 @@ async def test_a_stream_with_too_many_unread_replies_is_closed(caller: Caller, a
 async def test_calls_from_one_caller_are_bounded(
     *, bound: str, limit: int, answered: int, caller: Caller, actors: Actors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It leaves further arguments unread, and refuses further calls."""
+    """At the byte limit, the host stops reading from the stream. At the call limit, it rejects further calls."""
     monkeypatch.setattr(stream, bound, limit)
     serving = serve(caller, actors)
     caller.reads.set()
@@ -155,16 +158,16 @@ async def test_calls_from_one_caller_are_bounded(
     serving.cancel()
 
 
-async def test_a_call_that_is_abandoned_before_it_begins_is_forgotten(caller: Caller, actors: Actors) -> None:
+async def test_call_abandoned_before_start_is_dropped(caller: Caller, actors: Actors) -> None:
     serving = serve(caller, actors)
     caller.call(["small"])
     caller.messages.put_nowait(CallerMessage(given_up=[1]).SerializeToString())
     caller.messages.put_nowait(None)
     await advance(0)
-    assert serving.result().code is Code.OK, "the stream ends when no call runs any more"
+    assert serving.result().code is Code.OK, "the stream did not close cleanly after its last call"
 
 
-async def test_a_host_that_streams_more_than_was_asked_for_is_rejected() -> None:
+async def test_results_beyond_stream_window_are_rejected() -> None:
     results = Results(1000)
     for _ in range(32):
         results.put_nowait(b"")
@@ -172,7 +175,7 @@ async def test_a_host_that_streams_more_than_was_asked_for_is_rejected() -> None
         results.put_nowait(b"")
 
 
-async def test_a_turn_streams_its_results_while_large_replies_keep_the_caller_busy(
+async def test_large_replies_do_not_starve_streamed_results(
     caller: Caller, actors: Actors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streamed: list[bool] = []

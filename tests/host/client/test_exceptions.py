@@ -36,33 +36,33 @@ from callboard.testing import ActorTestCluster
 
 
 class SoldOutError(Exception):
-    """Its constructor wants something else than `args`."""
+    """An exception whose constructor parameters differ from its `args`."""
 
     def __init__(self, item: str, left: int) -> None:
         super().__init__(f"{item}: {left} left")
         self.item, self.left, self.shelf = item, left, object()
 
 
-def caught(error: BaseException) -> SerializedException:
-    """The exception as it travels, raised here."""
+def raise_and_serialize(error: BaseException) -> SerializedException:
+    """Raise `error` so that it has a traceback, and return its serialized form."""
     try:
         raise error
     except BaseException as found:  # noqa: BLE001
         return serialize_exception(found, str(found))
 
 
-def test_an_exception_arrives_with_class_text_and_plain_attributes() -> None:
-    travelled = caught(SoldOutError("tea", 0))
-    arrived = travelled.to_exception()
+def test_exception_keeps_class_message_and_attributes() -> None:
+    serialized = raise_and_serialize(SoldOutError("tea", 0))
+    arrived = serialized.to_exception()
     assert isinstance(arrived, SoldOutError)
     assert (str(arrived), arrived.item, arrived.left, hasattr(arrived, "shelf")) == ("tea: 0 left", "tea", 0, False)
-    assert "raise error" in travelled.traceback
+    assert "raise error" in serialized.traceback
     for error in (
         FileNotFoundError(2, "none", "a.txt"),
         KeyError("x"),
         UnicodeDecodeError("utf-8", b"\xff", 0, 1, "no"),
     ):
-        found = caught(error).to_exception()
+        found = raise_and_serialize(error).to_exception()
         assert (type(found), str(found)) == (type(error), str(error))
 
 
@@ -88,15 +88,16 @@ def test_arguments_and_attributes_arrive_with_their_types(value: object) -> None
 
 
 @pytest.mark.parametrize("value", [object(), "x" * STATE_BYTES_MAX, [0] * STATE_BYTES_MAX], ids=type)
-def test_an_exception_names_the_attributes_that_it_has_lost(value: object) -> None:
+def test_dropped_attributes_are_listed_in_note(value: object) -> None:
     error = SoldOutError("tea", 0)
     error.shelf = value
     note = "The actor's host could not send these attributes: shelf"
-    assert vars(caught(error).to_exception()) == {"item": "tea", "left": 0, "__notes__": [note]}
+    assert vars(raise_and_serialize(error).to_exception()) == {"item": "tea", "left": 0, "__notes__": [note]}
 
 
 @pytest.mark.parametrize("name", ["http:HTTPStatus", "nowhere:Status", "builtins:bytearray"])
-def test_a_sender_cannot_choose_other_classes_and_unknown_members_arrive_as_values(name: str) -> None:
+def test_unknown_enum_member_arrives_as_plain_value(name: str) -> None:
+    """A class name in the message must not let the sender instantiate an arbitrary class."""
     state = msgspec.msgpack.encode([[msgspec.msgpack.Ext(0, msgspec.msgpack.encode([name, 7]))], {}])
     assert repr(SerializedException("builtins:ValueError", state).to_exception()) == "ValueError(7)"
 
@@ -114,34 +115,36 @@ class LateError(RejectedError):
 
 
 def test_the_error_of_a_call_can_be_pickled() -> None:
-    error = pickle.loads(pickle.dumps(ActorFailedError("SoldOutError", "tea", caught(SoldOutError("tea", 0)))))  # noqa: S301
+    error = pickle.loads(  # noqa: S301
+        pickle.dumps(ActorFailedError("SoldOutError", "tea", raise_and_serialize(SoldOutError("tea", 0))))
+    )
     assert (str(error), type(error.__cause__), len(error.__notes__)) == ("SoldOutError: tea", SoldOutError, 1)
 
 
-def test_attributes_in_slots_arrive() -> None:
-    rejected, late = caught(RejectedError("tea", object())).to_exception(), LateError(2)
+def test_slotted_exception_keeps_attributes() -> None:
+    rejected, late = raise_and_serialize(RejectedError("tea", object())).to_exception(), LateError(2)
     assert isinstance(rejected, RejectedError)
     assert (rejected.item, hasattr(rejected, "shelf"), hasattr(rejected, "unset")) == ("tea", False, False)
     late.item = "tea"
-    arrived = caught(late).to_exception()
+    arrived = raise_and_serialize(late).to_exception()
     assert isinstance(arrived, LateError)
     assert (arrived.item, arrived.days) == ("tea", 2)
 
 
-def test_the_exceptions_of_a_group_arrive_with_it() -> None:
+def test_exception_group_keeps_its_members() -> None:
     def group(rejected: object) -> BaseException:
         inner = ExceptionGroup("two tasks", [SoldOutError("tea", 0), ValueError(rejected)])
         return BaseExceptionGroup("all", [inner, KeyboardInterrupt()])
 
-    arrived = caught(group(object)).to_exception()
+    arrived = raise_and_serialize(group(object)).to_exception()
     assert repr(arrived) == repr(group(str(object)))
     assert isinstance(arrived, BaseExceptionGroup)
     assert arrived.subgroup(SoldOutError) is not None
 
 
 def test_unserializable_exceptions_keep_class_and_message() -> None:
-    assert repr(caught(ValueError(object)).to_exception()) == f"ValueError({str(object)!r})"
-    large = caught(ValueError("x" * 2 * STATE_BYTES_MAX))
+    assert repr(raise_and_serialize(ValueError(object)).to_exception()) == f"ValueError({str(object)!r})"
+    large = raise_and_serialize(ValueError("x" * 2 * STATE_BYTES_MAX))
     assert len(large.state) <= STATE_BYTES_MAX
     assert len(large.traceback) == TRACEBACK_CHARACTERS_MAX
     assert len(sanitize_text("x" * 2 * TEXT_BYTES_MAX)) == TEXT_BYTES_MAX
@@ -149,7 +152,7 @@ def test_unserializable_exceptions_keep_class_and_message() -> None:
 
 
 class ManyError(Exception):
-    """Python asks for its length when it prints it."""
+    """An exception whose `__len__` needs an unserializable attribute. Formatting a traceback calls `__len__`."""
 
     def __init__(self) -> None:
         self.parts = range(2)
@@ -158,26 +161,26 @@ class ManyError(Exception):
         return len(self.parts)
 
 
-def test_a_caller_can_print_an_error_whose_cause_lacks_an_attribute() -> None:
+def test_error_with_incomplete_cause_is_printable() -> None:
     with HTTPError("/hook", 501, "Not Implemented", Message(), io.BytesIO()) as rejected:
         for error in (rejected, ManyError()):
-            arrived = ActorFailedError(type(error).__name__, str(error), caught(error))
+            arrived = ActorFailedError(type(error).__name__, str(error), raise_and_serialize(error))
             assert "raise error" in "".join(traceback.format_exception(arrived))
 
 
 def test_only_locally_known_exception_classes_are_rebuilt() -> None:
-    travelled = caught(SoldOutError("tea", 0))
-    for name in ("nowhere:SoldOutError", "builtins:object", "os:system", "", f"{__name__}:caught"):
-        assert evolve(travelled, class_name=name).to_exception() is None
-    assert evolve(travelled, state=b"\xc1").to_exception() is None
+    serialized = raise_and_serialize(SoldOutError("tea", 0))
+    for name in ("nowhere:SoldOutError", "builtins:object", "os:system", "", f"{__name__}:raise_and_serialize"):
+        assert evolve(serialized, class_name=name).to_exception() is None
+    assert evolve(serialized, state=b"\xc1").to_exception() is None
 
 
-ENDING = (SystemExit, KeyboardInterrupt, GeneratorExit)
-"""Exceptions with which Python ends programs, event loops and coroutines, and which actors raise too."""
+EXIT_EXCEPTIONS = (SystemExit, KeyboardInterrupt, GeneratorExit)
+"""Exceptions that normally stop a program, an event loop or a coroutine. Actors can raise them too."""
 
 
 class Rejecting(msgspec.Struct):
-    """An argument that ends the program of whoever reads it."""
+    """An argument that raises `SystemExit` when it is decoded."""
 
     text: str
 
@@ -187,25 +190,25 @@ class Rejecting(msgspec.Struct):
 
 
 class Leaver(Actor):
-    """Uses a library that was made for command lines."""
+    """An actor that raises exit exceptions, as a command-line library would."""
 
     @method
     async def parse(self, kind: int) -> None:
         self.kind = kind
-        raise ENDING[kind]("usage: ...")
+        raise EXIT_EXCEPTIONS[kind]("usage: ...")
 
     @method
     async def read(self, argument: Rejecting) -> None:
         raise NotImplementedError
 
     async def on_deactivate(self, reason: DeactivationReason) -> None:
-        raise ENDING[self.kind]
+        raise EXIT_EXCEPTIONS[self.kind]
 
 
-async def test_an_actor_that_exits_does_not_end_its_host() -> None:
+async def test_exit_exception_in_actor_does_not_stop_host() -> None:
     async with ActorTestCluster(actors=[Leaver], hosts=2) as cluster:
         before = cluster.clock.now_ms()
-        for kind, error in enumerate(ENDING):
+        for kind, error in enumerate(EXIT_EXCEPTIONS):
             for _ in range(2):
                 with pytest.raises(ActorFailedError, match=f"{error.__name__}: usage"):
                     await cluster.client.actor(Leaver, "a").parse(kind)
@@ -218,8 +221,8 @@ async def test_an_actor_that_exits_does_not_end_its_host() -> None:
         assert cluster.clock.now_ms() - before < 5_000  # no caller waited for its deadline
 
 
-class TextOfAnObjectError(Exception):
-    """Its text needs an attribute that does not travel."""
+class RequestError(Exception):
+    """An exception whose message needs an unserializable attribute."""
 
     def __init__(self) -> None:
         self.request = object()
@@ -228,11 +231,11 @@ class TextOfAnObjectError(Exception):
         return f"{self.request} failed"
 
 
-def test_an_exception_whose_text_needs_a_lost_attribute_is_not_rebuilt() -> None:
-    assert serialize_exception(TextOfAnObjectError(), "failed").to_exception() is None
+def test_unprintable_exception_is_not_rebuilt() -> None:
+    assert serialize_exception(RequestError(), "failed").to_exception() is None
 
 
-def test_a_console_script_does_not_hide_the_module_of_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_does_not_shadow_module_with_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
     script = types.ModuleType("__main__")
     script.__file__ = "/usr/bin/queue"
     monkeypatch.setitem(sys.modules, "__main__", script)
@@ -265,17 +268,17 @@ class ShortageModel(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("kind", [Shortage, SlottedShortage, ShortageStruct, ShortageModel])
-def test_records_in_arguments_and_attributes_arrive(kind: type) -> None:
+def test_exception_keeps_dataclasses_and_models(kind: type) -> None:
     error = ValueError(kind(item=[kind(item=HTTPStatus.GONE)]))
     vars(error).update(shortage=error.args[0], shelf=kind(item=object()))
-    arrived = caught(error).to_exception()
+    arrived = raise_and_serialize(error).to_exception()
     assert repr(arrived) == repr(error)
     note = "The actor's host could not send these attributes: shelf"
     assert vars(arrived) == {"shortage": error.args[0], "__notes__": [note]}
 
 
 @pytest.mark.parametrize("name", ["Unknown", "Leaver", "Shortage", "SlottedShortage", "ShortageStruct"])
-def test_a_record_that_the_caller_cannot_rebuild_arrives_as_a_dict(name: str) -> None:
+def test_unknown_record_arrives_as_dict(name: str) -> None:
     record = msgspec.msgpack.Ext(0, msgspec.msgpack.encode([f"{__name__}:{name}", {"sku": 7}]))
     arrived = SerializedException("builtins:ValueError", msgspec.msgpack.encode([[record], {}])).to_exception()
     assert repr(arrived) == "ValueError({'sku': 7})"
@@ -286,19 +289,19 @@ def test_large_records_do_not_displace_small_attributes(*, in_arguments: bool) -
     large = Shortage("x" * (STATE_BYTES_MAX * 2 // 3))
     error = ValueError(large if in_arguments else "sold out")
     vars(error).update(first=large, second=large, status=409)
-    arrived = caught(error).to_exception()
+    arrived = raise_and_serialize(error).to_exception()
     assert arrived is not None
     assert (arrived.args, vars(arrived)["status"]) == (error.args, 409)
     assert arrived.__notes__[0].endswith("first, second" if in_arguments else ": second")
 
 
 def test_a_set_of_unknown_records_arrives_as_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent = caught(ValueError({Shortage("tea")}))
+    sent = raise_and_serialize(ValueError({Shortage("tea")}))
     monkeypatch.delitem(globals(), "Shortage")
     assert repr(sent.to_exception()) == "ValueError([{'item': 'tea'}])"
 
 
-def test_the_notes_of_an_exception_travel_only_in_its_traceback() -> None:
+def test_notes_are_sent_only_in_traceback() -> None:
     error = KeyError("sku")
     error.add_note("a note")
     assert b"a note" not in serialize_exception(error, "sku").state

@@ -30,20 +30,20 @@ from callboard.host import (
     method,
 )
 from callboard.testing import ActorTestCluster
-from tests.support.replicas import host_of, memory_settings, serving, until
+from tests.support.replicas import make_host, memory_settings, run_replica, until
 
 SHORT_MS = 500
 
 
 class MuteError(Exception):
-    """Has no text."""
+    """An exception whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise RuntimeError("no words")
 
 
 class OutcomeError(BaseException):
-    """Not for `except Exception`, like those with which test frameworks and task groups end what runs."""
+    """Bypasses `except Exception`, like the control-flow exceptions of test frameworks and task groups."""
 
 
 class Line(msgspec.Struct):
@@ -52,7 +52,7 @@ class Line(msgspec.Struct):
 
 
 class Shop(Actor):
-    """Notes which of its methods began. Those of an actor whose id begins with "held" wait at the end of a turn."""
+    """Records in `began` which methods started. `hold`, and activating a "slow" actor, block until `door` is set."""
 
     mailbox_max = 1
     began: ClassVar[set[tuple[str, str]]] = set()
@@ -106,7 +106,7 @@ class Shop(Actor):
                 return "x" * 2_000_000  # type: ignore[return-value]
             case "await":
                 forgotten = self.helped()
-                asyncio.get_running_loop().call_soon(forgotten.close)  # else Python warns in a later test
+                asyncio.get_running_loop().call_soon(forgotten.close)  # prevents a warning in a later test
                 return forgotten  # type: ignore[return-value]
             case _:
                 return object()  # type: ignore[return-value]
@@ -116,8 +116,8 @@ class Shop(Actor):
         raise NotImplementedError
 
 
-def shop_of_another_release() -> type[Actor]:
-    """As a caller has it that was not updated yet."""
+def make_outdated_shop_class() -> type[Actor]:
+    """Return `Shop` as a caller on an older release declares it, with a different result type."""
 
     class Shop(Actor):
         @method
@@ -128,8 +128,8 @@ def shop_of_another_release() -> type[Actor]:
 
 
 @frozen
-class Ending:
-    """One call to an actor of its own, and what it ends with. `method`: the one that may or may not begin."""
+class FailureCase:
+    """A call and its expected error. The error must be definite if and only if `method` did not start."""
 
     actor_id: str
     method: str
@@ -138,69 +138,73 @@ class Ending:
     text: str
 
 
-def raw(actor_id: str, called: str, payload: bytes, text: str) -> Ending:
-    """Make a call that no reference would send."""
-    return Ending(actor_id, called, lambda client, name: client.call("Shop", name, called, payload), BadCallError, text)
+def make_raw_case(actor_id: str, called: str, payload: bytes, text: str) -> FailureCase:
+    """Return a case that sends a payload that an actor reference would never produce."""
+    return FailureCase(
+        actor_id, called, lambda client, name: client.call("Shop", name, called, payload), BadCallError, text
+    )
 
 
-def fails(how: str, text: str) -> Ending:
-    return Ending(how, "fail", lambda client, name: client.actor(Shop, name).fail(how), ActorFailedError, text)
+def make_fail_case(how: str, text: str) -> FailureCase:
+    return FailureCase(how, "fail", lambda client, name: client.actor(Shop, name).fail(how), ActorFailedError, text)
 
 
-def buys(actor_id: str, error: type[CallError], text: str, *, timeout_ms: int = 10_000, item: Any = "tea") -> Ending:
+def make_buy_case(
+    actor_id: str, error: type[CallError], text: str, *, timeout_ms: int = 10_000, item: Any = "tea"
+) -> FailureCase:
     def call(client: Client, name: str) -> Awaitable[str]:
         return client.actor(Shop, name, timeout_ms=timeout_ms).buy(item)
 
-    return Ending(actor_id, "buy", call, error, text)
+    return FailureCase(actor_id, "buy", call, error, text)
 
 
-def calls_from_another_release(client: Client, name: str) -> Awaitable[Any]:
-    return client.actor(shop_of_another_release(), name).buy("tea")  # type: ignore[attr-defined, no-any-return]
+def call_from_older_release(client: Client, name: str) -> Awaitable[Any]:
+    return client.actor(make_outdated_shop_class(), name).buy("tea")  # type: ignore[attr-defined, no-any-return]
 
 
-def holds_too_long(client: Client, name: str) -> Awaitable[None]:
+def hold_past_deadline(client: Client, name: str) -> Awaitable[None]:
     return client.actor(Shop, name, timeout_ms=SHORT_MS).hold()
 
 
-ENDINGS = [
-    raw(
+CASES = [
+    make_raw_case(
         "argument of another type",
         "buy",
         msgspec.msgpack.encode({"item": 5}),
         "argument item of Shop.buy: Expected `str`, got `int`",
     ),
-    raw(
+    make_raw_case(
         "part of another type",
         "order",
         msgspec.msgpack.encode({"street": "Main St", "lines": [{"item": "tea", "pieces": "2"}]}),
         "argument lines of Shop.order: Expected `int`, got `str` - at `lines[0].pieces`",
     ),
-    buys("unsendable", BadCallError, "argument item of Shop.buy: values of type object cannot", item=object()),
-    raw("argument that is no UTF-8", "buy", b"\x81\xa4item\xa1\xff", "utf-8"),
-    raw("arguments that are no msgpack", "buy", b"\xc1", "malformed"),
-    raw("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "while deserializing"),
-    raw("no such method", "sell", b"\x80", "has no method 'sell'"),
-    buys("", BadCallError, "actor id '' is empty"),
-    buys("id that is no UTF-8 \udce9", BadCallError, "is not valid Unicode"),
-    buys("large argument", BadCallError, "2000011 bytes; the limit is", item="x" * 2_000_000),
-    fails("text", r"FileNotFoundError: caf\udce9.txt"),
-    fails("long", "ValueError: xxx"),
-    fails("mute", "MuteError: cannot format the message"),
-    fails("cancelled", "CancelledError: "),
-    fails("outcome", "OutcomeError: skipped"),
-    fails("type", "ResultError: result of Shop.fail: Expected `int`, got `str`"),
-    fails("size", "ResultError: result of Shop.fail: 2000005 bytes; the limit"),
-    fails("object", "ResultError: result of Shop.fail: values of type object cannot be encoded"),
-    fails("await", "ResultError: result of Shop.fail: Shop.helped was not awaited: `await` is missing"),
-    Ending("old caller", "buy", calls_from_another_release, ActorFailedError, "ResultError: result of "),
-    buys("broken", ActivationFailedError, "OSError: no database"),
-    buys("slow", NotServedError, "did not start before the call's deadline", timeout_ms=SHORT_MS),
-    buys("held", NotServedError, "was busy with other calls until the deadline", timeout_ms=SHORT_MS),
-    buys("held, with one that waits", BusyError, "1 calls are waiting for"),
-    Ending(
+    make_buy_case("unsendable", BadCallError, "argument item of Shop.buy: values of type object cannot", item=object()),
+    make_raw_case("argument that is no UTF-8", "buy", b"\x81\xa4item\xa1\xff", "utf-8"),
+    make_raw_case("arguments that are no msgpack", "buy", b"\xc1", "malformed"),
+    make_raw_case("deep argument", "anything", b"\x81\xa4item" + b"\x91" * 200_000 + b"\xc0", "while deserializing"),
+    make_raw_case("no such method", "sell", b"\x80", "has no method 'sell'"),
+    make_buy_case("", BadCallError, "actor id '' is empty"),
+    make_buy_case("id that is no UTF-8 \udce9", BadCallError, "is not valid Unicode"),
+    make_buy_case("large argument", BadCallError, "2000011 bytes; the limit is", item="x" * 2_000_000),
+    make_fail_case("text", r"FileNotFoundError: caf\udce9.txt"),
+    make_fail_case("long", "ValueError: xxx"),
+    make_fail_case("mute", "MuteError: cannot format the message"),
+    make_fail_case("cancelled", "CancelledError: "),
+    make_fail_case("outcome", "OutcomeError: skipped"),
+    make_fail_case("type", "ResultError: result of Shop.fail: Expected `int`, got `str`"),
+    make_fail_case("size", "ResultError: result of Shop.fail: 2000005 bytes; the limit"),
+    make_fail_case("object", "ResultError: result of Shop.fail: values of type object cannot be encoded"),
+    make_fail_case("await", "ResultError: result of Shop.fail: Shop.helped was not awaited: `await` is missing"),
+    FailureCase("old caller", "buy", call_from_older_release, ActorFailedError, "ResultError: result of "),
+    make_buy_case("broken", ActivationFailedError, "OSError: no database"),
+    make_buy_case("slow", NotServedError, "did not start before the call's deadline", timeout_ms=SHORT_MS),
+    make_buy_case("held", NotServedError, "was busy with other calls until the deadline", timeout_ms=SHORT_MS),
+    make_buy_case("held, with one that waits", BusyError, "1 calls are waiting for"),
+    FailureCase(
         "too long",
         "hold",
-        holds_too_long,
+        hold_past_deadline,
         OutcomeUnknownError,
         "was still running at the call's deadline, and was cancelled",
     ),
@@ -215,24 +219,24 @@ async def in_test_cluster() -> AsyncIterator[Client]:
 
 @asynccontextmanager
 async def in_one_host() -> AsyncIterator[Client]:
-    async with serving(memory_settings()) as replica, host_of(replica, "h", Shop, store=MemoryStore()) as host:
+    async with run_replica(memory_settings()) as replica, make_host(replica, "h", Shop, store=MemoryStore()) as host:
         yield host.client
 
 
 @asynccontextmanager
 async def between_processes() -> AsyncIterator[Client]:
-    """The router shares nothing with the host but the connection."""
-    async with serving(memory_settings()) as replica:
-        host = host_of(replica, "h", Shop, store=MemoryStore())
+    """Yield the client of a router, which reaches the host only over gRPC."""
+    async with run_replica(memory_settings()) as replica:
+        host = make_host(replica, "h", Shop, store=MemoryStore())
         async with host, Router(cluster=f"127.0.0.1:{replica.grpc_port}") as router:
             yield router.client
 
 
-async def ending(client: Client, expected: Ending) -> str:
-    """Return what is wrong with the end of this call, or nothing."""
+async def check_case(client: Client, expected: FailureCase) -> str:
+    """Make the call, and describe how its outcome differs from the expected one. Return "" if they match."""
     try:
         return f"{expected}: returned {await expected.call(client, expected.actor_id)!r}"
-    except Exception as error:  # noqa: BLE001  # anything but a CallError is a finding
+    except Exception as error:  # noqa: BLE001  # any other type is reported as a mismatch
         began = (expected.actor_id, expected.method) in Shop.began
         alike = type(error) is expected.error and expected.text in str(error) and error.definite is not began
         if isinstance(error, ActorFailedError):  # an exception that cannot be printed is not rebuilt
@@ -242,11 +246,13 @@ async def ending(client: Client, expected: Ending) -> str:
         return f"{expected}: {error!r:.300}, definite: {getattr(error, 'definite', None)}, the method began: {began}"
 
 
-async def ending_as_expected(client: Client, expected: Ending) -> str:
-    """On a busy machine a host's answer may come after the caller's deadline: then another actor is called, since the
-    first one may still be busy with this call."""
+async def check_case_with_retries(client: Client, expected: FailureCase) -> str:
+    """Run `check_case`, and retry if a busy machine delayed the reply past the caller's deadline.
+
+    A retry uses another actor if possible, because the first one may still be running the call.
+    """
     for _ in range(20):
-        problem = await ending(client, expected)
+        problem = await check_case(client, expected)
         if "timed out waiting for a reply" not in problem:
             break
         if expected not in HELD:
@@ -255,19 +261,19 @@ async def ending_as_expected(client: Client, expected: Ending) -> str:
 
 
 @pytest.mark.parametrize("place", [in_test_cluster, in_one_host, between_processes])
-async def test_call_outcomes_are_the_same_locally_remotely_and_in_tests(place: Callable[[], Any]) -> None:
+async def test_call_errors_match_on_every_transport(place: Callable[[], Any]) -> None:
     Shop.began, Shop.door = set(), asyncio.Event()
     async with place() as client:
         held = [asyncio.ensure_future(client.actor(Shop, each.actor_id, timeout_ms=60_000).hold()) for each in HELD]
-        await until(lambda: len(Shop.began) == len(held), "their turns have begun")
+        await until(lambda: len(Shop.began) == len(held), "the blocking turns have started")
         waits = asyncio.ensure_future(client.actor(Shop, HELD[1].actor_id, timeout_ms=60_000).buy("tea"))
         await asyncio.sleep(0)
-        problems = [await ending_as_expected(client, expected) for expected in ENDINGS]
+        problems = [await check_case_with_retries(client, expected) for expected in CASES]
         Shop.door.set()
         await asyncio.gather(*held, waits)
         assert [problem for problem in problems if problem] == []
         assert await client.actor(Shop, "slow").buy("tea") == "tea"
-        assert ("held", "buy") not in Shop.began, "a call was run after its caller was told that it was not"
+        assert ("held", "buy") not in Shop.began, "a call ran after it failed with a definite error"
 
 
-HELD = [each for each in ENDINGS if each.actor_id.startswith("held")]
+HELD = [each for each in CASES if each.actor_id.startswith("held")]

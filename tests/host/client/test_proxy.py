@@ -28,7 +28,7 @@ class Order:
     item: Any
 
 
-async def test_names_and_copies_of_references() -> None:
+async def test_reference_supports_copies_and_unusual_names() -> None:
     async with ActorTestCluster(actors=[Odd]) as cluster:
         odd = cluster.client.actor(Odd, "a")
         assert await odd.both(called=1, method=2) == 3

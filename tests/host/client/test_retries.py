@@ -12,10 +12,10 @@ from tests.support.mail import Mail
 
 
 class Unhosted(Mail):
-    """Was left out of `actors`."""
+    """An actor type that no host serves."""
 
 
-async def test_an_unservable_call_is_logged_once_before_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unservable_call_is_logged_once_before_deadline(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         router = Router(cluster="nowhere:1", system=cluster._make_system("router"))
         host = Host(

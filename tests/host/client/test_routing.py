@@ -12,7 +12,7 @@ from callboard.host.client import client
 from callboard.host.client.pool import GONE_MS
 from callboard.testing import ActorTestCluster
 from tests.support.cart import Cart
-from tests.support.endless import Endless, working
+from tests.support.endless import Endless, start_endless_call
 
 
 @pytest.mark.virtual_time
@@ -31,9 +31,9 @@ async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.virtual_time
-async def test_the_wait_for_a_host_that_left_the_table_is_bounded() -> None:
+async def test_call_to_removed_host_times_out() -> None:
     async with ActorTestCluster([Endless], hosts=2) as cluster:
-        call, owner = await working(cluster), cluster.owner(Endless, "a")
+        call, owner = await start_endless_call(cluster), cluster.owner(Endless, "a")
         cluster.processes[owner].freeze()
         tables = cluster.client.tables
         await cluster.until(lambda: tables.view is not None and len(tables.view.hosts) == 1)

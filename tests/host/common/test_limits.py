@@ -11,7 +11,7 @@ from callboard.host.common.limits import ReminderSettings, shorten_for_drift
 from tests.support.endless import HOUR_MS
 
 
-def test_a_duration_is_shortened_by_the_errors_of_two_clocks() -> None:
+def test_duration_is_shortened_for_clock_drift() -> None:
     assert [shorten_for_drift(1100, error_ppm) for error_ppm in (0, 100_000)] == [1100, 900]
 
 

@@ -13,6 +13,6 @@ def test_name_length_limits() -> None:
     assert accepted == [False, True, True, False]
 
 
-def test_an_address_for_metrics_is_checked_immediately() -> None:
+def test_invalid_metrics_address_is_rejected() -> None:
     with pytest.raises(SettingError, match="metrics"):
         HostSettings(metrics="nowhere")

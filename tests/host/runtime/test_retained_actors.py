@@ -20,7 +20,7 @@ from callboard.protos.generated import admin_pb2
 from callboard.server.hosts.driver import LeaderRunner
 from callboard.testing import ActorTestCluster
 from callboard.transport import StatusError
-from tests.support.endless import Endless, working
+from tests.support.endless import Endless, start_endless_call
 
 MINUTE_MS = 60_000
 TURN_MS = 12 * MINUTE_MS
@@ -29,7 +29,7 @@ DRAIN_MS, LEASE_MS = 1_500, 6_000
 
 
 class Export(Actor):
-    """Some exports take twelve minutes. Each records its host, to detect overlapping exports of one actor."""
+    """An actor whose exports take twelve minutes. `most` is the peak number of concurrent turns of one actor."""
 
     begun: Counter[str]
     running: Counter[str]
@@ -59,7 +59,7 @@ class Export(Actor):
 
 
 @pytest.fixture(autouse=True)
-def nothing_has_run() -> None:
+def reset_counters() -> None:
     Export.begun, Export.running, Export.most = Counter(), Counter(), 0
     Talk.turns = Talk.most = 0
 
@@ -67,17 +67,19 @@ def nothing_has_run() -> None:
 both_kinds_of_methods = pytest.mark.parametrize("name", ["write", "write_interleaved"])
 
 
-async def writing(cluster: ActorTestCluster, actor_id: str, name: str) -> asyncio.Task[str]:
-    """An export that runs in the method of this name."""
+async def start_export(cluster: ActorTestCluster, actor_id: str, name: str) -> asyncio.Task[str]:
+    """Start an export by calling the method `name`, and return the pending call."""
     export = cluster.client.actor(Export, actor_id, timeout_ms=2 * TURN_MS)
     turn: asyncio.Task[str] = asyncio.ensure_future(getattr(export, name)())
     await cluster.advance(1000)
     return turn
 
 
-async def replace_everything(cluster: ActorTestCluster) -> list[asyncio.Task[bool]]:
-    """Two hosts join, each of the first three is replaced, and another replica leads. Returns the stops of the first
-    three, which wait for turns."""
+async def run_rolling_deploy(cluster: ActorTestCluster) -> list[asyncio.Task[bool]]:
+    """Add two hosts, replace the original three, and change the leader.
+
+    Return the graceful shutdowns of the original hosts, which are still waiting for their turns.
+    """
     await cluster.add_host()
     stops = []
     for name in ("host-1", "host-2", "host-3"):
@@ -93,8 +95,8 @@ async def replace_everything(cluster: ActorTestCluster) -> list[asyncio.Task[boo
 
 
 @pytest.mark.slow
-async def test_long_turns_survive_a_rolling_deploy_and_delay_no_other_actor() -> None:
-    """Only the limit of an orderly stop is set: the default would cut off turns of twelve minutes."""
+async def test_long_turns_survive_rolling_deploy() -> None:
+    """Other actors are not delayed. The shutdown timeout is raised, because the default would cancel these turns."""
     async with ActorTestCluster(actors=[Export], hosts=3, replicas=3, leave_timeout_ms=2 * TURN_MS) as cluster:
         client, waits = cluster.client, list[int]()
         turns = [
@@ -112,7 +114,7 @@ async def test_long_turns_survive_a_rolling_deploy_and_delay_no_other_actor() ->
         changing = True
         others = [asyncio.ensure_future(ask_again(f"idle-{n}")) for n in range(IDLE)]
         await cluster.advance(1000)
-        stops = await replace_everything(cluster)
+        stops = await run_rolling_deploy(cluster)
         changing = False
         await asyncio.gather(*others)
         assert max(waits) <= DRAIN_MS
@@ -134,7 +136,7 @@ async def move_to(cluster: ActorTestCluster, actor: type[Actor], name: str) -> N
 
 
 class Game(Actor):
-    """Writes its state only at its end, which takes two seconds."""
+    """Saves its state only in `on_deactivate`, which takes two seconds."""
 
     async def on_activate(self) -> None:
         self.score = int(await self.context.load() or b"0")
@@ -165,11 +167,10 @@ async def test_a_slow_deactivation_loses_no_state(change: str) -> None:
 
 
 @both_kinds_of_methods
-async def test_a_turn_beyond_the_limit_of_a_stop_is_cut_off_and_the_actor_does_not_wait_for_the_lease(
-    name: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_shutdown_timeout_cancels_turn(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """The actor then moves without waiting for the lease to expire."""
     async with ActorTestCluster(actors=[Export], hosts=2, leave_timeout_ms=MINUTE_MS) as cluster:
-        turn = await writing(cluster, "a", name)
+        turn = await start_export(cluster, "a", name)
         began_ms = cluster.clock.now_ms()
         await cluster.stop(cluster.owner(Export, "a"))
         assert await cluster.client.actor(Export, "a").ask() == 1
@@ -181,14 +182,14 @@ async def test_a_turn_beyond_the_limit_of_a_stop_is_cut_off_and_the_actor_does_n
 
 @pytest.mark.slow
 @both_kinds_of_methods
-async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Only that one."""
+async def test_operator_can_list_and_cancel_retained_turn(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Cancelling one actor's turn leaves the other actor's turn running."""
     async with ActorTestCluster(actors=[Export], hosts=2, replicas=3) as cluster:
         await move_to(cluster, Export, "host-1")
-        turns = [await writing(cluster, each, name) for each in "ab"]
+        turns = [await start_export(cluster, each, name) for each in "ab"]
         await move_to(cluster, Export, "host-2")
         await cluster.advance(MINUTE_MS)
-        loads = [runner.moved_turns(each) for runner, each in told(cluster)]
+        loads = [runner.moved_turns(each) for runner, each in list_runners_and_incarnations(cluster)]
         assert [[(turn.actor_id, turn.method) for turn in named] for named in loads if named] == [
             [("a", name), ("b", name)]
         ]
@@ -205,23 +206,23 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
     assert sum("at an operator's request" in each.message for each in caplog.records) == 1
 
 
-def told(cluster: ActorTestCluster) -> list[tuple[LeaderRunner, int]]:
-    """The leader's view of the namespace, for each host."""
+def list_runners_and_incarnations(cluster: ActorTestCluster) -> list[tuple[LeaderRunner, int]]:
+    """Return the leader's runner for the namespace, paired with each host's incarnation."""
     runners = [runner for each in cluster.replicas.values() for runner in each.epochs.leader_runners().values()]
     incarnations = [host.runner.protocol.incarnation for host in cluster.hosts.values()]
     return [(runner, each) for runner in runners for each in incarnations]
 
 
-# -- calls within and beside a moved turn ------------------------------------------------------------------------------
+# -- reentrant and interleaving calls to a retained actor --------------------------------------------------------------
 
 
 class Talk(Actor):
-    """A long conversation: its turn goes on until `stop`, and asks a Friend whenever it is told to."""
+    """A long conversation. Each call to `proceed` makes the running `talk` turn either call a `Friend` or return."""
 
     reentrant = True
     turns = 0
     most = 0
-    """Turns of all instances that ran concurrently."""
+    """The peak number of concurrent `talk` turns across all activations."""
 
     async def on_activate(self) -> None:
         self.heard: list[str] = []
@@ -277,8 +278,8 @@ class Friend(Actor):
         return await self.context.actor(Talk, actor_id).hear("hello")
 
 
-async def talking(cluster: ActorTestCluster) -> asyncio.Task[list[str]]:
-    """A conversation that runs at host-1."""
+async def start_talk(cluster: ActorTestCluster) -> asyncio.Task[list[str]]:
+    """Start a conversation on host-1, and return the pending call."""
     await move_to(cluster, Talk, "host-1")
     turn = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=2 * TURN_MS).talk())
     await cluster.advance(1000)
@@ -286,13 +287,13 @@ async def talking(cluster: ActorTestCluster) -> asyncio.Task[list[str]]:
 
 
 @pytest.mark.parametrize("moves", [["host-2"], ["host-2", "host-1"], ["host-2", "host-3"]], ids=["once", "back", "on"])
-async def test_a_moved_turn_is_called_back_and_stopped(moves: list[str]) -> None:
+async def test_retained_actor_gets_reentrant_and_interleaving_calls(moves: list[str]) -> None:
     async with ActorTestCluster(actors=[Talk, Friend], hosts=3) as cluster:
-        turn, talk = await talking(cluster), cluster.client.actor(Talk, "a")
+        turn, talk = await start_talk(cluster), cluster.client.actor(Talk, "a")
         for name in moves:
             await move_to(cluster, Talk, name)
         other = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=2 * TURN_MS).hear("new here"))
-        words = [word async for word in listening(cluster)]
+        words = [word async for word in listen_for_callback(cluster)]
         assert words == ["hello"]
         assert not other.done()
         began_ms = cluster.clock.now_ms()
@@ -303,7 +304,7 @@ async def test_a_moved_turn_is_called_back_and_stopped(moves: list[str]) -> None
         assert Talk.most == 1
 
 
-async def listening(cluster: ActorTestCluster) -> AsyncIterator[str]:
+async def listen_for_callback(cluster: ActorTestCluster) -> AsyncIterator[str]:
     """Listen to the conversation, and have it call a friend, who calls back."""
     talk = cluster.client.actor(Talk, "a")
     heard = talk.listen()
@@ -314,7 +315,7 @@ async def listening(cluster: ActorTestCluster) -> AsyncIterator[str]:
         yield word
 
 
-async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> None:
+async def test_call_reaches_actor_retained_for_interleaving_turn() -> None:
     async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
         await move_to(cluster, Talk, "host-1")
         poll = asyncio.ensure_future(cluster.client.actor(Talk, "a", timeout_ms=TURN_MS).poll(600))
@@ -326,8 +327,11 @@ async def test_a_stop_reaches_an_interleaving_call_that_holds_up_a_move() -> Non
 
 
 @pytest.mark.parametrize(("names", "seconds"), [(["poll"], 15), (["poll", "poll_too"], 1.5)])
-async def test_interleaving_calls_that_overlap_do_not_outlast_a_stop(names: list[str], seconds: float) -> None:
-    """A host that stops waits for 20 s. With two methods, each call begins while only the other method runs."""
+async def test_overlapping_calls_do_not_prolong_shutdown(names: list[str], seconds: float) -> None:
+    """A continuous series of interleaving calls must not keep the actor on its host until the 20 s shutdown timeout.
+
+    With two methods, each call starts while only the other method is running.
+    """
     async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
         talk, polls = cluster.client.actor(Talk, "a", timeout_ms=MINUTE_MS), list[asyncio.Task[bool]]()
 
@@ -344,10 +348,10 @@ async def test_interleaving_calls_that_overlap_do_not_outlast_a_stop(names: list
 
 
 @pytest.mark.virtual_time
-async def test_retained_turns_time_out_and_the_longest_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retained_turns_are_reported_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handoff, "MOVED_NAMED_MAX", 2)
     async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
-        calls = [await working(cluster, name) for name in "abc"]
+        calls = [await start_endless_call(cluster, name) for name in "abc"]
         await cluster.add_host()
         await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
         await cluster.advance(10_000)

@@ -1,4 +1,4 @@
-"""Reminders and owned keys keep running, and operators learn of those that keep failing."""
+"""Tests that reminders and owned keys keep running, and that repeated failures are reported to operators."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_normal_return_resets_the_crash_count() -> None:
             await cluster.add_host(host)
 
 
-async def test_crash_backoff_ends_at_five_minutes() -> None:
+async def test_crash_backoff_is_capped_at_five_minutes() -> None:
     crashes, key = CrashBackoff(MemoryStore(), System(), ReminderSettings()), ActorKey("shop", "Poller", "inbox")
     for fence in range(1, 10):
         await crashes.record_start(key, fence, has_waited=True)
@@ -80,7 +80,7 @@ async def test_owned_function_calls_actors() -> None:
 
 
 @pytest.mark.parametrize("fails_after_s", [0, 30])
-async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
+async def test_failing_reminders_and_keys_are_reported(fails_after_s: int) -> None:
     is_broken = True
 
     @owned("Poller", keys=["inbox"])
@@ -109,7 +109,7 @@ async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
         assert not (await replica.admin.handoff(admin_pb2.HandoffRequest())).problems
 
 
-async def test_doctor_does_not_wait_for_a_renewal() -> None:
+async def test_doctor_reads_failing_keys_from_host() -> None:
     @owned("Feed", keys=["news"])
     async def follow(_key: OwnedKey) -> None:
         raise ValueError

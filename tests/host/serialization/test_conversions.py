@@ -1,4 +1,4 @@
-"""An argument or result of another class than the annotated one keeps its content, or is rejected."""
+"""Tests that an argument or result whose class differs from its annotation keeps its content or is rejected."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Ranking:
         (Ranking, lambda scores: {"scores": scores}, ".scores"),
     ],
 )
-async def test_a_nested_ordered_dict_is_rejected_if_its_order_would_change(
+async def test_reordered_nested_ordered_dict_is_rejected(
     annotation: Any, wrap: Callable[[Any], Any], path: str
 ) -> None:
     scores = OrderedDict(a=1, b=2)
@@ -100,7 +100,7 @@ def test_a_str_override_that_changes_the_value_is_rejected(kind: Any) -> None:
 
 
 @pytest.mark.parametrize("default", [..., 0])
-def test_a_model_whose_init_needs_aliases_is_rejected_at_registration(default: Any) -> None:
+def test_model_with_aliases_and_custom_init_is_rejected(default: Any) -> None:
     class User(pydantic.BaseModel):
         user_id: int = pydantic.Field(default, alias="userId")
 

@@ -1,4 +1,4 @@
-"""The compiled predicate accepts ordinary values, and nothing that a round trip would reject."""
+"""Tests that the fast check `Codec.is_exact` accepts ordinary values, and none that a round trip would reject."""
 
 from __future__ import annotations
 
@@ -117,11 +117,11 @@ def check_exact_values(value: Any, *, stored: bool) -> None:
 
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_exact_values_survive(library: str, stored: bool) -> None:
+def test_exact_values_round_trip(library: str, stored: bool) -> None:
     check_exact_values(make_state(LIBRARIES[library]), stored=stored)
 
 
-def test_finds_a_predicate_that_misses_stray_attributes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fast_check_ignoring_stray_attributes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exact, "_LOOP", f"len = lambda _: {len(FIELDS)}{exact._LOOP}")
     with pytest.raises(AssertionError, match="stray` would be lost"):
         check_exact_values(make_state(LIBRARIES["dataclass"]), stored=True)
@@ -145,5 +145,5 @@ def lower(value: Any) -> None:
         make_dataclass("Late", [("text", str), ("late", int, field(default_factory=int, init=False))]),
     ],
 )
-def test_classes_with_rules_are_never_exact(kind: Any) -> None:
+def test_classes_with_validators_skip_fast_check(kind: Any) -> None:
     assert not Codec(kind).is_exact(kind(text="a"))

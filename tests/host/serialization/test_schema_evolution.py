@@ -40,14 +40,14 @@ from callboard.testing import ActorTestCluster
 
 @dataclass
 class Person:
-    """As the older release has it."""
+    """The older release's definition of a person."""
 
     name: str = ""
 
 
 @dataclass
 class NewerPerson(Person):
-    """As the newer release has it."""
+    """The newer release's definition, which adds a field."""
 
     email: str = ""
 
@@ -70,7 +70,7 @@ class Archive(Actor):
 
 
 class ArchiveOfOlderRelease(Actor):
-    """By which hosts of the older release call it."""
+    """The older release's declaration of `Archive`, used only to call it."""
 
     type_name = "Archive"
 
@@ -88,7 +88,7 @@ class People:
 
 
 class Desk(Actor):
-    """An actor at a host of the older release."""
+    """An actor that runs the older release."""
 
     people = persistent(People)
 
@@ -119,7 +119,7 @@ class Desk(Actor):
 
     @method
     async def archive_later(self) -> None:
-        """In a task that goes on when the turn is over."""
+        """Call `archive` in a task that outlives the turn."""
         self.task = asyncio.get_running_loop().create_task(self.archive())
 
     @method
@@ -130,7 +130,7 @@ class Desk(Actor):
 
 
 class DeskOfNewerRelease(Actor):
-    """By which callers of the newer release call it."""
+    """The newer release's declaration of `Desk`, used only to call it."""
 
     type_name = "Desk"
 
@@ -165,18 +165,18 @@ class DeskOfNewerRelease(Actor):
 async def test_newer_fields_pass_through_an_older_host() -> None:
     async with ActorTestCluster(actors=[Desk, Archive], hosts=2) as cluster:
         desk, archive = cluster.client.actor(DeskOfNewerRelease, "a"), cluster.client.actor(Archive, "a")
-        assert await desk.pass_on(ANN) == ANN, "from call to call"
+        assert await desk.pass_on(ANN) == ANN, "a field was lost between two calls"
         await desk.fetch()
-        assert await desk.everybody() == [ANN], "from a result into the state, and out of it"
+        assert await desk.everybody() == [ANN], "a field was lost between a result and the state"
         for archived in (desk.archive, desk.archive_later):
             await archive.keep(NewerPerson())
             await archived()
             await cluster.advance(1000)
-            assert await archive.get() == ANN, "from the state into a call"
+            assert await archive.get() == ANN, "a field was lost between the state and an argument"
         await cluster.kill(cluster.owner(Desk, "a"))
-        assert [person async for person in desk.each()] == [ANN], "from the store into a stream"
+        assert [person async for person in desk.each()] == [ANN], "a field was lost between the store and a stream"
         await desk.replace_first(NewerPerson("Ann", "new@example.com"))
-        assert await desk.everybody() == [NewerPerson("Ann", "new@example.com")], "not those of the replaced object"
+        assert await desk.everybody() == [NewerPerson("Ann", "new@example.com")], "the replaced object's email was kept"
 
 
 @pytest.fixture(autouse=True)
@@ -208,7 +208,7 @@ class BatchedDesk(Desk):
 
 
 class OverlappingDesk(Desk):
-    """Other turns end while one holds its argument, and commit that argument for it."""
+    """A desk whose turns overlap, so that one turn commits the argument that another turn received."""
 
     type_name = "Desk"
 
@@ -232,7 +232,7 @@ class SavingDesk(Desk):
 
 
 class MovingDesk(Desk):
-    """Other turns commit and end while one holds a person that it took out of the state."""
+    """A desk where other turns commit while one turn has temporarily removed a person from the state."""
 
     type_name = "Desk"
 
@@ -270,7 +270,7 @@ class Inbox(Desk):
 
 
 @pytest.mark.parametrize("source", ["argument", "result"])
-async def test_unknown_fields_end_with_the_turn(source: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unknown_fields_are_dropped_after_turn(source: str, caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster([Inbox, Archive]) as cluster:
         desk = cluster.client.actor(DeskOfNewerRelease, "a")
         await cluster.client.actor(Archive, "a").keep(ANN)
@@ -296,7 +296,7 @@ class PersonDict(TypedDict):
         pydantic.create_model("Person", name=(str, ...)),
     ],
 )
-async def test_the_store_follows_objects_that_differ_only_in_unknown_fields(kind: Any) -> None:
+async def test_unknown_fields_follow_reordered_equal_objects(kind: Any) -> None:
     class Queue(Actor):
         people: Any = persistent(list.__class_getitem__(kind))  # type: ignore[arg-type]
 
@@ -340,7 +340,7 @@ class Shop(Actor):
         return ANN
 
 
-async def test_an_object_of_a_subclass_is_rejected_if_it_would_lose_fields() -> None:
+async def test_subclass_with_extra_fields_is_rejected() -> None:
     async with ActorTestCluster(actors=[Shop]) as cluster:
         shop = cluster.client.actor(Shop, "a")
         with pytest.raises(BadCallError, match=r"argument person of Shop\.greet: `person\.email` would be lost"):
@@ -434,8 +434,8 @@ KEYLESS = {"name": "Ann", "secret": 1}
         (Order, {"id": 1, "open": [LINE]}, lambda old: Order(1, old.open, [Line(1)]), 1),
     ],
 )
-def test_only_identity_or_an_unambiguous_key_keeps_fields(kind: Any, stored: Any, change: Any, kept: int) -> None:
-    assert encode(after_turn(kind, stored, change)).count(b"secret") == kept
+def test_unknown_fields_need_same_object_or_unique_id(kind: Any, stored: Any, change: Any, kept: int) -> None:
+    assert encode(simulate_turn(kind, stored, change)).count(b"secret") == kept
 
 
 @pytest.mark.slow
@@ -457,17 +457,17 @@ def test_unknown_fields_never_reach_another_entity(keyed: list[bool], data: st.D
         assert [each.get("owner") for each in raw.decode(stored)] == [owner for owner, _ in model]
 
 
-def test_an_object_that_a_hook_puts_in_place_of_another_inherits_nothing() -> None:
+def test_object_replaced_by_hook_inherits_no_fields() -> None:
     class Seat(msgspec.Struct):
         holder: Person
 
         def __post_init__(self) -> None:
             self.holder = Person("Bob")
 
-    assert after_turn(Seat, {"holder": KEYLESS}) == {"holder": {"name": "Bob"}}
+    assert simulate_turn(Seat, {"holder": KEYLESS}) == {"holder": {"name": "Bob"}}
 
 
-def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> None:
+def test_referring_to_object_inherits_no_fields() -> None:
     item = make_dataclass("Item", [("id", str), ("reply_to", str, "")])
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
@@ -481,9 +481,7 @@ def test_a_new_object_that_refers_to_another_one_gets_none_of_its_fields() -> No
 
 @pytest.mark.parametrize("title", ["", "a title that only one item has"])
 @pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", ""), ("", "", "")])
-def test_an_object_with_another_id_gets_no_fields_of_the_one_it_replaces(
-    title: str, before: str, after: str, note: str
-) -> None:
+def test_replacement_with_other_id_inherits_no_fields(title: str, before: str, after: str, note: str) -> None:
     item = make_dataclass("Item", [("id", str), ("title", str)])
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
@@ -504,7 +502,7 @@ class Logged:
     log: list[dict[str, Any]] = field(default_factory=list)
 
 
-def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> None:
+def test_copy_to_plain_dict_keeps_original_fields() -> None:
     declared, items = Persistent(Logged, 1, None), [{"id": "t1", "due": 1}, {"id": "t2", "due": 2}]
     stored = declared.encode({"items": items})
     value = declared.decode(stored)
@@ -514,13 +512,15 @@ def test_a_copy_in_a_plain_dict_takes_no_unknown_field_from_the_originals() -> N
     assert encode(items) in declared.restore_fields([unknown], value, declared.encode(value))[0]
 
 
-def codec_with(decode: Callable[[Any], Any]) -> Codec:
+def make_codec(decode: Callable[[Any], Any]) -> Codec:
     codec = Codec(Person)
     codec.decode = decode
     return codec
 
 
-def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value() -> None:
+def test_random_default_does_not_drop_unknown_fields() -> None:
+    """Only the unknown fields that a validator reads are dropped, even if each decode generates a new id."""
+
     def decode(payload: bytes) -> dict[str, Any]:
         plain = decode_plain(payload)
         collected = {key: plain[key] for key in plain.keys() & {"tag"}}
@@ -528,10 +528,10 @@ def test_a_computed_default_does_not_hide_which_unknown_fields_change_the_value(
 
     person = Person("new")
     unknown = find_unknown_fields(
-        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), codec_with(decode)
+        person, encode({"name": "new", "former": "old", "tag": 1, "email": "a"}), make_codec(decode)
     )
     assert unknown is not None
-    assert merge_unknown_fields(person, encode(person), [unknown], codec_with(decode)) == {"name": "new", "email": "a"}
+    assert merge_unknown_fields(person, encode(person), [unknown], make_codec(decode)) == {"name": "new", "email": "a"}
 
 
 def test_a_renaming_validator_loses_no_other_unknown_field() -> None:
@@ -539,18 +539,18 @@ def test_a_renaming_validator_loses_no_other_unknown_field() -> None:
         plain = decode_plain(payload)
         return Person(next((plain[key] for key in plain if key.startswith("former")), plain["name"]))
 
-    def sent_on(plain: dict[str, Any]) -> Any:
-        unknown = find_unknown_fields(person := Person("new"), encode(plain), codec_with(decode))
+    def forward(plain: dict[str, Any]) -> Any:
+        unknown = find_unknown_fields(person := Person("new"), encode(plain), make_codec(decode))
         assert unknown is not None
-        return merge_unknown_fields(person, encode(person), [unknown], codec_with(decode))
+        return merge_unknown_fields(person, encode(person), [unknown], make_codec(decode))
 
     many = {"name": "new", **{f"field_{number}": number for number in range(4 * TRIALS_MAX)}}
-    assert sent_on(many) == sent_on({"former": "old", **many, "former_too": "older"}) == many
+    assert forward(many) == forward({"former": "old", **many, "former_too": "older"}) == many
     with pytest.raises(ValueError, match="Person read too many undeclared fields"):
-        sent_on({f"former_{number}": "old" for number in range(TRIALS_MAX)} | many)
+        forward({f"former_{number}": "old" for number in range(TRIALS_MAX)} | many)
 
 
-def after_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda value: value) -> Any:
+def simulate_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda value: value) -> Any:
     """Return what a host stores when it has loaded `plain`, and `change` has returned the next state."""
     declared = Persistent(dict.__class_getitem__((str, kind)), 1, None)
     state = declared.decode(stored := declared.encode({"state": plain}))
@@ -574,10 +574,10 @@ def after_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda valu
         (str, "a"),
     ],
 )
-def test_a_value_that_python_shares_does_not_make_an_object_a_copy(kind: Any, shared: Any) -> None:
+def test_shared_interned_value_does_not_transfer_fields(kind: Any, shared: Any) -> None:
     user = pydantic.create_model("User", name=(str, ...), shared=(kind, ...))
     stored = [{"name": "Ann", "shared": shared, "admin": True}]
-    after = after_turn(list.__class_getitem__(user), stored, lambda users: [*users, user(name="Bob", shared=shared)])
+    after = simulate_turn(list.__class_getitem__(user), stored, lambda users: [*users, user(name="Bob", shared=shared)])
     assert [each.get("admin") for each in after] == [True, None]
 
 
@@ -592,20 +592,20 @@ def test_a_value_that_python_shares_does_not_make_an_object_a_copy(kind: Any, sh
         ]
     ),
 )
-def test_a_class_that_sorts_or_filters_at_each_load_leaves_each_item_its_fields(
+def test_unknown_fields_survive_sorting_and_filtering(
     pairs: list[tuple[int, int]], hook: Callable[[list[Task]], list[Task]]
 ) -> None:
     board = pydantic.create_model("Board", tasks=(Annotated[list[Task], pydantic.AfterValidator(hook)], ...))
     tasks = [{"number": number, "tries": tries, "note": [number, tries]} for number, tries in pairs]
-    for each in after_turn(board, {"tasks": tasks, "title": ""})["tasks"]:
+    for each in simulate_turn(board, {"tasks": tasks, "title": ""})["tasks"]:
         assert each["note"] == [each["number"], each["tries"]]
 
 
-def test_a_class_that_sorts_a_dict_at_each_load_leaves_each_item_its_fields() -> None:
+def test_unknown_fields_survive_dict_sorting() -> None:
     by_day = pydantic.AfterValidator(lambda days: dict(sorted(days.items())))
     board = pydantic.create_model("Board", days=(Annotated[dict[date, Person], by_day], ...))
     stored = {"days": {day: {"name": "Ann", "note": day} for day in ("2000-01-02", "2000-01-01")}}
-    assert after_turn(board, stored) == stored
+    assert simulate_turn(board, stored) == stored
 
 
 class Ranked(msgspec.Struct, frozen=True, rename="pascal"):
@@ -616,40 +616,40 @@ class Ranked(msgspec.Struct, frozen=True, rename="pascal"):
 RANKED = [{"Rank": 1, "Id": 1, "Note": "a"}, {"Rank": 2, "Id": 2, "Note": "b"}]
 
 
-def test_tuples_in_a_set_keep_the_unknown_fields_of_their_objects() -> None:
+def test_unknown_fields_survive_in_set_of_tuples() -> None:
     stored = [[number, {"Rank": 0, "Id": 0, "Note": number}] for number in range(9)]
-    assert sorted(after_turn(set[tuple[int, Ranked]], stored)) == stored
+    assert sorted(simulate_turn(set[tuple[int, Ranked]], stored)) == stored
 
 
-def test_the_id_decides_which_object_a_new_one_replaces() -> None:
-    swapped = after_turn(list[Ranked], RANKED, lambda _: [Ranked(2, 1), Ranked(1, 2)])
+def test_replacement_is_matched_by_id() -> None:
+    swapped = simulate_turn(list[Ranked], RANKED, lambda _: [Ranked(2, 1), Ranked(1, 2)])
     assert [each.get("Note") for each in swapped] == ["a", "b"]
-    assert "Note" not in after_turn(Ranked, RANKED[0], lambda _: Ranked(1, 3))
-    kept = after_turn(dict[str, Ranked], {"now": RANKED[0]}, lambda it: {"now": Ranked(5, 1), "before": it["now"]})
+    assert "Note" not in simulate_turn(Ranked, RANKED[0], lambda _: Ranked(1, 3))
+    kept = simulate_turn(dict[str, Ranked], {"now": RANKED[0]}, lambda it: {"now": Ranked(5, 1), "before": it["now"]})
     assert [each.get("Note") for each in kept.values()] == ["a", "a"]
 
 
-def test_a_new_object_with_the_default_id_inherits_nothing_from_one_that_has_moved() -> None:
+def test_default_id_does_not_match_moved_object() -> None:
     stored = {"now": {"Rank": 1, "Id": 0, "Note": "a"}}
-    after = after_turn(dict[str, Ranked], stored, lambda it: {"now": Ranked(0, 0), "before": it["now"]})
+    after = simulate_turn(dict[str, Ranked], stored, lambda it: {"now": Ranked(0, 0), "before": it["now"]})
     assert [each.get("Note") for each in after.values()] == [None, "a"]
 
 
-def test_a_class_that_changes_values_at_each_load_leaves_each_item_its_fields() -> None:
+def test_unknown_fields_survive_normalizing_validators() -> None:
     limited = Annotated[int, pydantic.AfterValidator(lambda number: min(number, 10))]
     user = pydantic.create_model("User", name=(Annotated[str, pydantic.AfterValidator(str.lower)], ...), n=(limited, 0))
     stored = [{"name": "Ann", "n": 15, "note": "a"}, {"name": "Bob", "n": 10, "note": "b"}]
-    assert [each.get("note") for each in after_turn(list.__class_getitem__(user), stored)] == ["a", "b"]
+    assert [each.get("note") for each in simulate_turn(list.__class_getitem__(user), stored)] == ["a", "b"]
 
 
 @given(st.lists(st.lists(st.integers(0, 3), unique=True, min_size=1), min_size=1))
-def test_sets_in_a_list_keep_their_own_fields(sets: list[list[int]]) -> None:
+def test_unknown_fields_survive_in_list_of_sets(sets: list[list[int]]) -> None:
     stored = [[{"Rank": 0, "Id": each, "Note": at} for each in ids] for at, ids in enumerate(sets)]
-    for at, members in enumerate(after_turn(list[frozenset[Ranked]], stored)):
+    for at, members in enumerate(simulate_turn(list[frozenset[Ranked]], stored)):
         assert {each.get("Note") for each in members} == {at}
 
 
-def test_sorted_items_keep_their_fields_when_decoding_changes_their_inner_lists() -> None:
+def test_unknown_fields_survive_sorting_and_normalizing() -> None:
     class Tagged(pydantic.BaseModel):
         name: str
         tags: list[Annotated[str, pydantic.AfterValidator(str.lower)]]
@@ -657,21 +657,21 @@ def test_sorted_items_keep_their_fields_when_decoding_changes_their_inner_lists(
     by_name = pydantic.AfterValidator(lambda items: sorted(items, key=lambda each: each.name))
     board = pydantic.create_model("Board", items=(Annotated[list[Tagged], by_name], ...))
     stored = [{"name": name, "tags": [tag], "note": name} for name, tag in zip("bac", "XxX", strict=True)]
-    assert [each.get("note") for each in after_turn(board, {"items": stored})["items"]] == ["a", "b", "c"]
+    assert [each.get("note") for each in simulate_turn(board, {"items": stored})["items"]] == ["a", "b", "c"]
 
 
-def test_a_renamed_id_pairs_items_that_their_class_filters_and_changes() -> None:
+def test_renamed_id_field_matches_rebuilt_items() -> None:
     class Board(msgspec.Struct):
         items: list[Ranked]
 
         def __post_init__(self) -> None:
             self.items = [Ranked(1, self.items[-1].id)]
 
-    assert after_turn(Board, {"items": RANKED})["items"] == [{"Rank": 1, "Id": 2, "Note": "b"}]
+    assert simulate_turn(Board, {"items": RANKED})["items"] == [{"Rank": 1, "Id": 2, "Note": "b"}]
 
 
 @pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
-def test_a_new_state_inherits_unless_the_former_state_had_another_id(former_id: int, note: str | None) -> None:
+def test_new_state_inherits_fields_unless_id_differs(former_id: int, note: str | None) -> None:
     stored, codec = encode({"Rank": 1, "Id": former_id, "Note": "a"}), Codec(Ranked, stored=True)
     unknown, new = find_unknown_fields(codec.decode(stored), stored, codec), Ranked(5, 2)
     assert unknown is not None
@@ -696,7 +696,7 @@ class CardOfNewerRelease(Archive):
     type_name = "Card"
 
 
-async def test_results_and_arguments_have_the_unknown_fields_that_their_turn_saves() -> None:
+async def test_results_and_arguments_carry_saved_unknown_fields() -> None:
     async with ActorTestCluster(actors=[Card, Archive]) as cluster:
         card = cluster.client.actor(CardOfNewerRelease, "a")
         await card.keep(ANN)
@@ -708,7 +708,7 @@ class Pair(msgspec.Struct, array_like=True):
     second: int
 
 
-def test_an_array_with_more_fields_than_its_class_is_rejected() -> None:
+def test_array_with_extra_fields_is_rejected() -> None:
     assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
         find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))

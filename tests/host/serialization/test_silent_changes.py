@@ -115,7 +115,7 @@ class Product(Actor):
         self.state.price.cnets = 1  # type: ignore[attr-defined]
 
 
-async def test_unset_fields_of_an_argument_stay_unset_and_keep_their_values() -> None:
+async def test_unset_argument_fields_stay_unset() -> None:
     offer = Offer(sizes={7: [Size(width=1), Size(height=2)]})
     offer.tags.append("changed in place")
     async with ActorTestCluster([Product]) as cluster:
@@ -149,13 +149,13 @@ async def test_an_argument_with_a_named_zone_is_rejected() -> None:
             await cluster.client.actor(Product, "a").put(Validated(), datetime(2026, 1, 2, tzinfo=ZoneInfo("CET")))
 
 
-async def test_a_misspelled_attribute_below_a_post_init_fails_the_turn() -> None:
+async def test_misspelled_attribute_fails_despite_post_init() -> None:
     async with ActorTestCluster([Product]) as cluster:
         with pytest.raises(ActorFailedError, match=r"state\.price\.cnets` would be lost"):
             await cluster.client.actor(Product, "a").misspell()
 
 
-def test_an_attribute_that_only_post_init_declares_is_rejected() -> None:
+def test_attribute_set_only_in_post_init_is_rejected() -> None:
     @dataclass
     class Counted:
         def __post_init__(self) -> None:
@@ -165,7 +165,7 @@ def test_an_attribute_that_only_post_init_declares_is_rejected() -> None:
         persistent(list[Counted])
 
 
-def test_an_upgrade_may_leave_old_keys_but_not_add_undeclared_ones() -> None:
+def test_upgrade_cannot_add_undeclared_keys() -> None:
     def load(name: str) -> Any:
         return Persistent(Price, 2, lambda _, old: old | {name: 100 * old["euros"]}).decode(encode_state({"euros": 3}))
 
@@ -194,7 +194,7 @@ class Swapped(NamedTuple):
         (*(list.__class_getitem__(Enum("Step", names)) for names in ("A B C", "A C B")), "values of .'B', 'C'."),
     ],
 )
-def test_check_releases_rejects_changes_that_need_an_upgrade(old: Any, new: Any, message: str) -> None:
+def test_check_releases_rejects_incompatible_changes(old: Any, new: Any, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         check_releases(*(type("Cart", (Actor,), {"state": persistent(kind)}) for kind in (old, new)))
 
@@ -217,7 +217,7 @@ CATALOG = ActorKey("test", "Catalog", "a")
 @pytest.mark.parametrize(
     "kind", [Price, msgspec.defstruct("Price", [("cents", int, 0)]), pydantic.create_model("Price", cents=(int, 0))]
 )
-async def test_a_renamed_field_fails_the_activation_and_keeps_the_state(kind: Any) -> None:
+async def test_renamed_field_fails_activation_and_keeps_state(kind: Any) -> None:
     store, stored = MemoryStore(), encode_state([{"cents": 1}, {"amount": 3}])
     await store.commit(Commit(CATALOG, stored, expected_version=0, fence=0))
     with pytest.raises(ActivationFailedError, match=r"Price lacks 'cents' and has the undeclared \['amount'.*upgrade"):
@@ -225,13 +225,13 @@ async def test_a_renamed_field_fails_the_activation_and_keeps_the_state(kind: An
     assert (await store.load(CATALOG, 0)).value == stored
 
 
-async def test_objects_from_an_older_and_a_newer_release_are_not_a_rename() -> None:
+async def test_mixed_releases_are_not_mistaken_for_rename() -> None:
     store = MemoryStore()
     await store.commit(Commit(CATALOG, encode_state([{}, {"cents": 1, "newer": 2}]), expected_version=0, fence=0))
     assert await read_prices(Price, store) == [0, 1]
 
 
-async def test_a_rolled_back_field_must_be_declared_when_another_is_added() -> None:
+async def test_adding_field_requires_declaring_rolled_back_field() -> None:
     def release(*added: str) -> type:
         return make_dataclass("Price", [(name, int, 0) for name in ("cents", *added)])
 
@@ -243,7 +243,7 @@ async def test_a_rolled_back_field_must_be_declared_when_another_is_added() -> N
     assert await read_prices(release("tax", "discount"), store) == [1]
 
 
-async def test_a_class_that_migrates_its_fields_only_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rename_with_migration_only_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     class Migrating(pydantic.BaseModel):
         cents: int = 0
 
@@ -258,7 +258,7 @@ async def test_a_class_that_migrates_its_fields_only_gets_a_warning(caplog: pyte
     assert caplog.text.count("missing='cents' unknown='amount'") == 1
 
 
-def test_a_state_cannot_have_enum_values_that_depend_on_member_order() -> None:
+def test_auto_numbered_enum_in_state_is_rejected() -> None:
     class Status(Enum):
         OPEN = auto()
 
@@ -291,7 +291,7 @@ class Careless(Actor):
         self.totals.cuont = 1  # type: ignore[attr-defined]
 
 
-async def test_a_misspelled_field_of_the_state_is_not_lost_silently() -> None:
+async def test_misspelled_state_field_fails_turn() -> None:
     async with ActorTestCluster(actors=[Careless]) as cluster:
         with pytest.raises(
             ActorFailedError, match=r"`Careless\.totals\.cuont` would be lost: Totals has no such field"
@@ -324,7 +324,7 @@ class Bookkeeper(Actor):
         setattr(self.books.years["last"][1], name, 1)
 
 
-async def test_a_misspelled_field_in_a_part_of_the_state_is_not_lost_silently() -> None:
+async def test_misspelled_nested_field_fails_turn() -> None:
     async with ActorTestCluster(actors=[Bookkeeper]) as cluster:
         keeper = cluster.client.actor(Bookkeeper, "a")
         with pytest.raises(

@@ -65,17 +65,17 @@ class Dated(TypedDict):
 
 
 class Sku(str):
-    """A text with a class of its own."""
+    """A subclass of `str`."""
 
     __slots__ = ()
 
 
 class Measured(float):
-    """A number with a class of its own, as numpy has them."""
+    """A subclass of `float`, like numpy's `float64`."""
 
 
 class Shown(BaseModel):
-    """Shows other names and values than it has."""
+    """A model whose `model_dump` has different names and values than its fields."""
 
     model_config = pydantic.ConfigDict(alias_generator=to_camel, extra="forbid", strict=True)
     two_names: int = pydantic.Field(0, validation_alias="read", serialization_alias="written")
@@ -92,7 +92,7 @@ class Shown(BaseModel):
 
 
 DAY = date(2026, 1, 2)
-COME_BACK: list[tuple[Any, Any]] = [
+ROUND_TRIP_CASES: list[tuple[Any, Any]] = [
     (pydantic.Json[list[int]], [1]),
     (list[pydantic.Json[Any]], [{"a": 1}]),
     (pydantic.Base64Str, "tea"),
@@ -120,15 +120,15 @@ COME_BACK: list[tuple[Any, Any]] = [
 ]
 
 
-def everywhere(kind: Any, value: Any = None) -> list[tuple[Any, Any]]:
-    """An annotation with its value: by itself, as a field of a dataclass, and as a field of a pydantic model."""
+def list_variants(kind: Any, value: Any = None) -> list[tuple[Any, Any]]:
+    """Return (annotation, value) pairs for `value` alone, in a dataclass, and in a pydantic model."""
     plain, model = make_dataclass("Plain", [("part", kind)]), pydantic.create_model("Model", part=(kind, ...))
     return [(kind, value), (plain, plain(value)), (model, model.model_construct(part=value))]
 
 
-@pytest.mark.parametrize(("kind", "value"), COME_BACK, ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize(("kind", "value"), ROUND_TRIP_CASES, ids=lambda each: type(each).__name__)
 def test_values_round_trip(kind: Any, value: Any) -> None:
-    for annotation, whole in everywhere(kind, value):
+    for annotation, whole in list_variants(kind, value):
         for codec in (build_codec(annotation), build_codec(annotation, stored=True)):
             codec.check(whole)
             assert codec.decode(codec.encode(whole)) == whole
@@ -143,14 +143,14 @@ def test_a_subclass_with_its_own_conversion_keeps_its_value(value: Any, shown: A
         assert [codec.decode(codec.encode(each)) for each in (masked, proxy)] == [value, value]
 
 
-def test_an_entry_can_change_under_each_kind_of_key() -> None:
-    for kind, key in [*COME_BACK, (int, 2**64), (tuple[int, date], (1, DAY)), (frozenset[int], frozenset({1}))]:
+def test_dict_update_is_accepted_for_each_key_type() -> None:
+    for kind, key in [*ROUND_TRIP_CASES, (int, 2**64), (tuple[int, date], (1, DAY)), (frozenset[int], frozenset({1}))]:
         if isinstance(key, Hashable):
             declared = Persistent(dict[kind, int], 1, None)  # type: ignore[valid-type]
             declared.check({key: 2}, declared.encode({key: 2}), declared.encode({key: 1}))
 
 
-def test_values_with_weak_equality_round_trip() -> None:
+def test_nan_and_str_subclass_round_trip() -> None:
     for kind, value in ((list[Any], [math.nan]), (Decimal, Decimal("nan")), (Sku, Sku("a"))):
         codec = build_codec(kind, stored=True)
         codec.check(value)
@@ -186,7 +186,7 @@ class WithComputed(BaseModel):
 
 
 class Kitten(Cat):
-    """Has the fields of its base."""
+    """A subclass that adds no fields."""
 
 
 class Colour(enum.StrEnum):
@@ -214,7 +214,7 @@ class Named(Entity):
 
 
 class Open(BaseModel, extra="allow"):
-    """Takes any fields."""
+    """A model that accepts extra fields."""
 
 
 @attrs.define
@@ -238,7 +238,7 @@ class Unannotated:
         (Counter[str], "Counter would not come back as it was: use dict"),
     ],
 )
-def test_classes_whose_values_change_are_rejected(kind: Any, message: str) -> None:
+def test_classes_that_do_not_round_trip_are_rejected(kind: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
         build_codec(kind, stored=True)
 
@@ -260,7 +260,7 @@ def test_classes_whose_values_change_are_rejected(kind: Any, message: str) -> No
     ],
 )
 def test_a_rejection_names_the_field(kind: Any) -> None:
-    for annotation, _ in everywhere(kind)[1:]:
+    for annotation, _ in list_variants(kind)[1:]:
         with pytest.raises(TypeError, match=r"\.part\b"):
             build_codec(annotation, stored=True)
 
@@ -295,12 +295,12 @@ def test_a_rejection_names_the_field(kind: Any) -> None:
     ],
 )
 def test_values_that_would_change_are_rejected(kind: Any, value: Any, message: str) -> None:
-    for annotation, whole in everywhere(kind, value):
+    for annotation, whole in list_variants(kind, value):
         with pytest.raises(TypeError, match=message):
             build_codec(annotation, stored=True).check(whole)
 
 
-def test_an_argument_may_arrive_as_the_type_that_its_annotation_names() -> None:
+def test_argument_may_be_converted_to_annotated_type() -> None:
     for kind, value in ((dict[str, Any], Counter("ab")), (list[Pair[int]], deque([{"first": 1}]))):
         build_codec(kind).check(value)
 
@@ -324,7 +324,7 @@ class Box(Actor, Generic[T]):
 
 
 class Boxes(Box[list[T]]):
-    """Passes its own type variable on."""
+    """A generic subclass that passes its type variable to its base."""
 
 
 class Days(Boxes[date]):
@@ -333,7 +333,7 @@ class Days(Boxes[date]):
         return list(update.model_dump(exclude_unset=True))
 
 
-async def test_values_in_calls_and_in_the_state_of_generic_actors() -> None:
+async def test_generic_actors_check_arguments_and_state() -> None:
     async with ActorTestCluster(actors=[Box, Days], hosts=2) as cluster:
         days, anything = cluster.client.actor(Days, "a"), cluster.client.actor(Box, "a")
         await days.put([DAY])
@@ -367,12 +367,12 @@ CHANGES: dict[str, Callable[[Room, Any], Any]] = {
 }
 
 
-def at_most_two(value: Any) -> Any:
+def check_at_most_two(value: Any) -> Any:
     assert len(getattr(value, "few", value)) <= 2, "at most 2 items"
     return value
 
 
-def limited_classes() -> Iterable[Any]:
+def make_limited_classes() -> Iterable[Any]:
     """Yield a class for each way to tell pydantic that the field `few` has at most two items."""
     limit = pydantic.Field(max_length=2)
     yield make_dataclass("InMetadata", [("few", list[int], field(metadata={"max_length": 2}))])
@@ -382,13 +382,13 @@ def limited_classes() -> Iterable[Any]:
         return lambda names: names.update({name: hook, "__annotations__": {"few": list[int]}, "__module__": __name__})
 
     def schema(_: Any, source: Any, handler: Any) -> Any:
-        return pydantic.AfterValidator(at_most_two).__get_pydantic_core_schema__(source, handler)
+        return pydantic.AfterValidator(check_at_most_two).__get_pydantic_core_schema__(source, handler)
 
-    of_field = body(pydantic.field_validator("few")(at_most_two))
+    of_field = body(pydantic.field_validator("few")(check_at_most_two))
     own_schema = body(classmethod(schema), "__get_pydantic_core_schema__")
     for base in (
         dataclass(types.new_class("OfField", (), {}, of_field)),
-        dataclass(types.new_class("OfObject", (), {}, body(pydantic.model_validator(mode="after")(at_most_two)))),
+        dataclass(types.new_class("OfObject", (), {}, body(pydantic.model_validator(mode="after")(check_at_most_two)))),
         dataclass(types.new_class("OwnSchema", (), {}, own_schema)),
         types.new_class("ModelWithSchema", (BaseModel,), {}, own_schema),
         types.new_class("InTypedDict", (TypedDict,), {}, of_field),
@@ -397,8 +397,8 @@ def limited_classes() -> Iterable[Any]:
         yield types.new_class(f"Inherited{base.__name__}", (base,))
 
 
-@pytest.mark.parametrize("inner", list(limited_classes()))
-def test_a_save_checks_each_kind_of_constraint_on_the_whole_value(inner: Any) -> None:
+@pytest.mark.parametrize("inner", list(make_limited_classes()))
+def test_save_checks_constraints_on_whole_value(inner: Any) -> None:
     outer: Any = pydantic.create_model("Outer", inner=(inner, inner(few=[])))
     declared, value = Persistent(outer, 1, None), outer(inner=inner(few=[1, 2]))
     former = declared.encode(value)
@@ -408,7 +408,7 @@ def test_a_save_checks_each_kind_of_constraint_on_the_whole_value(inner: Any) ->
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_save_checks_what_has_changed_and_little_else(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_checks_only_changed_parts(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     declared, checked, check = Persistent(Room, 1, None), [], Codec.check
 
     def counting(codec: Codec, value: Any) -> None:
@@ -424,9 +424,9 @@ def test_a_save_checks_what_has_changed_and_little_else(change: str, monkeypatch
 
     monkeypatch.setattr(Codec, "check", counting)
     save("3")
-    assert 0 < sum(checked) < 70, "bytes, of 15,000"
+    assert 0 < sum(checked) < 70, "expected only a few of the state's 15,000 bytes to be checked"
     with pytest.raises(TypeError, match="has type Decimal"):
-        save(Decimal(3))  # whose encoding another item has already
+        save(Decimal(3))  # has the same encoding as the existing item "3"
 
 
 class Listed(NamedTuple):
@@ -443,7 +443,7 @@ class Fixed:
     part: Changeable | None = None
 
 
-def with_default(library: str, annotation: Any, default: Any) -> Any:
+def declare_with_default(library: str, annotation: Any, default: Any) -> Any:
     """Declare a class with the one field `value`."""
     bases: dict[str, Any] = {"NamedTuple": (NamedTuple,), "msgspec": (msgspec.Struct,), "pydantic": (BaseModel,)}
     body = {"__module__": __name__, "__annotations__": {"value": annotation}, "value": default}
@@ -452,12 +452,12 @@ def with_default(library: str, annotation: Any, default: Any) -> Any:
 
 
 @pytest.mark.parametrize("library", ["attrs", "dataclass", "NamedTuple", "msgspec", "pydantic"])
-def test_a_state_is_rejected_exactly_if_its_objects_share_a_mutable_default(library: str) -> None:
+def test_shared_mutable_default_is_rejected(library: str) -> None:
     mutable: list[Any] = [[], {}, set(), bytearray(), Listed([]), Changeable(), Fixed(Changeable())]
     for default in (*mutable, 1, "a", (1,), frozenset({1}), Path("a"), Fixed()):
         try:
-            kind = with_default(library, type(default), default)
-        except (TypeError, ValueError, RuntimeError):  # the library itself refuses the default, or its type
+            kind = declare_with_default(library, type(default), default)
+        except (TypeError, ValueError, RuntimeError):  # the library itself rejects the default, or its type
             continue
         if default in mutable and kind().value is kind().value:
             with pytest.raises(TypeError, match=r"State\.value has the mutable default"):
@@ -466,26 +466,26 @@ def test_a_state_is_rejected_exactly_if_its_objects_share_a_mutable_default(libr
             build_codec(kind, stored=True)
 
 
-def test_a_factory_or_a_converter_gives_each_state_its_own_default() -> None:
+def test_default_from_factory_or_converter_is_accepted() -> None:
     defaults: list[Any] = [attrs.Factory(list), attrs.field(default=[], converter=list), attrs.field()]
     for default in defaults:
-        build_codec(with_default("attrs", list[int], default), stored=True)
+        build_codec(declare_with_default("attrs", list[int], default), stored=True)
 
 
-def test_a_default_that_is_copied_only_in_part_is_rejected() -> None:
+def test_shallow_copied_default_is_rejected() -> None:
     defaults: dict[str, list[int]] = {"a": []}
     declared = [("required", int), ("value", dict[str, list[int]], field(default_factory=defaults.copy))]
     with pytest.raises(TypeError, match=r"State\.value has the mutable default \[\]"):
         build_codec(make_dataclass("State", declared), stored=True)  # type: ignore[arg-type]
 
 
-def test_containers_in_models_lose_neither_order_nor_factory() -> None:
+def test_containers_losing_order_or_factory_are_rejected() -> None:
     with pytest.raises(TypeError, match=r"State\.value: OrderedDict would not come back as it was"):
-        build_codec(with_default("pydantic", OrderedDict[str, int], OrderedDict()))
+        build_codec(declare_with_default("pydantic", OrderedDict[str, int], OrderedDict()))
     with pytest.raises(TypeError, match=r"State\.value` is a defaultdict, which would come back with another factory"):
-        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
+        build_codec(declare_with_default("pydantic", defaultdict[str, int], defaultdict(lambda: 100)), stored=True)
     for factory in (int, lambda: 0):
-        build_codec(with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
+        build_codec(declare_with_default("pydantic", defaultdict[str, int], defaultdict(factory)), stored=True)
 
 
 def _positive(number: int) -> int:
@@ -526,11 +526,11 @@ def test_no_constraint_is_ignored(holder: str, rule: str) -> None:
 
 
 @pytest.mark.parametrize("mark", [pydantic.Field(description="pieces"), pydantic.PlainSerializer(str), "pieces"])
-def test_a_non_validating_annotation_fits_any_class(mark: Any) -> None:
+def test_non_validating_annotation_is_accepted(mark: Any) -> None:
     build_codec(HOLDERS["attrs"](Annotated[int, mark]))
 
 
-def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
+def test_added_pydantic_dataclass_default_is_saved() -> None:
     @pydantic.dataclasses.dataclass
     class Newer:
         tags: list[str] = pydantic.Field(default_factory=list)
@@ -545,7 +545,7 @@ def test_an_added_field_of_a_pydantic_dataclass_gets_its_default_once() -> None:
 @pytest.mark.parametrize(
     "default", [pydantic.Field(1, gt=0), field(default=1), attrs.field(), attrs.Factory(int), msgspec.field(default=1)]
 )
-def test_the_declaration_of_a_field_is_not_a_default_of_a_parameter(default: Any) -> None:
+def test_field_declaration_as_parameter_default_is_rejected(default: Any) -> None:
     class Account(Actor):
         @method
         async def withdraw(self, n: int = default) -> None: ...
@@ -554,7 +554,7 @@ def test_the_declaration_of_a_field_is_not_a_default_of_a_parameter(default: Any
         ActorTestCluster([Account])
 
 
-def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
+def test_field_default_is_accepted_with_validate_call() -> None:
     class Account(Actor):
         @method
         @pydantic.validate_call
@@ -564,7 +564,7 @@ def test_pydantic_applies_the_field_of_a_method_that_it_validates() -> None:
 
 
 @pytest.mark.parametrize("make", [make_dataclass, msgspec.defstruct])
-def test_a_field_of_pydantic_is_rejected_where_nothing_applies_it(make: Any) -> None:
+def test_pydantic_field_outside_pydantic_is_rejected(make: Any) -> None:
     kind = make("Holder", [("n", int, pydantic.Field(1, gt=0))])
     with pytest.raises(TypeError, match=r"FieldInfo cannot be encoded - at `Holder\.n`"):
         build_codec(kind)

@@ -16,14 +16,14 @@ import asyncpg
 from callboard.host import ActorKey, PostgresStore, SqliteStore
 
 
-def context(fence: int, actor_id: str = """a:b %s 'ä' "c" \\x :d ? $1 {e} --""") -> Any:
-    """The parts of an actor's context that the check uses."""
+def make_context(fence: int, actor_id: str = """a:b %s 'ä' "c" \\x :d ? $1 {e} --""") -> Any:
+    """Return a fake actor context with the attributes that `fence_check` reads."""
     key = ActorKey("shop", "Account", actor_id)
     return SimpleNamespace(key=key, fence=fence, namespace="shop", actor_type="Account", actor_id=actor_id)
 
 
 @asynccontextmanager
-async def opened(dsn: str, connections_max: int = 10) -> AsyncIterator[PostgresStore]:
+async def open_store(dsn: str, connections_max: int = 10) -> AsyncIterator[PostgresStore]:
     store = PostgresStore(dsn, connections_max=connections_max, timeout_ms=30_000)
     await store.open()
     try:
@@ -64,14 +64,14 @@ class PausingProxy:
 
 
 class Database:
-    """The application's side of a store. `place`: a dsn, or the path of a file."""
+    """A store, and the application's own access to its database. `place` is a PostgreSQL DSN or an SQLite path."""
 
     def __init__(self, place: str | Path) -> None:
         self.place = place
         self.store = SqliteStore(place) if isinstance(place, Path) else PostgresStore(place, timeout_ms=60_000)
 
     async def run(self, *statements: str, end: str = "COMMIT") -> list[tuple[Any, ...]]:
-        """Run a transaction. Returns the rows of its last statement."""
+        """Run a transaction, and return the rows of its last statement."""
         if isinstance(self.place, Path):
             with closing(sqlite3.connect(self.place, timeout=60, isolation_level=None)) as file:
                 file.execute("BEGIN IMMEDIATE")

@@ -1,4 +1,4 @@
-"""The last step of store scenarios: use an id again, and let every retention period expire."""
+"""Checks, after a store scenario, that a reused actor id keeps its data when unused rows are cleaned up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scenarios for every state store. Each gets a function that opens one more handle on the same data."""
+"""Conformance scenarios for state stores. Each gets a function that opens a new handle on the same data."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def old_fences_are_rejected(connect: Connect) -> None:
     old, new = await connect(), await connect()
     assert await old.commit(Commit(KEY, b"old", expected_version=0, fence=5)) == 1
     assert await old.load(KEY, 5) == Stored(b"old", 1)
-    assert await new.load(KEY, 6) == Stored(b"old", 1), "a successor's first read"
+    assert await new.load(KEY, 6) == Stored(b"old", 1), "the new owner did not read the last write"
     with pytest.raises(StaleFenceError, match="shop/Cart/alice: fence 5 is older than 6"):
         await old.commit(Commit(KEY, b"late", expected_version=1, fence=5))
     with pytest.raises(StaleFenceError, match="shop/Cart/alice: fence 5 is older than 6"):
@@ -68,8 +68,8 @@ async def old_fences_are_rejected(connect: Connect) -> None:
     assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=7)) == 2
     with pytest.raises(StaleFenceError, match="fence 6 is older than 7"):
         await new.load(KEY, 6)
-    assert await new.load(KEY, 0) == Stored(b"new", 2), "0 is not checked"
-    assert await old.load(BOB, 1) == Stored(None, 0), "fences are each actor's own"
+    assert await new.load(KEY, 0) == Stored(b"new", 2), "a load with token 0 must not be fenced"
+    assert await old.load(BOB, 1) == Stored(None, 0), "fencing tokens must be tracked per actor"
 
 
 async def a_rejected_write_changes_nothing(connect: Connect) -> None:
@@ -77,39 +77,39 @@ async def a_rejected_write_changes_nothing(connect: Connect) -> None:
     await store.commit(Commit(KEY, b"value", expected_version=0, fence=5))
     with pytest.raises(VersionConflictError):
         await store.commit(Commit(KEY, b"other", expected_version=0, fence=9))
-    assert await store.load(KEY, 5) == Stored(b"value", 1), "neither the value nor the fence"
+    assert await store.load(KEY, 5) == Stored(b"value", 1), "the rejected write changed the value or the token"
 
 
 async def commits_are_atomic(connect: Connect) -> None:
     store = await connect()
-    full = tuple(ReminderChange(str(n), reminder(name=str(n))) for n in range(REMINDERS_PER_ACTOR_MAX))
+    full = tuple(ReminderChange(str(n), make_reminder(name=str(n))) for n in range(REMINDERS_PER_ACTOR_MAX))
     assert await store.commit(Commit(KEY, b"old", expected_version=0, fence=5, reminders=full)) == 1
-    before, added = await store.list_reminders(everything()), ReminderChange("wake", reminder())
+    before, added = await store.list_reminders(make_query()), ReminderChange("wake", make_reminder())
     swap = Commit(KEY, b"new", expected_version=1, fence=5, reminders=(added, ReminderChange("0", None, "t")))
     for wrong, text in (
         (evolve(swap, expected_version=0), "has version 1, not 0"),
         (evolve(swap, fence=4), "fence 4 is older"),
         (evolve(swap, reminders=(added, ReminderChange("0", None, "other token"))), "has 100 reminders"),
         (evolve(swap, reminders=(added, added)), "is changed twice"),
-        (evolve(swap, reminders=(ReminderChange("wake", reminder(BOB)),)), "of shop/Cart/bob"),
+        (evolve(swap, reminders=(ReminderChange("wake", make_reminder(BOB)),)), "of shop/Cart/bob"),
         (evolve(swap, delete=True), "excludes value"),
         (Commit(KEY, expected_version=0, fence=5, delete=True), "has version 1, not 0"),
     ):
         with pytest.raises(StoreError, match=text):
             await store.commit(wrong)
-        assert (await store.load(KEY, 5), await store.list_reminders(everything())) == (Stored(b"old", 1), before)
+        assert (await store.load(KEY, 5), await store.list_reminders(make_query())) == (Stored(b"old", 1), before)
     assert await store.commit(swap) == 2
     assert await store.commit(Commit(KEY, expected_version=2, fence=5)) == 3
     assert await store.load(KEY, 5) == Stored(b"new", 3)
-    assert await store.list_reminders(everything()) == (*before[1:], reminder())
+    assert await store.list_reminders(make_query()) == (*before[1:], make_reminder())
 
 
-async def fences_reach_reminders(connect: Connect) -> None:
+async def reminders_are_fenced(connect: Connect) -> None:
     old, new = await connect(), await connect()
-    assert await old.save_reminder(reminder(), fence=5)
-    assert await new.load_reminder(KEY, "wake", fence=6) == reminder()
+    assert await old.save_reminder(make_reminder(), fence=5)
+    assert await new.load_reminder(KEY, "wake", fence=6) == make_reminder()
     accesses: tuple[Callable[[], Awaitable[object]], ...] = (
-        lambda: old.save_reminder(reminder(token="late"), fence=5),
+        lambda: old.save_reminder(make_reminder(token="late"), fence=5),
         lambda: old.delete_reminder(KEY, "wake", fence=5),
         lambda: old.load_reminder(KEY, "wake", fence=5),
         lambda: old.load(KEY, 5),
@@ -117,56 +117,56 @@ async def fences_reach_reminders(connect: Connect) -> None:
     for access in accesses:
         with pytest.raises(StaleFenceError, match="shop/Cart/alice: fence 5 is older than 6"):
             await access()
-    assert await new.load_reminder(KEY, "wake", fence=6) == reminder()
+    assert await new.load_reminder(KEY, "wake", fence=6) == make_reminder()
     assert await new.delete_reminder(KEY, "wake", fence=7)
     with pytest.raises(StaleFenceError):
         await new.load(KEY, 6)
 
 
-async def ownership_shuts_other_clusters_out(connect: Connect) -> None:
-    """StoreHasOneCluster: also from actors that the new cluster has not touched."""
+async def ownership_fences_other_clusters(connect: Connect) -> None:
+    """A takeover rejects the old cluster's accesses even to actors that the new one never used (StoreHasOneCluster)."""
     old, new = await connect(), await connect()
     assert await old.get_ownership("shop") == StoreOwnership()
     await old.commit(Commit(KEY, b"old", expected_version=0, fence=5))
-    await old.save_reminder(reminder(), fence=7)
+    await old.save_reminder(make_reminder(), fence=7)
     await old.commit(Commit(ActorKey("other", "Cart", "alice"), b"old", expected_version=0, fence=9))
     assert await new.get_ownership("shop") == StoreOwnership(fence=7)
     first, second = StoreOwnership("first", 1 << 32, 6000), StoreOwnership("second", 2 << 32, 500)
     assert await new.set_ownership("shop", first, replaces="")
-    assert await old.set_ownership("shop", first, replaces=""), "another host of the cluster has set it"
-    assert not await old.set_ownership("shop", second, replaces=""), "somebody else was faster"
+    assert await old.set_ownership("shop", first, replaces=""), "repeating the same claim must succeed"
+    assert not await old.set_ownership("shop", second, replaces=""), "a competing claim replaced the first one"
     assert await old.get_ownership("shop") == first
     accesses: tuple[Callable[[], Awaitable[object]], ...] = (
         lambda: old.load(KEY, 7),
         lambda: old.commit(Commit(KEY, b"late", expected_version=1, fence=8)),
         lambda: old.load(BOB, 8),
         lambda: old.commit(Commit(BOB, b"late", expected_version=0, fence=8)),
-        lambda: old.save_reminder(reminder(token="late"), fence=8),
+        lambda: old.save_reminder(make_reminder(token="late"), fence=8),
         lambda: old.load_reminder(KEY, "wake", fence=8),
         lambda: old.delete_reminder(KEY, "wake", fence=8),
     )
     for access in accesses:
         with pytest.raises(StoreTakenError, match=r"\(generation 0\) has lost .* \(generation 1\).* take-store shop"):
             await access()
-    assert await new.load(KEY, 0) == Stored(b"old", 1), "0 is not checked"
+    assert await new.load(KEY, 0) == Stored(b"old", 1), "a load with token 0 must not be fenced"
     assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=(1 << 32) + 1)) == 2
     assert await new.load(BOB, (1 << 32) + 1) == Stored(None, 0)
-    assert await new.load_reminder(KEY, "wake", fence=(1 << 32) + 1) == reminder()
+    assert await new.load_reminder(KEY, "wake", fence=(1 << 32) + 1) == make_reminder()
     assert await new.set_ownership("shop", second, replaces="first")
     assert await new.get_ownership("shop") == second
     with pytest.raises(StoreTakenError):
         await new.load(KEY, (1 << 32) + 1)
-    assert await new.load(ActorKey("other", "Cart", "alice"), 9) == Stored(b"old", 1), "floors are of a namespace"
+    assert await new.load(ActorKey("other", "Cart", "alice"), 9) == Stored(b"old", 1), "another namespace was affected"
 
 
-async def no_fence_is_the_last(connect: Connect) -> None:
-    """StoreHasOneCluster: whatever numbers a store has, its next owner can use it, and the former one cannot."""
+async def takeover_works_after_highest_token(connect: Connect) -> None:
+    """Even after the highest possible token, a new cluster can take over and fence the old one (StoreHasOneCluster)."""
     old, new = await connect(), await connect()
     highest, lower = (1 << 63) - 1, 5 << 32
     assert await old.set_ownership("shop", StoreOwnership("last", highest, highest), replaces="")
     assert await old.get_ownership("shop") == StoreOwnership("last", highest, highest)
     assert await old.commit(Commit(KEY, b"old", expected_version=0, fence=highest)) == 1
-    assert await old.save_reminder(reminder(), fence=highest)
+    assert await old.save_reminder(make_reminder(), fence=highest)
     assert await new.set_ownership("shop", StoreOwnership("next", lower, 1), replaces="last")
     for late in (
         lambda: old.commit(Commit(KEY, b"late", expected_version=1, fence=highest)),
@@ -179,13 +179,13 @@ async def no_fence_is_the_last(connect: Connect) -> None:
         await new.load(KEY, lower + 1)
     assert await new.commit(Commit(KEY, b"new", expected_version=1, fence=lower + 2)) == 2
     assert await new.commit(Commit(KEY, b"newer", expected_version=2, fence=lower + 3)) == 3
-    assert await new.load_reminder(KEY, "wake", fence=lower + 3) == reminder()
+    assert await new.load_reminder(KEY, "wake", fence=lower + 3) == make_reminder()
     assert await new.load(KEY, 0) == Stored(b"newer", 3)
     with pytest.raises(StoreTakenError):
         await old.commit(Commit(KEY, expected_version=1, fence=highest, delete=True))
 
 
-async def ids_are_of_the_data(connect: Connect) -> None:
+async def handles_share_one_store_id(connect: Connect) -> None:
     one, two = await connect(), await connect()
     assert await one.open() == await two.open() != ""
 
@@ -201,7 +201,7 @@ async def sizes_are_bounded(connect: Connect) -> None:
         await store.commit(Commit(KEY, "text", expected_version=1, fence=0))  # type: ignore[arg-type]
     longest = ActorKey("n" * 255, "t" * 255, "é" * (ID_BYTES_MAX // 2))
     assert await store.commit(Commit(longest, b"v", expected_version=0, fence=1)) == 1
-    assert await store.save_reminder(reminder(longest, name="n" * 255), fence=1)
+    assert await store.save_reminder(make_reminder(longest, name="n" * 255), fence=1)
     for wrong, text in (
         (ActorKey("shop", "Cart", "x" * (ID_BYTES_MAX + 1)), "actor id 'xxx.*has 1025 bytes; the limit is 1024"),
         (ActorKey("shop", "Cart", "a\0b"), "is empty or contains a NUL character"),
@@ -218,81 +218,81 @@ async def sizes_are_bounded(connect: Connect) -> None:
 async def reminders_are_bounded(connect: Connect) -> None:
     store = await connect()
     largest = bytes(REMINDER_PAYLOAD_BYTES_MAX)
-    assert await store.save_reminder(reminder(payload=largest), fence=0)
+    assert await store.save_reminder(make_reminder(payload=largest), fence=0)
     loaded = await store.load_reminder(KEY, "wake", fence=0)
     assert loaded is not None
     assert loaded.payload == largest
     for wrong, text in (
-        (reminder(payload=largest + b"x"), "payload has 65537 bytes; the limit is 65536"),
-        (reminder(name="n" * 256), "has 256 bytes; the limit is 255"),
-        (reminder(due_at_ms=1.5), "due_at_ms 1.5 is not a whole number between"),  # type: ignore[arg-type]
-        (reminder(due_at_ms=-1), "due_at_ms -1 is not a whole number between"),
-        (reminder(period_ms=0), "period_ms 0 is not a whole number between"),
+        (make_reminder(payload=largest + b"x"), "payload has 65537 bytes; the limit is 65536"),
+        (make_reminder(name="n" * 256), "has 256 bytes; the limit is 255"),
+        (make_reminder(due_at_ms=1.5), "due_at_ms 1.5 is not a whole number between"),  # type: ignore[arg-type]
+        (make_reminder(due_at_ms=-1), "due_at_ms -1 is not a whole number between"),
+        (make_reminder(period_ms=0), "period_ms 0 is not a whole number between"),
     ):
         with pytest.raises(StoreError, match=text):
             await store.save_reminder(wrong, fence=0)
     for number in range(1, REMINDERS_PER_ACTOR_MAX):
-        await store.save_reminder(reminder(name=f"r{number}"), fence=0)
+        await store.save_reminder(make_reminder(name=f"r{number}"), fence=0)
     with pytest.raises(StoreError, match="shop/Cart/alice has 100 reminders, the most allowed"):
-        await store.save_reminder(reminder(name="one more"), fence=0)
-    assert await store.save_reminder(reminder(), fence=0), "one of a name that is there"
+        await store.save_reminder(make_reminder(name="one more"), fence=0)
+    assert await store.save_reminder(make_reminder(), fence=0), "replacing a reminder must succeed at the limit"
     with pytest.raises(StoreError, match="page limit 1001 is not between"):
-        await store.list_reminders(everything(limit=PAGE_MAX + 1))
+        await store.list_reminders(make_query(limit=PAGE_MAX + 1))
 
 
-async def reminders_are_written_by_token(connect: Connect) -> None:
+async def reminder_writes_compare_tokens(connect: Connect) -> None:
     store = await connect()
     assert await store.load_reminder(KEY, "wake", fence=0) is None
     assert not await store.delete_reminder(KEY, "wake", fence=0)
-    assert not await store.save_reminder(reminder(token="b"), fence=0, replaces="a")
-    assert await store.save_reminder(reminder(token="a"), fence=0)
-    kept = evolve(reminder(token="b", due_at_ms=DUE_MS + 1, period_ms=7, payload=b"p"), schedule="0 9 * * * UTC")
+    assert not await store.save_reminder(make_reminder(token="b"), fence=0, replaces="a")
+    assert await store.save_reminder(make_reminder(token="a"), fence=0)
+    kept = evolve(make_reminder(token="b", due_at_ms=DUE_MS + 1, period_ms=7, payload=b"p"), schedule="0 9 * * * UTC")
     assert await store.save_reminder(kept, fence=0)
     assert not await store.delete_reminder(KEY, "wake", fence=0, token="a")
-    assert not await store.save_reminder(reminder(token="c"), fence=0, replaces="a")
+    assert not await store.save_reminder(make_reminder(token="c"), fence=0, replaces="a")
     assert await store.load_reminder(KEY, "wake", fence=0) == kept
-    begun = evolve(reminder(token="c"), attempts=3, unfinished=2, set_ms=DUE_MS - 1)
+    begun = evolve(make_reminder(token="c"), attempts=3, unfinished=2, set_ms=DUE_MS - 1)
     assert await store.save_reminder(begun, fence=0, replaces="b")
     assert await store.load_reminder(KEY, "wake", fence=0) == begun
     for set_after_ms, found in ((DUE_MS - 2, (begun,)), (DUE_MS - 1, ())):
-        assert await store.list_reminders(evolve(everything(), due_before_ms=0, set_after_ms=set_after_ms)) == found
+        assert await store.list_reminders(evolve(make_query(), due_before_ms=0, set_after_ms=set_after_ms)) == found
     assert await store.delete_reminder(KEY, "wake", fence=0, token="c")
-    assert await store.list_reminders(everything()) == ()
+    assert await store.list_reminders(make_query()) == ()
 
 
-async def reminders_come_in_pages(connect: Connect) -> None:
+async def reminders_are_paginated(connect: Connect) -> None:
     store = await connect()
     kept = [
-        reminder(ActorKey("shop", "Cart", f"cart-{number}"), name=name, due_at_ms=DUE_MS + number)
+        make_reminder(ActorKey("shop", "Cart", f"cart-{number}"), name=name, due_at_ms=DUE_MS + number)
         for number in range(40)
         for name in ("Zoo", "a", "ä")
     ]
     for each in kept:
         assert await store.save_reminder(each, fence=0)
-    await store.save_reminder(reminder(ActorKey("other", "Cart", "cart-1")), fence=0)
-    await store.save_reminder(reminder(ActorKey("shop", "Lamp", "cart-1")), fence=0)
+    await store.save_reminder(make_reminder(ActorKey("other", "Cart", "cart-1")), fence=0)
+    await store.save_reminder(make_reminder(ActorKey("shop", "Lamp", "cart-1")), fence=0)
     kept.sort(key=lambda each: each.place)
     for limit in (1, 7, 120, 1000):
-        assert await pages(store, everything(limit=limit)) == kept
+        assert await read_all_pages(store, make_query(limit=limit)) == kept
     first, count = compute_positions(3, 2, 4)
     within = [each for each in kept if first <= each.key.position < first + count]
-    assert 0 < len(within) < len(kept), "the example must have some in these slots"
-    assert await pages(store, everything(first=first, count=count, limit=5)) == within
+    assert 0 < len(within) < len(kept), "these slots must contain some of the reminders, but not all"
+    assert await read_all_pages(store, make_query(first=first, count=count, limit=5)) == within
     early = [each for each in kept if each.due_at_ms < DUE_MS + 20]
-    assert await pages(store, everything(due_before_ms=DUE_MS + 20, limit=9)) == early
+    assert await read_all_pages(store, make_query(due_before_ms=DUE_MS + 20, limit=9)) == early
 
 
-async def what_is_deleted_stays_away(connect: Connect) -> None:
-    """Also if a former owner, or an earlier write of the present one, comes late."""
+async def deleted_actors_stay_deleted(connect: Connect) -> None:
+    """A delayed write cannot undo a deletion, whether it comes from a former owner or from the current one."""
     old, new = await connect(), await connect()
     await old.commit(Commit(KEY, b"v", expected_version=0, fence=5))
-    await old.save_reminder(reminder(), fence=5)
-    await old.save_reminder(reminder(BOB), fence=5)
+    await old.save_reminder(make_reminder(), fence=5)
+    await old.save_reminder(make_reminder(BOB), fence=5)
     with pytest.raises(StaleFenceError):
         await old.commit(Commit(KEY, expected_version=1, fence=4, delete=True))
     assert await old.load(KEY, 5) == Stored(b"v", 1)
     await new.commit(Commit(KEY, expected_version=1, fence=6, delete=True))
-    assert [each.key for each in await new.list_reminders(everything())] == [BOB]
+    assert [each.key for each in await new.list_reminders(make_query())] == [BOB]
     with pytest.raises(StaleFenceError):
         await old.commit(Commit(KEY, b"late", expected_version=1, fence=5))
     with pytest.raises(VersionConflictError):
@@ -301,10 +301,10 @@ async def what_is_deleted_stays_away(connect: Connect) -> None:
     assert (deleted.value, deleted.version > 1) == (None, True)
     assert await new.commit(Commit(KEY, b"new", expected_version=deleted.version, fence=6)) == deleted.version + 1
     await new.commit(Commit(BOB, expected_version=0, fence=6, delete=True))
-    assert await new.list_reminders(everything()) == ()
+    assert await new.list_reminders(make_query()) == ()
 
 
-async def actors_come_in_pages(connect: Connect) -> None:
+async def actors_are_paginated(connect: Connect) -> None:
     store = await connect()
     ids = ["Zoo", "a", "b'c", "ä", *(f"cart-{number}" for number in range(30))]
     for each in ids:
@@ -323,7 +323,7 @@ async def actors_come_in_pages(connect: Connect) -> None:
         await store.list_actors(ActorQuery("shop", "Cart", limit=0))
 
 
-async def writers_at_the_same_time_lose_nothing(connect: Connect) -> None:
+async def concurrent_writers_lose_no_update(connect: Connect) -> None:
     writers, writes = 4, 10
 
     async def write(store: StateStore) -> None:
@@ -342,12 +342,12 @@ async def writers_at_the_same_time_lose_nothing(connect: Connect) -> None:
     assert await stores[0].load(KEY, 3) == Stored(str(writers * writes).encode(), writers * writes)
 
 
-async def a_read_shuts_writers_out_immediately(connect: Connect) -> None:
-    """What a successor reads is the last that its predecessor wrote."""
+async def load_fences_former_owner(connect: Connect) -> None:
+    """The new owner's first load returns the former owner's last successful write."""
     old, new = await connect(), await connect()
     version, began = 0, asyncio.Event()
 
-    async def write_on() -> None:
+    async def keep_writing() -> None:
         nonlocal version
         while True:
             version = await old.commit(Commit(KEY, b"v", expected_version=version, fence=1))
@@ -355,7 +355,7 @@ async def a_read_shuts_writers_out_immediately(connect: Connect) -> None:
                 began.set()
             await asyncio.sleep(0)
 
-    writing = asyncio.ensure_future(write_on())
+    writing = asyncio.ensure_future(keep_writing())
     await began.wait()
     read = await new.load(KEY, 2)
     with pytest.raises(StaleFenceError):
@@ -364,7 +364,7 @@ async def a_read_shuts_writers_out_immediately(connect: Connect) -> None:
     assert read.version == version
 
 
-def reminder(
+def make_reminder(
     key: ActorKey = KEY,
     *,
     name: str = "wake",
@@ -373,19 +373,18 @@ def reminder(
     payload: bytes = b"",
     token: str = "t",  # noqa: S107
 ) -> Reminder:
-    """With what a test does not care about."""
+    """Return a reminder, with defaults for the fields that a test does not set."""
     return Reminder(key, name, due_at_ms, period_ms, payload, token)
 
 
-def everything(
+def make_query(
     *, first: int = 0, count: int = 1 << 16, due_before_ms: int = 1 << 61, limit: int = PAGE_MAX
 ) -> ReminderQuery:
-    """All reminders of carts."""
+    """Return a query that by default matches all reminders of `Cart` actors."""
     return ReminderQuery("shop", "Cart", first, count, due_before_ms, limit=limit)
 
 
-async def pages(store: StateStore, query: ReminderQuery) -> list[Reminder]:
-    """All pages."""
+async def read_all_pages(store: StateStore, query: ReminderQuery) -> list[Reminder]:
     found: list[Reminder] = []
     after = None
     while True:
@@ -406,16 +405,16 @@ SCENARIOS: tuple[StoreScenario, ...] = (
     commits_are_atomic,
     old_fences_are_rejected,
     a_rejected_write_changes_nothing,
-    fences_reach_reminders,
-    ownership_shuts_other_clusters_out,
-    no_fence_is_the_last,
-    ids_are_of_the_data,
+    reminders_are_fenced,
+    ownership_fences_other_clusters,
+    takeover_works_after_highest_token,
+    handles_share_one_store_id,
     sizes_are_bounded,
     reminders_are_bounded,
-    reminders_are_written_by_token,
-    reminders_come_in_pages,
-    what_is_deleted_stays_away,
-    actors_come_in_pages,
-    writers_at_the_same_time_lose_nothing,
-    a_read_shuts_writers_out_immediately,
+    reminder_writes_compare_tokens,
+    reminders_are_paginated,
+    deleted_actors_stay_deleted,
+    actors_are_paginated,
+    concurrent_writers_lose_no_update,
+    load_fences_former_owner,
 )

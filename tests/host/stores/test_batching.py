@@ -1,4 +1,4 @@
-"""`Batcher`, with a database whose responses the test controls. test_stores.py covers it with real databases."""
+"""Tests `Batcher` with a fake database. test_stores.py covers it with real databases."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_batches_shrink_while_the_database_is_slow() -> None:
     await database.batcher.abort()
 
 
-async def test_a_cancelled_caller_disturbs_no_other() -> None:
+async def test_cancelled_request_does_not_affect_its_batch() -> None:
     database = Database()
     sent, queued, other = map(database.batcher.submit, "abc")
     queued.cancel()
@@ -85,7 +85,7 @@ async def test_only_a_batch_that_rolled_back_is_retried() -> None:
     assert list(map(type, await replies)) == [ValueError, str, StoreUnavailableError, StoreUnavailableError]
 
 
-async def test_the_queue_expires_only_when_the_database_fails() -> None:
+async def test_queued_requests_expire_only_on_database_failure() -> None:
     database = Database(timeout_ms=0)
     *_, last = (database.batcher.submit(request, BATCH_BYTES_MAX) for request in "abc")
     (await database.expect("a")).set_result("A")

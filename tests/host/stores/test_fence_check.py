@@ -25,9 +25,9 @@ from callboard.host import (
 )
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
-from tests.host.stores.databases import context
+from tests.host.stores.databases import make_context
 
-NEWER = "another host serves the actor now"
+STALE_OWNER_ERROR = "another host serves the actor now"
 
 
 async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
@@ -43,24 +43,24 @@ async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
             await application.execute("INSERT INTO payment VALUES ($1)", amount)
             await application.execute(PostgresStore.fence_check(actor))
 
-    await pay(1, context(5))
+    await pay(1, make_context(5))
     with pytest.raises(StaleFenceError):
-        await store.load(context(4).key, 4)
+        await store.load(make_context(4).key, 4)
     async with application.transaction():
-        await application.execute(PostgresStore.fence_check(context(5)))
+        await application.execute(PostgresStore.fence_check(make_context(5)))
         with pytest.raises(StoreUnavailableError, match=r"lock timeout|did not respond to a statement"):
-            await hasty.load(context(6).key, 6)
-    await store.load(context(6).key, 6)
-    with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {NEWER}"):
-        await pay(10, context(5))
+            await hasty.load(make_context(6).key, 6)
+    await store.load(make_context(6).key, 6)
+    with pytest.raises(asyncpg.RaiseError, match=f"fence 5 is older than 6: {STALE_OWNER_ERROR}"):
+        await pay(10, make_context(5))
     with pytest.raises(StoreError, match="needs policy `exclusive`"):
-        await pay(100, context(0))
-    await pay(100, context(6))
+        await pay(100, make_context(0))
+    await pay(100, make_context(6))
     await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
-    with pytest.raises(asyncpg.RaiseError, match=NEWER):
-        await pay(1000, context(6))
-    with pytest.raises(asyncpg.RaiseError, match=NEWER):
-        await pay(1000, context(6, "somebody else"))
+    with pytest.raises(asyncpg.RaiseError, match=STALE_OWNER_ERROR):
+        await pay(1000, make_context(6))
+    with pytest.raises(asyncpg.RaiseError, match=STALE_OWNER_ERROR):
+        await pay(1000, make_context(6, "somebody else"))
     assert await application.fetchval("SELECT sum(amount) FROM payment") == 101
     await application.close()
     await store.close()
@@ -68,8 +68,8 @@ async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
 
 
 async def test_a_lock_waiter_sees_the_newest_ownership_record(database_server: PostgresServer) -> None:
-    """Another cluster takes the store, and uses the actor, while accesses of the former one wait for the same row."""
-    dsn, actor = database_server.new_database(), context(5)
+    """Accesses that are waiting for a row lock are rejected if another cluster takes over the store meanwhile."""
+    dsn, actor = database_server.new_database(), make_context(5)
     store = PostgresStore(dsn)
     await store.open()
     await store.commit(Commit(actor.key, b"old", expected_version=0, fence=5))
@@ -88,10 +88,10 @@ async def test_a_lock_waiter_sees_the_newest_ownership_record(database_server: P
     ]
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
 
-    async def all_wait() -> bool:
+    async def are_all_waiting() -> bool:
         return bool(await watcher.fetchval(waiting) == len(late))
 
-    await wait_until(all_wait, what="all accesses wait for the lock")
+    await wait_until(are_all_waiting, what="all accesses wait for the lock")
     await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
     await using.commit()
     for access in late:
@@ -102,20 +102,20 @@ async def test_a_lock_waiter_sees_the_newest_ownership_record(database_server: P
         await each.close()
 
 
-async def test_a_later_host_never_reads_from_a_snapshot_before_the_last_commit(database_server: PostgresServer) -> None:
+async def test_fence_check_rejects_stale_snapshot(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store = PostgresStore(dsn)
     await store.open()
-    await store.load(context(5).key, 5)
+    await store.load(make_context(5).key, 5)
     earlier, later, watcher = [await asyncpg.connect(dsn) for _ in range(3)]
-    await earlier.execute(f"BEGIN; {PostgresStore.fence_check(context(5))}")
+    await earlier.execute(f"BEGIN; {PostgresStore.fence_check(make_context(5))}")
     await later.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-    checking = asyncio.ensure_future(later.execute(PostgresStore.fence_check(context(6))))
+    checking = asyncio.ensure_future(later.execute(PostgresStore.fence_check(make_context(6))))
 
-    async def waits() -> bool:
+    async def is_waiting() -> bool:
         return bool(await watcher.fetchval("SELECT pg_blocking_pids($1)", later.get_server_pid()))
 
-    await wait_until(waits, what="the later host waits for the lock")
+    await wait_until(is_waiting, what="the later host waits for the lock")
     await earlier.execute("COMMIT")
     with pytest.raises(asyncpg.SerializationError):
         await checking
@@ -123,7 +123,7 @@ async def test_a_later_host_never_reads_from_a_snapshot_before_the_last_commit(d
         await each.close()
 
 
-async def test_the_store_does_not_take_the_isolation_level_of_its_database(database_server: PostgresServer) -> None:
+async def test_store_overrides_default_isolation_level(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     owner = await asyncpg.connect(dsn)
     name = await owner.fetchval("SELECT current_database()")
@@ -148,30 +148,30 @@ async def test_fence_check_in_sqlite(tmp_path: Path) -> None:
                 application.execute("INSERT INTO payment VALUES (?)", (amount,))
                 application.execute(SqliteStore.fence_check(actor))
 
-        pay(1, context(5))
+        pay(1, make_context(5))
         with pytest.raises(StaleFenceError):
-            await store.load(context(4).key, 4)
+            await store.load(make_context(4).key, 4)
         application.execute("BEGIN IMMEDIATE")
-        application.execute(SqliteStore.fence_check(context(5)))
+        application.execute(SqliteStore.fence_check(make_context(5)))
         with pytest.raises(StoreUnavailableError, match="locked"):
-            await store.load(context(6).key, 6)
+            await store.load(make_context(6).key, 6)
         application.execute("COMMIT")
-        await store.load(context(6).key, 6)
-        with pytest.raises(sqlite3.IntegrityError, match=NEWER):
-            pay(10, context(5))
+        await store.load(make_context(6).key, 6)
+        with pytest.raises(sqlite3.IntegrityError, match=STALE_OWNER_ERROR):
+            pay(10, make_context(5))
         with pytest.raises(StoreError, match="needs policy `exclusive`"):
-            pay(100, context(0))
-        pay(100, context(6))
+            pay(100, make_context(0))
+        pay(100, make_context(6))
         await store.set_ownership("shop", StoreOwnership("new", 1 << 32, 1), replaces="")
-        for actor in (context(6), context(6, "somebody else")):
-            with pytest.raises(sqlite3.IntegrityError, match=NEWER):
+        for actor in (make_context(6), make_context(6, "somebody else")):
+            with pytest.raises(sqlite3.IntegrityError, match=STALE_OWNER_ERROR):
                 pay(1000, actor)
         assert application.execute("SELECT sum(amount) FROM payment").fetchone() == (101,)
     await store.close()
 
 
 async def test_a_pooler_that_ignores_settings_is_detected(database_server: PostgresServer) -> None:
-    """Statements that asyncpg had prepared in one session would be missing in the next one."""
+    """Behind an undetected pooler, statements that asyncpg prepared in one session would be missing in the next."""
     ignored = "lock_timeout, idle_in_transaction_session_timeout, callboard.session"
     with PgBouncer(database_server, f"ignore_startup_parameters = {ignored}") as pooler:
         store = PostgresStore(pooler.dsn(database_server.new_database()), timeout_ms=60_000)

@@ -23,7 +23,7 @@ REJECTED = (sqlite3.IntegrityError, asyncpg.RaiseError)
 
 
 class Job(Actor):
-    """Its first attempt ends as its id says."""
+    """A job whose first attempt runs the function in `FIRST_ATTEMPTS` that its actor id names. Retries just commit."""
 
     count = persistent(int)
     database: ClassVar[Database]
@@ -49,19 +49,19 @@ class Job(Actor):
     async def on_reminder(self, name: str, payload: bytes) -> None:
         self.count += 1
         self.name = name
-        await (ENDS[self.context.actor_id] if self.context.attempt == 1 else commits)(self)
+        await (FIRST_ATTEMPTS[self.context.actor_id] if self.context.attempt == 1 else commits)(self)
 
     def statements(self) -> tuple[str, str]:
         finish = self.database.store.finish(self.context)
-        assert not set(finish) & set("%:?$"), "drivers would take these for parameters"
+        assert not set(finish) & set("%:?$"), "the SQL contains characters that drivers treat as placeholders"
         return f"INSERT INTO result VALUES ('{self.context.actor_id}')", finish  # noqa: S608
 
 
-ENDS: dict[str, Callable[[Job], Awaitable[None]]] = {}
+FIRST_ATTEMPTS: dict[str, Callable[[Job], Awaitable[None]]] = {}
 
 
 def end(function: Callable[[Job], Awaitable[None]]) -> Callable[[Job], Awaitable[None]]:
-    ENDS[function.__name__] = function
+    FIRST_ATTEMPTS[function.__name__] = function
     return function
 
 
@@ -130,7 +130,7 @@ def _after_setting_itself_again(ending: Callable[[Job], Awaitable[None]]) -> Non
         await _sets_itself_again(job)
         await ending(job)
 
-    ENDS[f"reschedules and {ending.__name__}"] = both
+    FIRST_ATTEMPTS[f"reschedules and {ending.__name__}"] = both
 
 
 for each in (commits, rolls_back_silently, gives_up_and_commits_late):
@@ -209,21 +209,21 @@ async def cluster(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> 
         yield cluster
 
 
-async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
-    jobs = {name: cluster.client.actor(Job, name) for name in ENDS}
+async def check_each_job_commits_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
+    jobs = {name: cluster.client.actor(Job, name) for name in FIRST_ATTEMPTS}
     for job in jobs.values():
         await job.plan(period_ms)
     await cluster.advance(10_000)
     await asyncio.gather(*Job.tasks)
-    once = dict.fromkeys(ENDS, 1)
+    once = dict.fromkeys(FIRST_ATTEMPTS, 1)
     assert dict(await Job.database.run("SELECT job, count(*) FROM result GROUP BY job")) == once
-    assert {name: await job.add(0) for name, job in jobs.items()} == once, "the activation knows what is stored"
-    assert [await job.add(1) for job in jobs.values()] == [2] * len(ENDS), "and its version"
+    assert {name: await job.add(0) for name, job in jobs.items()} == once, "an activation's state is wrong"
+    assert [await job.add(1) for job in jobs.values()] == [2] * len(FIRST_ATTEMPTS), "an activation has a stale version"
     left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
     successors = {"reschedules and commits", "reschedules and commits_twice_without_state"}
     successors |= {"rolls_back_and_sets_itself_again", "commits_and_sets_itself_again"}
     assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
-    assert [each.attempts for each in left] == [0] * (len(ENDS) - 1 if period_ms else len(successors))
+    assert [each.attempts for each in left] == [0] * (len(FIRST_ATTEMPTS) - 1 if period_ms else len(successors))
     assert all(each.due_at_ms > cluster.clock.wall_ms() for each in left)
 
 
@@ -231,7 +231,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
 @pytest.mark.parametrize("period_ms", [None, HOUR_MS])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
-    await each_job_counts_once(cluster, period_ms)
+    await check_each_job_commits_once(cluster, period_ms)
     with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which test/Job/a"):
         await cluster.client.actor(Job, "a").finish()
 
@@ -254,7 +254,7 @@ async def test_seeded_bugs_are_detected(cluster: ActorTestCluster, bug: str, mon
         monkeypatch.setattr(ActivationTransaction, "_supersede", only_load)
         monkeypatch.setattr(ReminderDelivery, "load", nothing_left)
     with pytest.raises(AssertionError):
-        await each_job_counts_once(cluster, None)
+        await check_each_job_commits_once(cluster, None)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])

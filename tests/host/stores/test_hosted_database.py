@@ -1,4 +1,4 @@
-"""`PostgresStore` under the conditions of hosted databases, imitated on a local server."""
+"""Tests `PostgresStore` under the restrictions of hosted databases, imitated on a local server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from callboard.host import (
 )
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from harness.cluster.processes import wait_until
-from tests.host.stores.databases import context, opened
+from tests.host.stores.databases import make_context, open_store
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,7 @@ def server() -> Iterator[PostgresServer]:
 
 @pytest.fixture
 def dsn(server: PostgresServer) -> str:
-    """The superuser's URL of a database that belongs to `migrator`."""
+    """Return the superuser's URL for a new database that belongs to `migrator`."""
     dsn = server.new_database()
     server.run_sql(f"ALTER DATABASE {dsn.rpartition('/')[2]} OWNER TO migrator")
     return dsn
@@ -70,7 +70,7 @@ async def run_sql(dsn: str, statements: str) -> Any:
 
 
 async def write_in_every_way(dsn: str) -> None:
-    async with opened(dsn) as store:
+    async with open_store(dsn) as store:
         await store.set_ownership("shop", OURS, replaces="")
         await store.load(KEY, 1)
         await store.commit(Commit(KEY, b"v", expected_version=0, fence=1))
@@ -91,18 +91,18 @@ async def test_new_store_is_private(dsn: str, caplog: pytest.LogCaptureFixture) 
     assert not caplog.text
 
 
-async def test_error_names_the_grant(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_permission_error_suggests_grant_statement(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
     owner, app = as_role(dsn, "migrator"), as_role(dsn, "app")
-    async with opened(owner):
+    async with open_store(owner):
         with pytest.raises(StoreUnavailableError, match="As the store's owner, run: GRANT") as raised:
             await PostgresStore(app, timeout_ms=60_000).open()
     await run_sql(owner, str(raised.value).partition("run: ")[2])
     await write_in_every_way(app)
-    await run_sql(app, PostgresStore.fence_check(context(2)))
+    await run_sql(app, PostgresStore.fence_check(make_context(2)))
     assert not caplog.text
 
 
-async def test_hidden_store_is_not_created_again(dsn: str) -> None:
+async def test_store_in_inaccessible_schema_is_not_recreated(dsn: str) -> None:
     await run_sql(dsn, "CREATE SCHEMA actors AUTHORIZATION migrator; GRANT CREATE ON SCHEMA public TO app")
     dsn += "?search_path=actors,public"
     await write_in_every_way(as_role(dsn, "migrator"))
@@ -110,14 +110,14 @@ async def test_hidden_store_is_not_created_again(dsn: str) -> None:
         await write_in_every_way(as_role(dsn, "app"))
 
 
-async def test_planted_function_is_not_run(dsn: str) -> None:
+async def test_function_planted_by_other_role_is_not_run(dsn: str) -> None:
     await run_sql(dsn, "GRANT CREATE ON SCHEMA public TO anon")
     await run_sql(as_role(dsn, "anon"), "CREATE FUNCTION callboard_history() RETURNS TEXT RETURN 'start 1'")
     with pytest.raises(StoreUnavailableError, match="must be owner"):
         await write_in_every_way(as_role(dsn, "migrator"))
 
 
-async def test_role_installs_no_private_functions(dsn: str) -> None:
+async def test_restricted_role_cannot_install_functions(dsn: str) -> None:
     await write_in_every_way(as_role(dsn, "migrator"))
     await run_sql(dsn, f"{GRANT} CREATE SCHEMA AUTHORIZATION app; {REVOKE_WAL}")
     with pytest.raises(StoreUnavailableError, match="this role cannot install"):
@@ -128,7 +128,7 @@ async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.Lo
     owner = as_role(dsn, "migrator")
     await write_in_every_way(owner)
     await run_sql(owner, "GRANT SELECT ON callboard_actor TO anon; COMMENT ON TABLE callboard_store IS 'revision 2'")
-    async with opened(owner):
+    async with open_store(owner):
         assert await run_sql(as_role(dsn, "anon"), "SELECT count(*) FROM callboard_actor") == 1
     assert "roles='anon'" in caplog.text
 
@@ -143,34 +143,34 @@ async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.Lo
     ],
     ids=["revoked", "disabled", "no control file", "owner only"],
 )
-async def test_restart_without_wal_functions(
+async def test_restart_without_wal_functions_counts_as_failover(
     server: PostgresServer, dsn: str, restriction: str, is_failover: bool
 ) -> None:
     app, eventual = as_role(dsn, "app"), ActorKey("blog", "Post", "a")
     await run_sql(dsn, restriction)
-    async with opened(as_role(dsn, "migrator")) as store:
+    async with open_store(as_role(dsn, "migrator")) as store:
         await store.set_ownership("shop", OURS, replaces="")
         await store.set_ownership("blog", StoreOwnership(f"ours{UNFENCED}"), replaces="")
     await run_sql(dsn, f"{GRANT} COMMENT ON TABLE callboard_store IS NULL")
     for each in (dsn, f"{app}?options=-cTimeZone=Asia/Tokyo+-cDateStyle=German"):  # the superuser migrates again
-        async with opened(each) as store:
+        async with open_store(each) as store:
             assert await store.get_ownership("shop") == OURS
     server.stop()
     server.start()
-    async with opened(app) as store:
+    async with open_store(app) as store:
         assert (FAILOVER in (await store.get_ownership("shop")).owner) == is_failover
         assert await store.commit(Commit(eventual, b"v", expected_version=0, fence=0)) == 1
-        accesses = store.load(KEY, 1), run_sql(app, store.fence_check(context(1)))
+        accesses = store.load(KEY, 1), run_sql(app, store.fence_check(make_context(1)))
         for outcome in await asyncio.gather(*accesses, return_exceptions=True):
             assert ("has failed over" in str(outcome)) == isinstance(outcome, Exception) == is_failover
 
 
 @pytest.mark.parametrize("has_pooler", [False, True])
-async def test_store_loses_its_wal_functions(server: PostgresServer, dsn: str, has_pooler: bool) -> None:
+async def test_losing_wal_functions_counts_as_failover(server: PostgresServer, dsn: str, has_pooler: bool) -> None:
     await write_in_every_way(dsn)
     await run_sql(dsn, DISABLE_WAL)
     with ExitStack() as stack:
-        async with opened(stack.enter_context(PgBouncer(server)).dsn(dsn) if has_pooler else dsn) as store:
+        async with open_store(stack.enter_context(PgBouncer(server)).dsn(dsn) if has_pooler else dsn) as store:
             with pytest.raises(StaleFenceError, match="has failed over"):
                 await store.load(KEY, 1)
 
@@ -180,9 +180,12 @@ async def test_store_loses_its_wal_functions(server: PostgresServer, dsn: str, h
 async def test_commits_are_synchronous(
     server: PostgresServer, dsn: str, default: str, expected: str, has_pooler: bool
 ) -> None:
-    """A deferred trigger records the level at each commit."""
+    """The store overrides `synchronous_commit = off`, but keeps a stricter setting.
+
+    A deferred trigger records the setting at each commit.
+    """
     server.run_sql(f"ALTER DATABASE {dsn.rpartition('/')[2]} SET synchronous_commit = {default}")
-    async with opened(dsn):
+    async with open_store(dsn):
         await run_sql(
             dsn,
             "CREATE TABLE commits (level TEXT); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN\n"
@@ -193,20 +196,23 @@ async def test_commits_are_synchronous(
         await run_sql(dsn, f"CREATE CONSTRAINT TRIGGER note {trigger}")
     with ExitStack() as stack:
         await write_in_every_way(stack.enter_context(PgBouncer(server)).dsn(dsn) if has_pooler else dsn)
-    assert await run_sql(dsn, f"{PostgresStore.fence_check(context(2))}; SHOW synchronous_commit") == default
+    assert await run_sql(dsn, f"{PostgresStore.fence_check(make_context(2))}; SHOW synchronous_commit") == default
     assert await run_sql(dsn, "SELECT array_agg(DISTINCT level) FROM commits") == [expected]
 
 
 @pytest.mark.parametrize("patience_s", [None, 1])
 async def test_silent_first_server_is_skipped(dsn: str, patience_s: int | None) -> None:
-    """A full accept queue drops packets. The caller may give up before the first server's timeout."""
+    """The store reaches the second server even if callers give up before the first server times out.
+
+    The first server drops packets because its accept queue is full.
+    """
     with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.create_connection(silent.getsockname()):
         store = PostgresStore(dsn.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout_ms=2_000)
 
-        async def opens() -> bool:
+        async def try_open() -> bool:
             with suppress(TimeoutError, StoreUnavailableError):
                 return bool(await asyncio.wait_for(store.open(), patience_s))
             return False
 
-        await wait_until(opens, deadline_s=30, what="the store reaches the second server")
+        await wait_until(try_open, deadline_s=30, what="the store reaches the second server")
         await store.close()

@@ -1,4 +1,4 @@
-"""Tests lengthening a lease while hosts serve: the store records it first, and every wait covers it."""
+"""Tests lengthening a lease while hosts serve: the store records it first, and new owners wait for all of it."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from spec.model import leases as model
 from tests.support.cart import Cart
 from tests.support.datacenter import open_datacenter
 from tests.support.log_driver import LogDriver
-from tests.support.store_owners import host, live
+from tests.support.store_owners import host, run_cluster_once
 
 FIRST = StoreOwnership("us/1", 1 << 32, 6000)
 LONGER = StoreOwnership("us/1 lease 30000", 1 << 32, 30_000)
 
 
 class DurableStore(MemoryStore):
-    """A store that counts as outliving its hosts."""
+    """A memory store whose id makes the cluster treat it as durable."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,10 +55,10 @@ def list_leases(cluster: ActorTestCluster) -> list[int]:
     return [each.runner.protocol.settings.lease_ms for each in cluster.hosts.values()]
 
 
-async def join(store: MemoryStore, found: StoreOwnership, wanted: StoreOwnership) -> bool:
-    """Act on a first welcome, as a host that read `found` for its hello."""
+async def join(store: MemoryStore, found: StoreOwnership, claim: StoreOwnership) -> bool:
+    """Try to claim the store on joining, as a host that read the ownership record `found` before its hello."""
     protocol = HostProtocol("shop", Policy.EXCLUSIVE, HostRecord("h", "h:1", (), "p", store_floor=found))
-    return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), wanted))
+    return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), claim))
 
 
 @given(st.lists(st.integers(1, 100_000), max_size=4), st.sampled_from(["db", "memory-1", ""]))
@@ -76,10 +76,10 @@ def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
         assert model.is_valid(times)
 
 
-def test_lease_waits_for_a_claimed_store() -> None:
+def test_longer_lease_requires_claimed_store() -> None:
     log, longer = LogDriver(), ConfigureNamespace("shop", 30_000)
     for _ in range(2):
-        log.rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
+        log.assert_rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
         log.batch(host("a", StoreOwnership()))
         log.add(TakeStore("shop"))
 
@@ -88,7 +88,7 @@ def test_lease_waits_for_a_claimed_store() -> None:
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("kind", ["durable", "memory", "none"])
 async def test_restore_keeps_one_owner(kind: str) -> None:
-    """The backup has a lease of 6 s. Later, an operator asks for 30 s, and a host is cut off."""
+    """A cluster restored from a backup with 6 s leases must not overlap a partitioned host that got a 30 s lease."""
     stores = {"none": None, "memory": MemoryStore(), "durable": DurableStore()}
 
     async def start_host(name: str, store: MemoryStore | None) -> HostProtocol:
@@ -124,7 +124,7 @@ async def test_restore_keeps_one_owner(kind: str) -> None:
         assert not old.live_runs()
 
 
-async def test_hosts_keep_serving() -> None:
+async def test_hosts_keep_serving_while_lease_is_lengthened() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await cart.add()
@@ -191,12 +191,12 @@ async def test_lease_is_unused_until_recorded() -> None:
 
 
 async def test_successor_waits_for_the_longer_lease() -> None:
-    """It has the earlier lease, like a cluster that was restored from an earlier backup."""
+    """The new cluster has the original short lease, as if restored from an old backup, but must still wait 30 s."""
     store = DurableStore()
     async with ActorTestCluster(actors=[Cart], store=store) as cluster:
         await lengthen(cluster, 30_000)
         await cluster.advance(3000)
-    _, start_ms = await live(store, generation=1_700_000_000)
+    _, start_ms = await run_cluster_once(store, generation=1_700_000_000)
     assert start_ms > 30_000
 
 
@@ -212,14 +212,14 @@ def test_takeover_is_repeated_for_a_longer_lease() -> None:
     log = LogDriver()
     log.add(TakeStore("shop"))
     log.batch(host("a", FIRST))
-    log.rejected(CommitHostBatch(1, "shop", (host("b", LONGER),)), ResultCode.CONFLICT, "take-store")
+    log.assert_rejected(CommitHostBatch(1, "shop", (host("b", LONGER),)), ResultCode.CONFLICT, "take-store")
     log.add(TakeStore("shop"))
     log.batch(host("b", LONGER))
     assert max(each.lease_ms for each in log.namespace.tombstones.values()) == 30_000
 
 
 @pytest.mark.parametrize("found", [FIRST, LONGER, StoreOwnership()])
-async def test_old_welcome_never_lowers_the_record(found: StoreOwnership) -> None:
+async def test_stale_welcome_does_not_shorten_recorded_lease(found: StoreOwnership) -> None:
     store = MemoryStore()
     await store.set_ownership("shop", LONGER, replaces="")
     assert await join(store, found, FIRST)
@@ -227,7 +227,7 @@ async def test_old_welcome_never_lowers_the_record(found: StoreOwnership) -> Non
 
 
 @pytest.mark.parametrize("owner", ["them/1", f"us/1{FAILOVER}7"])
-async def test_lost_store_is_left_alone(owner: str) -> None:
+async def test_lease_is_not_recorded_after_ownership_loss(owner: str) -> None:
     store, found = MemoryStore(), evolve(FIRST, owner=owner)
     await store.set_ownership("shop", found, replaces="")
     assert not await record_lease(store, "shop", LONGER)

@@ -25,25 +25,30 @@ from callboard.protos.generated import admin_pb2
 from callboard.testing import ActorTestCluster, run
 from callboard.testing.cluster import NAMESPACE
 from tests.support.cart import Cart
-from tests.support.store_owners import LaterGeneration, fail_over, live
+from tests.support.store_owners import LaterGenerationCluster, fail_over, run_cluster_once
 
 DAY_MS = 86_400_000
 LONG = HandoffSettings(lease_ms=30_000, failure_timeout_ms=31_000)
 
 
 @pytest.mark.slow
-async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_it(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_each_cluster_waits_for_previous_leases(caplog: pytest.LogCaptureFixture) -> None:
     store, short = MemoryStore(), HandoffSettings()
-    lives = [(short, 0), (LONG, 1_700_000_000), (short, 1_750_000_000), (short, 0), (short, 1_600_000_000), (LONG, 0)]
+    clusters = [
+        (short, 0),
+        (LONG, 1_700_000_000),
+        (short, 1_750_000_000),
+        (short, 0),
+        (short, 1_600_000_000),
+        (LONG, 0),
+    ]
     took_ms = []
-    for number, (handoff, generation) in enumerate(lives):
-        first, start_ms = await live(store, handoff, generation)
+    for number, (handoff, generation) in enumerate(clusters):
+        first, start_ms = await run_cluster_once(store, handoff, generation)
         assert first == 2 * number + 1
         took_ms.append(start_ms)
-    leases = [settings.lease_ms for settings, _ in lives]
-    assert took_ms[0] < leases[0], "nobody had the store before"
+    leases = [settings.lease_ms for settings, _ in clusters]
+    assert took_ms[0] < leases[0], "the first cluster waited although the store had no owner"
     for before, own, start_ms in zip(leases[:-1], leases[1:], took_ms[1:], strict=True):
         assert start_ms > max(before, own)
     assert (
@@ -51,9 +56,7 @@ async def test_any_order_of_clusters_works_and_each_waits_for_the_leases_before_
     )
 
 
-async def test_the_dev_server_logs_the_start_and_end_of_a_takeover_wait_once(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+async def test_dev_server_announces_takeover_wait_once(capsys: pytest.CaptureFixture[str]) -> None:
     async def watch(cluster: ActorTestCluster) -> None:
         announced = set[str]()
         while True:
@@ -62,17 +65,17 @@ async def test_the_dev_server_logs_the_start_and_end_of_a_takeover_wait_once(
 
     store = MemoryStore()
     for _ in range(2):  # only the second cluster waits
-        cluster = LaterGeneration(actors=[Cart], store=store, handoff=LONG)
+        cluster = LaterGenerationCluster(actors=[Cart], store=store, handoff=LONG)
         watching = asyncio.ensure_future(watch(cluster))
         async with cluster:
             await cluster.advance(1000)
             watching.cancel()
-    begins = WAIT_NOTICE.format(namespace=NAMESPACE, wait_s=30)
-    assert capsys.readouterr().err == f"{begins}\nNamespace {NAMESPACE} is no longer waiting.\n"
+    notice = WAIT_NOTICE.format(namespace=NAMESPACE, wait_s=30)
+    assert capsys.readouterr().err == f"{notice}\nNamespace {NAMESPACE} is no longer waiting.\n"
 
 
 @pytest.mark.parametrize("in_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_test_cluster_begins_immediately_with_the_store_of_an_earlier_one(
+def test_test_cluster_reuses_store_without_waiting(
     in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     dsn = request.getfixturevalue("database_server").new_database() if in_postgres else None
@@ -103,7 +106,7 @@ class Alarm(Actor):
 
 
 @pytest.mark.slow
-async def test_the_wall_clock_continues_in_the_next_cluster_of_a_store() -> None:
+async def test_wall_clock_continues_when_store_is_reused() -> None:
     store, dates = MemoryStore(), []
     for days in (1, 2, 3):
         async with ActorTestCluster(actors=[Alarm], store=store) as cluster:
@@ -118,7 +121,7 @@ async def test_the_wall_clock_continues_in_the_next_cluster_of_a_store() -> None
         assert await other.client.actor(Alarm, "a").look() == (dates[0] - timedelta(days=1), 0)
 
 
-async def test_two_live_clusters_do_not_take_the_store_from_each_other() -> None:
+async def test_second_cluster_cannot_take_store_in_use() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
         assert await first.client.actor(Cart, "a").add() == 1
@@ -128,9 +131,9 @@ async def test_two_live_clusters_do_not_take_the_store_from_each_other() -> None
         assert await first.client.actor(Cart, "a").add() == 2
 
 
-async def test_a_cluster_that_lost_the_race_for_a_store_is_rejected() -> None:
+async def test_cluster_that_loses_race_for_store_is_rejected() -> None:
     class Raced(MemoryStore):
-        """Another cluster is a moment faster."""
+        """A store that another cluster claims just before the caller does."""
 
         async def set_ownership(self, namespace: str, ownership: object, *, replaces: str) -> bool:
             if namespace not in self._ownerships:
@@ -145,8 +148,8 @@ async def test_a_cluster_that_lost_the_race_for_a_store_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("fence", [-1, 1 << 62, ((1 << 31) - 2) << 32, (1 << 63) - 1, 1 << 64])
-async def test_no_stored_generation_makes_a_store_permanently_unusable(fence: int) -> None:
-    """An operator leads the cluster out, whatever stands in the floor and in the rows of actors."""
+async def test_take_store_recovers_from_any_stored_generation(fence: int) -> None:
+    """`take-store` restores service, whatever fencing tokens the ownership record and the actors' rows contain."""
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as cluster:
         cart = cluster.client.actor(Cart, "a")
@@ -159,13 +162,13 @@ async def test_no_stored_generation_makes_a_store_permanently_unusable(fence: in
             with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
                 await cluster.add_host()
             await cluster.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
-            await cluster.until(lambda: not cluster.settled(), "the hosts have to join again")
+            await cluster.until(lambda: not cluster.settled(), "the hosts start to rejoin")
             await cluster.until(cluster.settled)
             assert await cart.add() == number + 1
 
 
 class LateStore(MemoryStore):
-    """Answers the next reads with the records in `late`, as if those answers had been delayed."""
+    """Returns the stale ownership records in `late` to the next reads, as if those responses had been delayed."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -180,7 +183,7 @@ class LateStore(MemoryStore):
 
 
 @pytest.mark.parametrize("apart_ms", [0, 15_000])
-async def test_host_joins_after_a_late_hello(apart_ms: int) -> None:
+async def test_host_joins_after_reading_stale_ownership(apart_ms: int) -> None:
     store = LateStore()
     async with ActorTestCluster([Cart], store=store) as cluster:
         first = store.fail_over(1)
@@ -194,7 +197,7 @@ async def test_host_joins_after_a_late_hello(apart_ms: int) -> None:
 
 
 async def test_failovers_can_use_up_the_generations(caplog: pytest.LogCaptureFixture) -> None:
-    """The error names the cause, and the guide's remedy works."""
+    """The log reports that no generation is left, and the recovery procedure in the guide restores service."""
     store = LateStore()
     async with ActorTestCluster([Cart], store=store) as cluster:
         cart, owner = cluster.client.actor(Cart, "a"), store.fail_over(1).owner

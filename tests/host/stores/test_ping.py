@@ -19,7 +19,7 @@ KEY = ActorKey("shop", "Cart", "ada")
 
 
 @pytest.mark.slow
-async def test_postgres_answers_while_the_whole_pool_waits_for_a_lock() -> None:
+async def test_postgres_ping_succeeds_while_pool_is_blocked() -> None:
     with PostgresServer() as server:
         server.run_sql("CREATE ROLE application LOGIN", "CREATE DATABASE shop OWNER application")
         dsn = f"postgresql://application@127.0.0.1:{server.port}/shop"
@@ -42,7 +42,7 @@ async def test_postgres_answers_while_the_whole_pool_waits_for_a_lock() -> None:
     await store.close()
 
 
-async def test_sqlite_answers_while_the_application_holds_the_write_lock(tmp_path: Path) -> None:
+async def test_sqlite_ping_succeeds_while_write_lock_is_held(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "state.db")
     await store.open()
     with closing(sqlite3.connect(store.path, isolation_level=None)) as application:

@@ -1,4 +1,4 @@
-"""FencingHasNoBypass: a namespace changes its policy while a host of the former one keeps running."""
+"""Tests FencingHasNoBypass when a namespace changes its policy while a host with the old policy keeps running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Database URLs have one meaning, and their password reaches only their server."""
+"""Tests that database URLs are parsed unambiguously, and that the password is sent only to the server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MISTYPED = [
 
 
 async def log_in(template: str, password: str) -> tuple[list[str], str]:
-    """Open a store on a server that asks for a cleartext password. Return what it got, and all errors and reprs."""
+    """Open a store on a fake server. Return the passwords that the server received, and all error texts and reprs."""
     received, shown = [], ""
 
     async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -76,7 +76,7 @@ def test_password_reaches_only_the_server(caplog: pytest.LogCaptureFixture, pass
         ("app@/shop?host=/cloudsql/project:region:db", "/cloudsql/project:region:db:5432/shop"),
     ],
 )
-def test_servers(rest: str, name: str) -> None:
+def test_server_addresses_are_parsed(rest: str, name: str) -> None:
     assert PostgresStore(f"postgres://{rest}").name == f"postgresql://{name}"
 
 
@@ -99,7 +99,7 @@ def test_servers(rest: str, name: str) -> None:
         ("db?connect_timeout=soon", "a whole number of seconds"),
     ],
 )
-def test_rejected_at_creation(rest: str, text: str) -> None:
+def test_invalid_url_is_rejected_at_creation(rest: str, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         PostgresStore(f"postgresql://{rest}")
 

@@ -1,4 +1,4 @@
-"""Tests that an activation whose state may differ from the store ends after its turn, forcing a reload."""
+"""Tests that an actor reloads state that may differ from the store. Also covers background calls and turn logs."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from callboard.testing.virtual_time import compute
 from tests.support.store_faults import Cart, StoreFault
 
 
-async def added(cluster: ActorTestCluster, calls: int) -> list[int | str]:
-    """Return the results of these calls, or the type of the actor's exception."""
+async def add_repeatedly(cluster: ActorTestCluster, calls: int) -> list[int | str]:
+    """Call `add` repeatedly, and return each call's result or the type of its exception."""
     found: list[int | str] = []
     for _ in range(calls):
         try:
@@ -26,23 +26,23 @@ async def added(cluster: ActorTestCluster, calls: int) -> list[int | str]:
 
 
 @pytest.fixture(autouse=True)
-def fresh() -> None:
+def reset_deactivations() -> None:
     Cart.ends = []
 
 
-async def test_a_write_whose_answer_was_lost_costs_one_call() -> None:
+async def test_lost_commit_response_fails_only_one_call() -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("answer lost")) as cluster:
-        assert await added(cluster, 3) == ["StoreUnavailableError", 2, 3]
-        assert Cart.ends == ["store: StoreError"], "the actor may clean up, but not replace what is stored"
+        assert await add_repeatedly(cluster, 3) == ["StoreUnavailableError", 2, 3]
+        assert Cart.ends == ["store: StoreError"], "on_deactivate must run, but its save must be rejected"
 
 
 async def test_changes_of_failed_calls_are_not_written_later() -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("works", "fails", "fails", "fails")) as cluster:
-        assert await added(cluster, 5) == [1, *["StoreUnavailableError"] * 3, 2]
+        assert await add_repeatedly(cluster, 5) == [1, *["StoreUnavailableError"] * 3, 2]
 
 
 @pytest.mark.parametrize("last_error", ["fails", "answer lost", "hangs"])
-async def test_state_is_reloaded_even_if_the_actor_swallows_the_error(last_error: str) -> None:
+async def test_state_is_reloaded_after_swallowed_store_error(last_error: str) -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("works", last_error)) as cluster:
         cart = cluster.client.actor(Cart, "a")
         assert await cart.add() == 1
@@ -50,7 +50,7 @@ async def test_state_is_reloaded_even_if_the_actor_swallows_the_error(last_error
         assert await cart.add() == (2 if last_error == "fails" else 3)
 
 
-async def test_unsaved_state_is_saved_at_the_end_if_only_a_reminder_failed() -> None:
+async def test_on_deactivate_can_save_after_failed_reminder() -> None:
     async with ActorTestCluster(actors=[Cart], store=StoreFault("fails")) as cluster:
         with pytest.raises(ActorFailedError, match="StoreUnavailableError"):
             await cluster.client.actor(Cart, "a").add_without_saving()
@@ -59,11 +59,11 @@ async def test_unsaved_state_is_saved_at_the_end_if_only_a_reminder_failed() -> 
         assert await cluster.client.actor(Cart, "a").add() == 2
 
 
-# -- what a turn leaves behind ---------------------------------------------------------------------------
+# -- background tasks and logs ---------------------------------------------------------------------------
 
 
-async def test_a_background_task_has_no_part_in_the_turn_that_started_it() -> None:
-    """Its calls have deadlines and chains of their own once that turn is over."""
+async def test_background_task_is_independent_of_its_turn() -> None:
+    """After the turn ends, the task's calls inherit neither the turn's deadline nor its call chain."""
     notes: list[str] = []
     item: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -113,11 +113,11 @@ async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCa
         assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=500"]
 
 
-def logged(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
+def find_log_entries(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
     return [caplog.handler.format(record) for record in caplog.records if text in record.getMessage()]
 
 
-async def test_exceptions_of_actors_are_logged_once_with_their_traceback(caplog: pytest.LogCaptureFixture) -> None:
+async def test_actor_exception_is_logged_once_with_traceback(caplog: pytest.LogCaptureFixture) -> None:
     class Fails(Actor):
         @method
         async def fail(self) -> None:
@@ -136,12 +136,12 @@ async def test_exceptions_of_actors_are_logged_once_with_their_traceback(caplog:
         for call in calls:
             with pytest.raises(ActorFailedError, match="KeyError: 'no such thing'"):
                 await call()
-        entries = logged(caplog, "an actor raised")
+        entries = find_log_entries(caplog, "an actor raised")
         assert len(entries) == 60
         assert "test/Fails/a0.fail" in entries[0]
-        assert 'raise KeyError("no such thing")\n' in entries[0], "no traceback that can be read"
+        assert 'raise KeyError("no such thing")\n' in entries[0], "the log entry has no readable traceback"
         await cluster.advance(60_000)
-        assert len(logged(caplog, "left_out=10")) == 1
+        assert len(find_log_entries(caplog, "left_out=10")) == 1
         with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is not callable"):
             await cluster.client.actor(Fails, "a").forget_the_function()
         caplog.clear()

@@ -14,7 +14,7 @@ from callboard.host.common.tickets import WAIT_SHARE
 from callboard.testing.virtual_time import advance
 from tests.support.races.held import Event, HeldStore
 from tests.support.races.machine import Machine
-from tests.support.single_host import SETTINGS, LoneHost
+from tests.support.single_host import SETTINGS, SingleHost
 
 
 class OneHost(Machine):
@@ -29,15 +29,15 @@ class OneHost(Machine):
     async def begin(self) -> None:
         OneHost.current = self
         self.store = HeldStore(self.gate, self._check_access)
-        self.host = LoneHost(self.actor, store=cast("StateStore", self.store), limits=self.limits)
+        self.host = SingleHost(self.actor, store=cast("StateStore", self.store), limits=self.limits)
         self.host.give()
         self.calls: dict[int, asyncio.Task[None]] = {}
         self.turns: dict[int, Turn | None] = {}
         """The turn of each call whose method has started."""
         self.not_run: set[int] = set()
-        """Calls whose errors say that their methods did not run."""
+        """Calls that failed with a definite error, so their methods must not have run."""
         self.expires_ms: dict[tuple[str, int], float] = {}
-        """When the first call with each method and timeout can have waited too long. None may be shed before."""
+        """The earliest time at which a call may be shed, by method and timeout."""
 
     def _check_access(self, name: str, arguments: dict[str, Any]) -> None:
         """Require a valid lease and grant whenever a fenced access begins, however long it waited for its turn."""
@@ -79,7 +79,7 @@ class OneHost(Machine):
         await called(number)
 
     def has_cause(self, number: int, error: CallError) -> bool:
-        """Whether a call may fail before its deadline."""
+        """Return whether an injected fault explains why a call failed before its deadline."""
         return False
 
     async def check(self) -> None:
@@ -87,9 +87,9 @@ class OneHost(Machine):
 
     async def end(self) -> None:
         await advance(600)
-        assert not self.open_calls(), "a call does not end"
+        assert not self.open_calls(), f"calls {self.open_calls()} never completed"
         await self.check()
-        assert self.host.runtime.stats.types[self.actor.__name__].waiting == 0, "calls that are over count as waiting"
+        assert self.host.runtime.stats.types[self.actor.__name__].waiting == 0, "completed calls still count as waiting"
         await self.check_released()
         await self.check_reuse()
         await self.stop()

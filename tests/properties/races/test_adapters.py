@@ -21,10 +21,10 @@ from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.races.sweep import LONG_MS, Adapter, Disruption, TcpAdapter, sweep
-from tests.support.consensus.conformance import Cluster, settled
+from tests.support.consensus.conformance import Cluster, wait_for_agreement
 from tests.support.consensus.engine_cluster import EngineCluster
 from tests.support.consensus.etcd_replicas import EtcdReplicas
-from tests.support.transports import served
+from tests.support.transports import run_server
 
 each_disruption = pytest.mark.parametrize("disruption", Disruption)
 
@@ -55,7 +55,7 @@ class GrpcAdapter(TcpAdapter):
     async def open(self, stack: AsyncExitStack) -> None:
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(grpc_transport, "CONNECT_MS", LONG_MS)
         service = Service("S", {"Echo": echo}, streams={"Stream": echo_stream}, callers=(HostIdentity,))
-        server = await stack.enter_async_context(served(service, certificates=self.server_tls))
+        server = await stack.enter_async_context(run_server(service, certificates=self.server_tls))
         address = await self.start_proxy(stack, server.port)
         self.channel = grpc_transport.GrpcChannel(address, message_bytes=1000, certificates=self.client_tls)
 
@@ -83,7 +83,10 @@ async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> 
 
 @pytest.mark.catches("shared_dial_is_not_shielded")
 async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
-    with inject_bug(BUGS["shared_dial_is_not_shielded"]), pytest.raises(AssertionError, match="nobody cancelled"):
+    with (
+        inject_bug(BUGS["shared_dial_is_not_shielded"]),
+        pytest.raises(AssertionError, match="without being cancelled"),
+    ):
         await sweep(GrpcAdapter(tmp_path), Disruption.TIMEOUT)
 
 
@@ -241,5 +244,5 @@ async def test_raft_dial_sweep(disruption: Disruption) -> None:
             assert len(link) == 6, "each pair of replicas needs exactly one connection"
             await asyncio.sleep(2)
             await cluster.append(b"again")
-            await settled(cluster)
+            await wait_for_agreement(cluster)
             assert set(cluster.tcp.ends) == link, "a leftover timer closed a healthy connection"

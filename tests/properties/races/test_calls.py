@@ -22,7 +22,7 @@ from callboard.transport import Server, ServerCall, ServerLimits, Service, Statu
 from callboard.util.changes import ChangeNotifier
 from tests.support.call_handlers import TaskHandler
 from tests.support.races.held import Event, nothing
-from tests.support.races.machine import Machine, guarantees_hold
+from tests.support.races.machine import Machine, make_race_test
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
 BYTES_MAX = 1 << 20
@@ -32,7 +32,7 @@ STREAMED = 3
 class Callers(Machine):
     """A call runs at most once, gets its own reply, and has not run if its error is definite.
 
-    It fails only if a fault affects it, and its turn is cancelled when its caller gives up. The machine is the client's
+    A call fails only under a fault, and its turn is cancelled when its caller gives up. The machine is the client's
     `TableSource`.
     """
 
@@ -132,7 +132,7 @@ class Callers(Machine):
             await self.gate.access("reader", nothing)
 
     def has_cause(self, number: int, error: CallError) -> bool:
-        """Whether a call may fail before its deadline."""
+        """Return whether an injected fault explains why a call failed before its deadline."""
         return number in self.may_fail and isinstance(error, OutcomeUnknownError)
 
     def events(self) -> Iterator[Event]:
@@ -153,12 +153,12 @@ class Callers(Machine):
 
     async def end(self) -> None:
         await advance(CallSettings().pause_max_ms + 1)
-        assert not self.open_calls(), "a call is not served"
+        assert not self.open_calls(), f"calls {self.open_calls()} were never served"
         await self.check_reuse()
         for served in self.served:
             served.retire()
         await settle()
-        assert not self.served, "a stream on which nothing runs does not end"
+        assert not self.served, "an idle stream stayed open after it was retired"
         await self.client.close()
         for server in self.servers.values():
             await server.stop(0)
@@ -203,7 +203,7 @@ class OneStream(Callers):
             assert self.running <= set(self.open_calls()), "a turn continues after its caller gave up"
 
 
-test_calls_on_one_stream = guarantees_hold(OneStream, scripts=400)
+test_calls_on_one_stream = make_race_test(OneStream, scripts=400)
 
 
 class Redirections(Callers):
@@ -217,7 +217,7 @@ class Redirections(Callers):
         """The newest version, and the owner in it."""
         self.known = dict.fromkeys(HOSTS, self.table)
         self.former: int | None = None
-        """The host where the actor, which has moved, finishes a turn."""
+        """The former owner, while the moved actor finishes a turn there."""
         self.began_ms, self.news = self.loop.now_ms(), 0
         await super().begin()
 
@@ -261,7 +261,9 @@ class Redirections(Callers):
     async def check(self) -> None:
         await super().check()
         pauses = (self.loop.now_ms() - self.began_ms) // CallSettings().pause_ms
-        assert max(self.attempts.values(), default=0) <= 3 * (1 + self.news + pauses), "a call is tried without a pause"
+        assert max(self.attempts.values(), default=0) <= 3 * (1 + self.news + pauses), (
+            "a call was retried without backoff"
+        )
 
     async def end(self) -> None:
         self.former = None
@@ -270,7 +272,7 @@ class Redirections(Callers):
         await super().end()
 
 
-test_a_call_finds_the_owner = guarantees_hold(Redirections, scripts=150)
+test_a_call_finds_the_owner = make_race_test(Redirections, scripts=150)
 
 
 # -- regressions -----------------------------------------------------------------------------------------------------
@@ -323,7 +325,7 @@ async def test_stream_aborted_before_start() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_redirect_needs_no_pause() -> None:
+async def test_redirect_is_followed_without_backoff() -> None:
     machine = Redirections()
     await machine.begin()
     machine._move(2, None)

@@ -21,7 +21,7 @@ from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
 from tests.support.races.held import Event
-from tests.support.races.machine import Machine, guarantees_hold
+from tests.support.races.machine import Machine, make_race_test
 
 
 class Reads(Machine):
@@ -56,8 +56,14 @@ class Reads(Machine):
 
         def done(outcome: int | ReadFailed) -> None:
             self.waiting -= 1
-            self.require(isinstance(outcome, int) and outcome > appended, "an older entry confirms a read")
-            self.require(reads is self.leader or outcome == self.followed, "a follower shows what it has not applied")
+            self.require(
+                isinstance(outcome, int) and outcome > appended,
+                f"a read that started at index {appended} returned {outcome}",
+            )
+            self.require(
+                reads is self.leader or outcome == self.followed,
+                f"a follower returned index {outcome}, but applied {self.followed}",
+            )
 
         self.waiting += 1
         reads.add(ReadTicket(done))
@@ -108,10 +114,10 @@ class Reads(Machine):
             self._follow()
             for reply in self.replies[-1:]:
                 self._answered(reply)
-        assert self.waiting == self.leader.waiting_count == self.follower.waiting_count == 0, "a read does not end"
+        assert self.waiting == self.leader.waiting_count == self.follower.waiting_count == 0, "a read never completed"
 
 
-test_reads_are_linearizable = guarantees_hold(Reads, scripts=100)
+test_reads_are_linearizable = make_race_test(Reads, scripts=100)
 
 
 # -- etcd ------------------------------------------------------------------------------------------------------------
@@ -174,7 +180,7 @@ class EtcdCalls(Machine):
         await self.check_reuse()
 
 
-test_etcd_errors_report_possible_effects = guarantees_hold(EtcdCalls, scripts=50)
+test_etcd_errors_report_possible_effects = make_race_test(EtcdCalls, scripts=50)
 
 
 class Candidates(Machine):
@@ -221,4 +227,4 @@ class Candidates(Machine):
         assert self.election.leader() == next(((name, kv.create_revision) for name, kv in known.items()), None)
 
 
-test_stale_candidate_lists_are_ignored = guarantees_hold(Candidates, scripts=20)
+test_stale_candidate_lists_are_ignored = make_race_test(Candidates, scripts=20)

@@ -29,7 +29,7 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.consensus.etcd_store import KEYS, Store
 from tests.support.consensus.state_machine import ListMachine
 from tests.support.races.held import Event, Gate, nothing
-from tests.support.races.machine import Machine, fixed_scripts, guarantees_hold, play
+from tests.support.races.machine import Machine, fixed_scripts, make_race_test, play
 
 pytestmark = pytest.mark.slow
 
@@ -187,7 +187,7 @@ class EtcdLog(Machine):
             loop.cancel()
 
 
-test_outcomes_are_true = guarantees_hold(EtcdLog, scripts=300)
+test_outcomes_are_true = make_race_test(EtcdLog, scripts=300)
 
 
 @pytest.mark.catches("etcd_read_joins_earlier_read")

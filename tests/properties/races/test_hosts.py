@@ -13,11 +13,11 @@ from callboard.testing.virtual_time import advance
 from tests.support.cart import Cart
 from tests.support.races.group import Group
 from tests.support.races.held import Event, Gate, nothing
-from tests.support.races.machine import guarantees_hold
+from tests.support.races.machine import make_race_test
 
 
 class SharedStore(MemoryStore):
-    """Opens and closes immediately, but returns only when the gate allows."""
+    """Opens and closes immediately, but returns only when the test releases the access."""
 
     def __init__(self, gate: Gate) -> None:
         super().__init__()
@@ -79,7 +79,7 @@ class Lifecycles(Group):
                 del self.serving[name]
 
     async def check(self) -> None:
-        assert self.store.is_open or not self.serving, "a host serves, and its store is closed"
+        assert self.store.is_open or not self.serving, f"the store is closed while {list(self.serving)} are serving"
 
     async def reuse(self) -> None:
         self._start("h4")
@@ -97,11 +97,11 @@ class Lifecycles(Group):
         await advance(HostSettings().leave_timeout_ms)
         assert all(program.done() for program in self.programs.values()), "a host does not stop"
         for name in self.programs:
-            assert self.network.find(f"{name}:1")[1] is None, f"{name} has stopped, and still listens"
+            assert self.network.find(f"{name}:1")[1] is None, f"{name} still listens after stopping"
         await super().end()
 
 
-test_hosts_start_and_stop_in_any_order = guarantees_hold(Lifecycles, scripts=50)
+test_hosts_start_and_stop_in_any_order = make_race_test(Lifecycles, scripts=50)
 
 
 @pytest.mark.virtual_time

@@ -1,4 +1,4 @@
-"""Every store operation of an actor, held while the actor moves, the lease expires or the caller gives up."""
+"""Suspends each store operation of an actor while the actor moves, the lease expires or the caller gives up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from callboard.testing.virtual_time import advance, settle
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.races.one_host import OneHost
 from tests.support.races.held import Event
-from tests.support.races.machine import guarantees_hold, play
+from tests.support.races.machine import make_race_test, play
 from tests.support.single_host import SETTINGS
 
 OPERATIONS: dict[str, Callable[[Ledger], Awaitable[object]]] = {
@@ -129,11 +129,11 @@ class LostGrants(OneHost):
         await super().end()
 
 
-test_no_access_begins_without_a_grant = guarantees_hold(LostGrants, scripts=30)
+test_no_access_begins_without_a_grant = make_race_test(LostGrants, scripts=30)
 
 
 def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> bool:
-    """Queue an operation behind a slow save, answer `position` accesses, and disrupt the next one if there is one."""
+    """Queue an operation behind a slow save, release `position` accesses, and disrupt the next one if there is one."""
     reached = False
 
     class Trial(LostGrants):

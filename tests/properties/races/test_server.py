@@ -39,7 +39,7 @@ from callboard.testing.virtual_time import advance, settle
 from callboard.transport import Code, StatusError, StreamCall
 from tests.support.races.group import NAMESPACES, TICK_MS, Group
 from tests.support.races.held import Event, HeldEngine
-from tests.support.races.machine import Machine, guarantees_hold
+from tests.support.races.machine import Machine, make_race_test
 
 # -- proposals ------------------------------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ class Proposals(Machine):
         except NotApplied:
             self.not_applied.add(name)
         except OutcomeUnknown:
-            assert self.gate.failed, "an outcome is unknown without a cause"
+            assert self.gate.failed, "an outcome is unknown without a fault"
         else:
             assert result.code.name == "OK", "a retry does not get the original result"
             assert name in self.state_machine.state.namespaces
@@ -93,9 +93,12 @@ class Proposals(Machine):
         def answered(confirmed: bool) -> None:
             self.unanswered -= 1
             if confirmed:
-                self.require(self.state_machine.state.applied_index > asked_at, "an older entry confirms the leader")
+                self.require(
+                    self.state_machine.state.applied_index > asked_at,
+                    "an entry older than the quorum check confirmed it",
+                )
             else:
-                self.require(self.gate.failed, "a leadership check fails without a cause")
+                self.require(self.gate.failed, "a quorum check failed without a fault")
 
         self.unanswered += 1
         self.checks.request(answered)
@@ -106,16 +109,16 @@ class Proposals(Machine):
     async def end(self) -> None:
         await advance(200)
         await self.check()
-        assert not self.unanswered, "a leadership check is not answered"
+        assert not self.unanswered, f"{self.unanswered} quorum checks never completed"
         await self.check_reuse()
 
     async def reuse(self) -> None:
         await self.proposer.propose(CreateNamespace("last"))
         (session,) = self.state_machine.state.sessions.values()
-        assert len(session.answers) == 1, "the log keeps answers that nobody will ask for again"
+        assert len(session.answers) == 1, f"the session caches {len(session.answers)} responses; expected 1"
 
 
-test_proposal_outcomes = guarantees_hold(Proposals, scripts=150)
+test_proposal_outcomes = make_race_test(Proposals, scripts=150)
 
 
 # -- operators' changes ----------------------------------------------------------------------------------------------
@@ -192,10 +195,12 @@ class Changes(Group):
             reply = await self._ask(replica, "MarkHost", request, timeout_ms)
         except StatusError as error:
             if error.code not in {Code.UNAVAILABLE, Code.FAILED_PRECONDITION, Code.DEADLINE_EXCEEDED}:
-                raise AssertionError(f"request {number} is rejected for a false reason") from error
+                raise AssertionError(f"request {number} failed with unexpected status {error.code}") from error
             self.rejections[number] += error.had_no_effect
         else:
-            assert self.replies.setdefault(number, reply) == reply, "a repeated request gets another answer"
+            assert self.replies.setdefault(number, reply) == reply, (
+                f"a retry of request {number} got a different response"
+            )
 
     def _is_applied(self, number: int) -> bool:
         mark = self.state.host_namespaces[self.namespaces[number]].marks.get(f"h{number // 3}")
@@ -206,7 +211,7 @@ class Changes(Group):
             if self.rejections[number] == attempts:
                 assert not self._is_applied(number), f"request {number} was rejected, but took effect"
             if number in self.replies:
-                assert self._is_applied(number), f"request {number} was acknowledged, and has no effect"
+                assert self._is_applied(number), f"request {number} was acknowledged, but had no effect"
 
     async def end(self) -> None:
         self.leader = await self.stabilize()
@@ -214,10 +219,10 @@ class Changes(Group):
 
     async def reuse(self) -> None:
         await self._request(self.leader.settings.replica_id, self.requests, 10_000)
-        assert self.requests - 1 in self.replies, "the leader makes no more changes"
+        assert self.requests - 1 in self.replies, "the leader did not acknowledge a request after recovery"
 
 
-test_admin_change_outcomes = guarantees_hold(Changes, scripts=70)
+test_admin_change_outcomes = make_race_test(Changes, scripts=70)
 
 
 # -- the streams of hosts --------------------------------------------------------------------------------------------
@@ -284,7 +289,7 @@ class ScriptedHost:
                 self._received(host_pb2.ServerMessage.FromString(payload))
         except StatusError as error:
             if stream is self.stream and error.code is not Code.ABORTED:  # by an older stream, or a deposed leader
-                raise AssertionError(f"the stream of {self.name} ends without a cause") from error
+                raise AssertionError(f"the stream of {self.name} failed without a fault") from error
         if stream is self.stream:
             self.disconnect()
 
@@ -365,7 +370,7 @@ class HostStreams(Group):
             await host.renew()
         await advance(2 * TICK_MS)
         assert [host.answered for host in connected] == [host.number for host in connected], "a renewal is unanswered"
-        assert welcomes == [host.welcomes for host in connected], "a route ends without a cause"
+        assert welcomes == [host.welcomes for host in connected], "a host was welcomed again without a fault"
         assert sum(each.stream_count() for each in self.leader.epochs.leader_runners().values()) == len(connected)
         for host in self.hosts:
             host.stream = None  # the replicas end the streams now
@@ -377,7 +382,7 @@ def _small_relays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "WAITING_BYTES", 1000)
 
 
-test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(guarantees_hold(HostStreams, scripts=70))
+test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(make_race_test(HostStreams, scripts=70))
 
 
 @pytest.mark.virtual_time
@@ -407,7 +412,7 @@ async def test_overtaken_epoch_is_restarted() -> None:
     await settle()
     for access in list(machine.gate.waiting):
         machine.gate.reply(access)
-    await settle()  # its epoch has begun in the log, and its session is not open yet
+    await settle()  # r1's epoch has started in the log, but its session is not open yet
     late = encode_request(Request(StartEpoch("r2", "late"), UNPROTECTED))
     await machine.engines["r1"]._engine.propose(late, timeout_ms=1000)
     machine.gate.free()
@@ -476,7 +481,7 @@ class Watches(Group):
                 if update.table.to_version:
                     self.views[watcher] = patch(self.views[watcher], convert.decode_delta(update.table))
         except StatusError:
-            assert self.replicas["r1"].epochs.stopped, "a watch ends without a cause"
+            assert self.replicas["r1"].epochs.stopped, "a watch failed without a fault"
         finally:
             stream.close()
 
@@ -495,23 +500,23 @@ class Watches(Group):
         self.check_at_rest()
 
 
-test_watchers_have_the_newest_table = guarantees_hold(Watches, scripts=40)
+test_watchers_have_the_newest_table = make_race_test(Watches, scripts=40)
 
 
 @pytest.mark.virtual_time
-async def test_a_replica_rejects_watches_beyond_its_bound() -> None:
+async def test_watches_over_limit_are_rejected() -> None:
     machine = Watches()
     await machine.begin()
     for _ in range(machine.host_service.streams_max):
         machine._open(0)
         await settle()
-    with pytest.raises(AssertionError, match="a watch ends") as rejected:
+    with pytest.raises(AssertionError, match="a watch failed") as rejected:
         await asyncio.wait_for(machine._watch(0), 1)
     assert "limit of 3 watches" in str(rejected.value.__context__)
 
 
 @pytest.mark.virtual_time
-async def test_a_replica_rejects_host_streams_beyond_its_bound() -> None:
+async def test_host_streams_over_limit_are_rejected() -> None:
     machine = Watches()
     await machine.begin()
     streams = [machine.dial("r1").stream(SESSION) for _ in range(machine.host_service.streams_max + 1)]

@@ -13,8 +13,8 @@ from callboard.testing.virtual_time import advance, settle
 from callboard.transport import StatusError
 from tests.support.races.group import Group
 from tests.support.races.held import Event
-from tests.support.races.machine import guarantees_hold
-from tests.support.replicas import HandSidecar, report_of
+from tests.support.races.machine import make_race_test
+from tests.support.replicas import ScriptedSidecar, make_report
 
 
 class Sidecars(Group):
@@ -45,8 +45,8 @@ class Sidecars(Group):
         self.sidecars[number] = replica, self.start(self._follow(number, replica, self.state.epoch))
 
     async def _follow(self, number: int, replica: str, epoch: int) -> None:
-        report = report_of(f"10.0.0.{number}:50002", "Cart")
-        hand = HandSidecar(self.dial(replica).stream(f"/{SERVICE}/ReportDaprStatus"))
+        report = make_report(f"10.0.0.{number}:50002", "Cart")
+        hand = ScriptedSidecar(self.dial(replica).stream(f"/{SERVICE}/ReportDaprStatus"))
         try:
             with suppress(StatusError):
                 await hand.send(report)
@@ -69,7 +69,7 @@ class Sidecars(Group):
         for number in range(3):
             self._connect(number, self.leader.settings.replica_id)
         await advance(2000)
-        assert len(self.unlocked) == 3, "a round does not end"
+        assert len(self.unlocked) == 3, f"the round unlocked only sidecars {self.unlocked}"
 
     async def end(self) -> None:
         self.leader = await self.stabilize()
@@ -78,4 +78,4 @@ class Sidecars(Group):
         self.check_at_rest()
 
 
-test_only_a_leader_gives_orders = guarantees_hold(Sidecars, scripts=30)
+test_only_a_leader_gives_orders = make_race_test(Sidecars, scripts=30)

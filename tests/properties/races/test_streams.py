@@ -20,8 +20,8 @@ from callboard.transport import StatusError
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.races.group import Group
 from tests.support.races.held import Event
-from tests.support.races.machine import fixed_scripts, guarantees_hold, play
-from tests.support.replicas import report_of
+from tests.support.races.machine import fixed_scripts, make_race_test, play
+from tests.support.replicas import make_report
 
 
 def build_requests(namespace: str, version: int = convert.PROTOCOL_VERSION) -> dict[str, bytes]:
@@ -30,7 +30,7 @@ def build_requests(namespace: str, version: int = convert.PROTOCOL_VERSION) -> d
     hello.protocol_version, hello.connection = version, 1
     message = host_pb2.HostMessage(hello=hello)
     part = relays_pb2.Part(stream=1, message=relays_pb2.RelayedMessage(message=message).SerializeToString())
-    report = report_of("10.0.0.1:50002", "Cart")
+    report = make_report("10.0.0.1:50002", "Cart")
     report.namespace = namespace
     return {
         "Session": message.SerializeToString(),
@@ -102,7 +102,7 @@ class Streams(Group):
         await super().end()
 
 
-test_streams_release_their_resources = guarantees_hold(Streams, scripts=30)
+test_streams_release_their_resources = make_race_test(Streams, scripts=30)
 
 
 @pytest.mark.catches("rejected_watch_keeps_its_permit")

@@ -1,8 +1,7 @@
 """Compares the actor runtime and host protocol with `spec.model.actors`, on virtual time.
 
-The test acts as the leader (`tests.support.single_host`) and the callers. After every step, call outcomes and
-running calls
-must match the model.
+The test acts as the leader (`tests.support.single_host`) and the callers. After every step, call outcomes and running
+calls must match the model.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from spec.model.actors import DONE, NOT_RUN, UNKNOWN, Call, DefiniteOrUnknown, H
 from spec.model.exclusive import RETAIN_AFTER_MS
 from spec.model.leases import Times
 from tests.support.models import SideBySide, agree, require
-from tests.support.single_host import SETTINGS, LoneHost
+from tests.support.single_host import SETTINGS, SingleHost
 
 MAILBOX, EARLY, EARLY_WAIT_MS = 2, 3, 400
 RETAIN_MS = 400
@@ -80,9 +79,9 @@ class ActorMachine(SideBySide):
         self._follow_lease()
         self.grant_all()
 
-    async def _host(self) -> LoneHost:
+    async def _host(self) -> SingleHost:
         limits = RuntimeLimits(early_calls_max=EARLY, early_wait_ms=EARLY_WAIT_MS, retain_ms=RETAIN_MS)
-        host = LoneHost(Serial, Reentrant, limits=limits)
+        host = SingleHost(Serial, Reentrant, limits=limits)
         await settle()
         return host
 
@@ -201,7 +200,8 @@ class ActorMachine(SideBySide):
         """Check TurnBased first, because call outcomes and slot releases depend on the running turns."""
         self._turn_based()
         self._definite_or_unknown()
-        agree("EventuallyServed", self.host.holds(), self.model.granted)  # a lost slot is released in time
+        # The host must release a lost slot in time.
+        agree("EventuallyServed", "holds a grant", self.host.holds(), self.model.granted)
 
     def _turn_based(self) -> None:
         """Compare each actor's running calls with the model."""
@@ -211,7 +211,7 @@ class ActorMachine(SideBySide):
             for name, actor in self.model.actors.items()
             if actor.inside
         }
-        agree("TurnBased", found, expected)
+        agree("TurnBased", "running calls by actor", found, expected)
         require("TurnBased", TurnBased(self.model), "turns of one actor overlap")
         self.aim("calls that wait", sum(len(actor.waiting) for actor in self.model.actors.values()))
         self.aim("early calls", len(self.model.early))
@@ -220,18 +220,23 @@ class ActorMachine(SideBySide):
     def _definite_or_unknown(self) -> None:
         """Check that each outcome matches the model, and agrees with whether the method ran."""
         found = {number: self.outcome(number) for number in self.tasks}
-        agree("DefiniteOrUnknown", found, {call.number: call.outcome for call in self.model.calls})
+        agree("DefiniteOrUnknown", "outcomes by call", found, {call.number: call.outcome for call in self.model.calls})
         for call in self.model.calls:
             require(
                 "DefiniteOrUnknown",
                 DefiniteOrUnknown(call, call.number in self.ran),
-                "a call's outcome misreports whether it ran",
+                f"call {call.number} has outcome {call.outcome}, but ran={call.number in self.ran}",
             )
 
     def finish(self) -> None:
         """Check that every call ends by its deadline."""
         self.time_passes(3100)
-        agree("DefiniteOrUnknown", [number for number in self.tasks if self.outcome(number) is None], [])
+        agree(
+            "DefiniteOrUnknown",
+            "calls open after their deadline",
+            [number for number in self.tasks if self.outcome(number) is None],
+            [],
+        )
 
     def teardown(self) -> None:
         try:

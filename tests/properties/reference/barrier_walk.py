@@ -94,13 +94,13 @@ class ShadowedNetwork(BarrierNetwork):
         outputs, expected = normalize([to_output(effect) for effect in effects]), normalize(self.model.outputs)
         self.model.outputs = []
         if outputs != expected:
-            text = f"after {event} the implementation emits {outputs}, the model {expected}"
+            text = f"effects of {event}: the implementation has {outputs}, but the model expects {expected}"
             raise PropertyViolation(classify_mismatch(outputs, expected, in_round=self.model.round is not None), text)
         for each in outputs:
             if each[0] == "order":
                 orders = self.orders.setdefault(int(str(each[1])), [])
                 orders.append((str(each[2]), int(str(each[3]))))
-                require("BarrierOrder", BarrierOrder(orders), "a sidecar received orders out of sequence")
+                require("BarrierOrder", BarrierOrder(orders), f"stream {each[1]} received {each[2:]} out of sequence")
 
     def finish_batch(self, how: str) -> None:
         """See `BarrierNetwork`. The model does not specify which change caused a batch to be rejected."""

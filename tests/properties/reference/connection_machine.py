@@ -58,7 +58,7 @@ class ConnectionMachine(SideBySide):
         self.now_ms = 0
         self.replicas = dict.fromkeys(REPLICAS, "healthy")
         self.members: dict[int, str] = {}
-        """Token by incarnation."""
+        """The process token of each incarnation."""
         self.joined = 0
         self.deregistrations = set[int]()
         self.dialled: list[tuple[int, str]] = []
@@ -85,7 +85,7 @@ class ConnectionMachine(SideBySide):
     def apply_effect(self, effect: ConnectionEffect) -> list[ConnectionEvent]:
         match effect:
             case Dial(connection, address):
-                agree("Convergence", self.stream, None)
+                agree("Convergence", "open stream when dialing", self.stream, None)
                 state = self.replicas[address]
                 self.dialled.append((self.now_ms, state))
                 if state == "down":
@@ -136,7 +136,12 @@ class ConnectionMachine(SideBySide):
                     return [ReplyReceived(connection, reply)]
             case SendDeregistration(_, deregistration):
                 incarnation = deregistration.incarnation
-                agree("Convergence", self.members.pop(incarnation, deregistration.process), deregistration.process)
+                agree(
+                    "Convergence",
+                    f"process token of incarnation {incarnation}",
+                    self.members.pop(incarnation, deregistration.process),
+                    deregistration.process,
+                )
                 self.deregistrations.add(incarnation)
         return [
             GoneReceived(
@@ -163,7 +168,9 @@ class ConnectionMachine(SideBySide):
             self.dispatch(event)
         until_ms = self.now_ms + duration_ms
         while (due_ms := self.connection.next_deadline_ms()) is not None and due_ms <= until_ms:
-            require("Convergence", due_ms > self.now_ms, "the next timer is not in the future")
+            require(
+                "Convergence", due_ms > self.now_ms, f"the next timer, at {due_ms} ms, is not after {self.now_ms} ms"
+            )
             self.now_ms = due_ms
             self.dispatch(Tick())
         self.now_ms = until_ms
@@ -174,7 +181,7 @@ class ConnectionMachine(SideBySide):
         stream = self.stream if self.members else None  # a removed host learns that now, and joins on another stream
         self.now_ms += 60_000
         self.dispatch(Tick())
-        agree("Convergence", self.stream, stream or self.stream)
+        agree("Convergence", "stream after a stall", self.stream, stream or self.stream)
 
     @rule()
     def host_is_removed(self) -> None:
@@ -202,7 +209,7 @@ class ConnectionMachine(SideBySide):
                 "a confirmed leave left the host a member",
             )
         else:
-            agree("Convergence", self.members, {host.incarnation: host.record.process})
+            agree("Convergence", "members", self.members, {host.incarnation: host.record.process})
         pauses = [later - earlier for (earlier, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
         require(
             "Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, "the host redials without pausing"

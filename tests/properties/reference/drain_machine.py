@@ -54,7 +54,9 @@ class DrainMachine(RuleBasedStateMachine):
             self.run_period(present)
             for name in SUSPECTS:
                 self.check(name, faults=present)
-            assert set(self.policy.drained) == self.drained, "a healthy host was drained"
+            assert set(self.policy.drained) == self.drained, (
+                f"drained: the implementation has {set(self.policy.drained)}, but the model expects {self.drained}"
+            )
 
     def run_period(self, faults: dict[str, HostFault]) -> None:
         self.now_ms += self.policy.period_ms

@@ -20,4 +20,4 @@ def walk_exclusive(seed: int) -> None:
     lose_renewals(network, Random(seed))  # last, so that no later event makes the leader request what it missed
     check_healed(network)
     shadows = [(network.shadow_of(process).host, process.clock.read(network.true_ms)) for process in network.alive()]
-    agree("EventuallyServed", EventuallyServed(network.server, shadows), [])
+    agree("EventuallyServed", "unserved slots", EventuallyServed(network.server, shadows), [])

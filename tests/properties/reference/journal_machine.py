@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from attrs import evolve, frozen
+from attrs import astuple, evolve, frozen
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -16,6 +16,7 @@ from callboard.consensus.disk import NoDescriptorError
 from callboard.consensus.pysyncobj_engine.codec import KIND_NOTHING
 from callboard.consensus.pysyncobj_engine.journal import Base, Journal, LogEntry, read_log
 from harness.simulation.disk import SimDisk, SimulatedCrash, no_fault
+from tests.support.models import agree, agree_on_fields
 
 CHANGES = st.lists(
     st.tuples(st.sampled_from(["append", "append", "truncate", "vote", "commit"]), st.integers(1, 3)), max_size=5
@@ -114,7 +115,7 @@ class JournalMachine(RuleBasedStateMachine):
             self.current = self.durable = result
             self.committed = max(self.committed, result.base.index)
             assert not self.journal.dirty
-            assert self.journal.durable_vote == result.vote
+            agree("DurableMembership", "durable vote", self.journal.durable_vote, result.vote)
         self.disk.disarm()
         self.disk.fault = no_fault
 
@@ -122,7 +123,7 @@ class JournalMachine(RuleBasedStateMachine):
         self.disk.revive(power_lost=power_loss is not None, choice=Random(power_loss))
         self.journal = Journal.open(self.disk, "d1")
         self.current = self.durable = read_content(self.journal)
-        assert self.current in possible, "DurableMembership: a restart lost a write, or kept part of one"
+        assert self.current in possible, f"DurableMembership: a restart recovered {self.current}, not one of {possible}"
         # The commit index is a hint. It may fall back to the snapshot, but must never cover an uncommitted entry.
         base, committed = self.current.base.index, self.journal.getRaftCommitIndex()
         assert max(base, 1) <= committed <= max(base, self.committed)
@@ -131,18 +132,23 @@ class JournalMachine(RuleBasedStateMachine):
     @invariant()
     def check_memory(self) -> None:
         journal, entries = self.journal, self.current.entries
-        assert (read_content(journal), journal.getRaftCommitIndex()) == (self.current, self.committed)
+        found, expected = (astuple(each, recurse=False) for each in (read_content(journal), self.current))
+        agree_on_fields("DurableMembership", "the journal in memory", ("base", "entries", "vote"), found, expected)
+        agree("DurableMembership", "commit index", journal.getRaftCommitIndex(), self.committed)
         assert journal.dirty or self.current == self.durable
-        assert journal.durable_vote in {None, self.durable.vote}
-        assert journal.entry_bytes == sum(len(command) for command, _, _ in entries)
-        assert tuple(journal.entry_at(index) for _, index, _ in entries) == entries
+        assert journal.durable_vote in {None, self.durable.vote}, (
+            f"durable vote: {journal.durable_vote} was never synced"
+        )
+        agree("DurableMembership", "entry_bytes", journal.entry_bytes, sum(len(command) for command, _, _ in entries))
+        agree("DurableMembership", "entry_at", tuple(journal.entry_at(index) for _, index, _ in entries), entries)
         terms = [journal.term_at(index) for index in range(journal.first_index - 1, journal.last_index + 2)]
-        assert terms == [None, *(term for _, _, term in entries), None]
+        agree("DurableMembership", "term_at", terms, [None, *(term for _, _, term in entries), None])
 
     @invariant()
     def check_file(self) -> None:
         expected = self.durable.base, list(self.durable.entries), False
-        assert read_log(self.disk, "d1") == expected, "DurableMembership: the file differs from the last write"
+        found = read_log(self.disk, "d1")
+        agree_on_fields("DurableMembership", "the journal file", ("base", "entries", "torn frame"), found, expected)
 
 
 JournalMachine.TestCase.settings = settings(stateful_step_count=20)

@@ -13,7 +13,7 @@ from tests.properties.reference.exclusive_walk import walk_exclusive
 from tests.properties.reference.membership_machine import MembershipMachine
 from tests.properties.reference.store_machine import StoreMachine
 from tests.properties.reference.table_machine import TableMachine
-from tests.support.models import SideBySide, name_of
+from tests.support.models import SideBySide, get_violated_property
 
 MACHINES: dict[str, type[SideBySide]] = {
     "membership": MembershipMachine,
@@ -43,8 +43,8 @@ def search_walks(bug: Bug, seeds: Iterable[int]) -> tuple[int, str] | None:
             try:
                 WALKS[bug.part](seed)
             except AssertionError as failure:
-                if name_of(failure) in bug.properties:
-                    return seed, name_of(failure)
+                if get_violated_property(failure) in bug.properties:
+                    return seed, get_violated_property(failure)
     return None
 
 

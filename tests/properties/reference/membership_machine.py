@@ -42,7 +42,7 @@ from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
 from spec.model.membership import GenerationExact, Host, IncarnationsUnique, Log, Version, wire
 from spec.model.membership import Namespace as ModelNamespace
-from tests.support.models import SideBySide, agree, require
+from tests.support.models import SideBySide, agree, agree_on_fields, require
 
 NAMES = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
 NAMESPACES = ("default", "other")
@@ -126,8 +126,10 @@ class MembershipMachine(SideBySide):
             expected = self.model.once(
                 identity.session, identity.sequence, identity.acknowledged_below, lambda: self.apply_request(request)
             )
-        agree(
+        agree_on_fields(
             self.classify_mismatch(request, {result.code.value, expected[0]}),
+            f"the response to {type(request.command).__name__}",
+            ("code", "number"),
             (result.code.value, result.number),
             expected,
         )
@@ -339,7 +341,12 @@ class MembershipMachine(SideBySide):
         replica.crash()
         if not lagging:
             replica.catch_up(self.log, before.applied_index)
-            agree("DurableMembership", snapshot.digest(replica.state), snapshot.digest(before))
+            agree(
+                "DurableMembership",
+                "state digest after a restart",
+                snapshot.digest(replica.state),
+                snapshot.digest(before),
+            )
 
     @rule()
     def install_snapshot(self) -> None:
@@ -353,27 +360,36 @@ class MembershipMachine(SideBySide):
     def linearizable_membership(self) -> None:
         """LinearizableMembership: the whole state matches the model after every entry."""
         state, model = self.first.state, self.model
-        agree("GenerationExact", state.generation, model.generation)
-        agree("LinearizableMembership", state.epoch, model.epoch)
-        agree("LinearizableMembership", state.last_backup_ms, model.last_backup_ms)
-        agree("LinearizableMembership", state.next_incarnation, model.incarnations_issued + 1)
-        agree("LinearizableMembership", set(state.namespaces), set(model.namespaces))
+        agree("GenerationExact", "generation", state.generation, model.generation)
+        agree("LinearizableMembership", "epoch", state.epoch, model.epoch)
+        agree("LinearizableMembership", "last_backup_ms", state.last_backup_ms, model.last_backup_ms)
+        agree("LinearizableMembership", "next_incarnation", state.next_incarnation, model.incarnations_issued + 1)
+        agree("LinearizableMembership", "namespaces", set(state.namespaces), set(model.namespaces))
         for name, expected in model.namespaces.items():
             namespace = state.namespaces[name]
-            agree("LinearizableMembership", members_of(namespace), members_of_model(expected))
-            agree("GenerationExact", namespace.version.wire, wire(expected.version))
+            members, expected_members = members_of(namespace), members_of_model(expected)
+            agree("LinearizableMembership", f"members of {name}", set(members), set(expected_members))
+            for host, member in members.items():
+                fields = ("record", "incarnation")
+                agree_on_fields("LinearizableMembership", f"{name}/{host}", fields, member, expected_members[host])
+            agree("GenerationExact", f"version of {name}", namespace.version.wire, wire(expected.version))
         assert IncarnationsUnique(model)
 
     @invariant()
     def apply_once(self) -> None:
         """ApplyOnce: the sessions and cached responses match the model."""
         state = self.first.state
-        agree("ApplyOnce", set(state.sessions), set(self.model.sessions))
+        agree("ApplyOnce", "sessions", set(state.sessions), set(self.model.sessions))
         for number, expected in self.model.sessions.items():
             replies = {key: (kept.code.value, kept.number) for key, kept in state.sessions[number].answers.items()}
-            agree("ApplyOnce", replies, expected.answers)
+            agree("ApplyOnce", f"cached (code, number) responses of session {number}", replies, expected.answers)
         operators = [(kept.request_id, (kept.answer.code.value, kept.answer.number)) for kept in state.operator_answers]
-        agree("ApplyOnce", operators, [(request_id, reply) for request_id, _, reply in self.model.operators])
+        agree(
+            "ApplyOnce",
+            "cached (code, number) responses to operators",
+            operators,
+            [(request_id, reply) for request_id, _, reply in self.model.operators],
+        )
         self.aim("cached responses", sum(len(session.answers) for session in state.sessions.values()))
 
     @invariant()
@@ -392,16 +408,36 @@ class MembershipMachine(SideBySide):
         """ReplicaAgreement: both replicas have the same state and responses."""
         lag = self.first.state.applied_index - self.lagging.state.applied_index
         if lag == 0:
-            agree("ReplicaAgreement", snapshot.digest(self.lagging.state), snapshot.digest(self.first.state))
-        agree("ReplicaAgreement", self.lagging.replies, self.first.replies[: len(self.lagging.replies)])
+            agree(
+                "ReplicaAgreement",
+                "state digest of the lagging replica",
+                snapshot.digest(self.lagging.state),
+                snapshot.digest(self.first.state),
+            )
+        agree(
+            "ReplicaAgreement",
+            "responses of the lagging replica",
+            self.lagging.replies,
+            self.first.replies[: len(self.lagging.replies)],
+        )
         self.aim("entries that the lagging replica lacks", lag)
 
     def finish(self) -> None:
         """Check that the state can be rebuilt from the log alone, and from a snapshot alone."""
         fresh = Replica()
         fresh.catch_up(self.log, len(self.log))
-        agree("ReplicaAgreement", snapshot.digest(fresh.state), snapshot.digest(self.first.state))
-        agree("DurableMembership", snapshot.decode_state(snapshot.encode_state(fresh.state)), fresh.state)
+        agree(
+            "ReplicaAgreement",
+            "state digest after replaying the log",
+            snapshot.digest(fresh.state),
+            snapshot.digest(self.first.state),
+        )
+        agree(
+            "DurableMembership",
+            "state restored from a snapshot",
+            snapshot.decode_state(snapshot.encode_state(fresh.state)),
+            fresh.state,
+        )
 
     def teardown(self) -> None:
         try:

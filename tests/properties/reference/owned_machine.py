@@ -72,7 +72,7 @@ class OwnedMachine(RuleBasedStateMachine):
     @rule(host=st.integers(0, 1), how=st.sampled_from(["stop", "kill"]))
     def replace_host(self, host: int, how: str) -> None:
         if how == "kill":
-            self.runner.run(self.cluster.advance(STABLE_MS))  # or the keys would be blamed, and backed off
+            self.runner.run(self.cluster.advance(STABLE_MS))  # otherwise the crash would count against the keys
         self.runner.run(getattr(self.cluster, how)(sorted(self.cluster.hosts)[host]))
         self.runner.run(self.cluster.add_host())
 
@@ -90,7 +90,9 @@ class OwnedMachine(RuleBasedStateMachine):
         for _ in range(SETTLE_MS // REFRESH_MS):
             if self.find_running().keys() != listed:
                 self.runner.run(self.cluster.advance(REFRESH_MS))
-        assert self.find_running().keys() == listed, "EventuallyServed: other keys run than are listed"
+        assert self.find_running().keys() == listed, (
+            f"EventuallyServed: running {sorted(self.find_running())}, but listed {sorted(listed)}"
+        )
         assert not self.violations, f"SingleActivation: {self.violations}"
 
     def teardown(self) -> None:

@@ -19,7 +19,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from harness.seeded_bugs import BUGS, Bug, inject_bug
 from tests.properties.reference.machines import find_machine, find_walk, search_walks
 from tests.seeded_bugs.detectors import Limits
-from tests.support.models import bounded, name_of, search, steps_of
+from tests.support.models import get_step_count, get_violated_property, make_search_settings, search
 
 FILE = Path(__file__).with_name("recorded_examples.json")
 LONG_S = 0.5
@@ -36,9 +36,9 @@ def reproduces(bug: Bug) -> bool:
     replayed = hypothesis.reproduce_failure(hypothesis.__version__, example.encode())(type("Replayed", (machine,), {}))
     try:
         with inject_bug(bug):
-            run_state_machine_as_test(replayed, settings=bounded(1, steps_of(machine)))
+            run_state_machine_as_test(replayed, settings=make_search_settings(1, get_step_count(machine)))
     except AssertionError as failure:
-        return name_of(failure) in bug.properties
+        return get_violated_property(failure) in bug.properties
     except HypothesisException:
         return False
     return False
@@ -48,7 +48,9 @@ def find_example(bug: Bug) -> str | int | None:
     """Return a failing example of the bug's machine, or a failing seed of its walk. None if it has neither."""
     if machine := find_machine(bug):
         with inject_bug(bug):
-            effort, _ = search(machine, examples=Limits().examples, steps=steps_of(machine), properties=bug.properties)
+            effort, _ = search(
+                machine, examples=Limits().examples, steps=get_step_count(machine), properties=bug.properties
+            )
         return effort.example
     found = search_walks(bug, range(Limits().examples)) if find_walk(bug) else None
     return found[0] if found else None

@@ -41,14 +41,14 @@ CLUSTERS_MAX = 3
 """Small, so that clusters often return to a store."""
 
 
-def now(access: Coroutine[Any, Any, Result]) -> Result:
+def run_sync(access: Coroutine[Any, Any, Result]) -> Result:
     """Return the result of a coroutine that never suspends."""
     try:
         access.send(None)
     except StopIteration as done:
         result: Result = done.value
         return result
-    raise AssertionError("the memory store waits")
+    raise AssertionError("a memory store operation suspended unexpectedly")
 
 
 @define(eq=False)
@@ -68,20 +68,20 @@ class Log:
         return self.state.host_namespaces["shop"]
 
 
-class FailingOver(MemoryStore):
+class FailoverStore(MemoryStore):
     """Rejects all fencing tokens after a failover, as `PostgresStore` does."""
 
     def _check(self, key: ActorKey, fence: int) -> None:
-        if fence and FAILOVER in now(self.get_ownership(key.namespace)).owner:
+        if fence and FAILOVER in run_sync(self.get_ownership(key.namespace)).owner:
             raise StoreTakenError("the database has failed over")
         super()._check(key, fence)
 
 
 @frozen(eq=False)
-class Place:
+class ModeledStore:
     """A store and its model."""
 
-    store: MemoryStore = field(factory=FailingOver)
+    store: MemoryStore = field(factory=FailoverStore)
     model: Store = field(factory=Store)
 
 
@@ -90,9 +90,9 @@ class StoreMachine(SideBySide):
 
     def __init__(self) -> None:
         super().__init__()
-        self.places = Place(), Place()
+        self.places = ModeledStore(), ModeledStore()
         self.logs: list[Log] = []
-        self.granted: list[tuple[Place, Cluster, int, int]] = []
+        self.granted: list[tuple[ModeledStore, Cluster, int, int]] = []
         """The store, cluster, generation and value of each granted fencing token."""
         self.unknown = self.failovers = 0
 
@@ -118,24 +118,26 @@ class StoreMachine(SideBySide):
         log = self.draw_cluster(data)
         log.hosts += 1
         at, name, store_id = self.places[place], f"h{log.hosts}", f"db{place}"
-        found = now(at.store.get_ownership("shop"))
+        found = run_sync(at.store.get_ownership("shop"))
         host = HostRecord(name, f"{name}:1", ("Cart",), name, store_id=store_id, store_floor=found)
         members = log.namespace.members.values()
         leave = tuple(Removal(each.name, each.incarnation) for each in members if each.host.store_id != store_id)
         life, tombstones = log.cluster.life, log.namespace.tombstones.keys()
         may = log.cluster.join(at.model)
-        agree("StoreHasOneCluster", log.apply(CommitHostBatch(1, "shop", (host,), leave)), may)
-        wanted = find_ownership(log.namespace, host)
-        if not may or wanted is None:
+        agree(
+            "StoreHasOneCluster", f"join of {name} accepted", log.apply(CommitHostBatch(1, "shop", (host,), leave)), may
+        )
+        ownership = find_ownership(log.namespace, host)
+        if not may or ownership is None:
             return
         require(
             "StoreHasOneCluster",
-            now(at.store.set_ownership("shop", wanted, replaces=found.owner)),
+            run_sync(at.store.set_ownership("shop", ownership, replaces=found.owner)),
             "the store rejected its new owner",
         )
-        came = log.namespace.tombstones.keys() - tombstones
-        former = tuple(key for key in came if log.namespace.tombstones[key].name == EARLIER_HOSTS)
-        agree("StoreHasOneCluster", bool(former), log.cluster.life > life)
+        added = log.namespace.tombstones.keys() - tombstones
+        former = tuple(key for key in added if log.namespace.tombstones[key].name == EARLIER_HOSTS)
+        agree("StoreHasOneCluster", "tombstone added for the former cluster", bool(former), log.cluster.life > life)
         if former:
             self.check_lease_wait(log, former)
         fence = max(log.namespace.grants["Cart"].fences)
@@ -156,20 +158,22 @@ class StoreMachine(SideBySide):
         for granted in self.granted:
             self.access(*granted, actor)
 
-    def access(self, at: Place, cluster: Cluster, life: int, fence: int, actor: str) -> None:
+    def access(self, at: ModeledStore, cluster: Cluster, life: int, fence: int, actor: str) -> None:
         """Load and commit. Only rejections for another cluster's ownership count, not those of stale tokens."""
         key = ActorKey("shop", "Cart", actor)
-        version = now(at.store.load(key, 0)).version
+        version = run_sync(at.store.load(key, 0)).version
         for access in (
-            lambda: now(at.store.load(key, fence)),
-            lambda: now(at.store.commit(Commit(key, b"", expected_version=version, fence=fence))),
+            lambda: run_sync(at.store.load(key, fence)),
+            lambda: run_sync(at.store.commit(Commit(key, b"", expected_version=version, fence=fence))),
         ):
             try:
                 access()
                 accepted = True
             except StaleFenceError as error:
                 accepted = not isinstance(error, StoreTakenError)
-            agree("StoreHasOneCluster", accepted, StoreHasOneCluster(at.model, cluster, life))
+            agree(
+                "StoreHasOneCluster", f"token {fence} accepted", accepted, StoreHasOneCluster(at.model, cluster, life)
+            )
 
     @precondition(lambda self: self.logs)
     @rule(data=st.data())

@@ -14,7 +14,7 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 from spec.model import leases, ring
 from spec.model.leases import Clock, Times, gone_implies_lease_expired
-from tests.support.models import times_of
+from tests.support.models import as_times
 
 HOSTS = st.lists(st.from_regex(r"10\.0\.0\.[1-9]:5000[0-9]{0,2}", fullmatch=True), min_size=1, max_size=4, unique=True)
 ACTORS = [f"actor-{number}" for number in range(8)]
@@ -51,7 +51,7 @@ def test_the_model_ring_matches_the_protocol() -> None:
 
 @given(settings_, st.none() | st.integers(0, 10**6), st.booleans())
 def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | None, exclusive: bool) -> None:
-    policy, times = Policy.EXCLUSIVE if exclusive else Policy.EVENTUAL, times_of(settings)
+    policy, times = Policy.EXCLUSIVE if exclusive else Policy.EVENTUAL, as_times(settings)
     found = compute_deadlines(policy, settings, base_ms)
     expiry = leases.lease_expires_at(times, base_ms, exclusive=exclusive)
     if abs(expiry) == leases.NEVER:
@@ -64,7 +64,7 @@ def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | Non
 
 @given(settings_)
 def test_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
-    times = times_of(settings)
+    times = as_times(settings)
     assert settings.wait_ms() == leases.wait_ms(times)
     assert overdue_after_ms(settings) == leases.overdue_after_ms(times)
     assert (settings.find_problem() is None) == leases.is_valid(times)

@@ -22,11 +22,20 @@ from callboard.testing.cluster import NAMESPACE
 from callboard.testing.shared_log import LogTimes
 from callboard.transport import Code, Reason, Status, StatusError
 from tests.support.cart import Cart
-from tests.support.replicas import LONG_TIMEOUTS, callboard, join, memory_settings, report_of, serving, sidecar, until
+from tests.support.replicas import (
+    LONG_TIMEOUTS,
+    callboard,
+    connect_sidecar,
+    join,
+    make_report,
+    memory_settings,
+    run_replica,
+    until,
+)
 
 
-async def done(replica: Replica, *arguments: str) -> str:
-    """As `callboard`, for commands that must succeed; returns what they print."""
+async def run_ok(replica: Replica, *arguments: str) -> str:
+    """Run a `callboard` command, check that it succeeds and return its output."""
     result = await callboard(replica, *arguments)
     assert result.exit_code == 0, result.output
     return result.output
@@ -34,43 +43,45 @@ async def done(replica: Replica, *arguments: str) -> str:
 
 @pytest.fixture
 async def replica() -> AsyncIterator[Replica]:
-    """Members that no host stands for stay: it takes long until they are removed for their silence."""
+    """Run a replica with a long failure timeout, so that members without a running host are not removed."""
     silent = HandoffSettings(lease_ms=LONG_TIMEOUTS.lease_ms, failure_timeout_ms=LONG_TIMEOUTS.failure_timeout_ms)
-    with capture_logs():  # the runner of commands takes the standard output of this whole process
-        async with serving(evolve(memory_settings(), host_service=HostServiceSettings(handoff=silent))) as replica:
+    with capture_logs():  # the CLI runner captures the standard output of the whole process
+        async with run_replica(evolve(memory_settings(), host_service=HostServiceSettings(handoff=silent))) as replica:
             yield replica
 
 
-async def test_marks_move_slots_and_are_seen(replica: Replica) -> None:
-    await done(replica, "namespace", "create", "carts")
+async def test_cordon_drain_and_weight_apply_and_are_listed(replica: Replica) -> None:
+    await run_ok(replica, "namespace", "create", "carts")
     await join(replica, "h1", "h2")
-    await done(replica, "cordon", "h2", "--namespace=carts")
+    await run_ok(replica, "cordon", "h2", "--namespace=carts")
     await join(replica, "h3")
-    await done(replica, "weight", "h3", "50", "--namespace=carts")
-    members = {item["name"]: item for item in json.loads(await done(replica, "members", "-o", "json"))["members"]}
+    await run_ok(replica, "weight", "h3", "50", "--namespace=carts")
+    members = {item["name"]: item for item in json.loads(await run_ok(replica, "members", "-o", "json"))["members"]}
     assert members["h2"]["cordoned"]
     assert members["h3"]["weight"] == 50
-    assert (await done(replica, "members")).count("weight") == 1, "the table names a weight that an operator has set"
-    assert {item["state"] for item in members.values()} == {"silent"}, "no host has a session"
+    assert (await run_ok(replica, "members")).count("weight") == 1, (
+        "the table should list only the weight that the operator set"
+    )
+    assert {item["state"] for item in members.values()} == {"silent"}, "members without a stream should be silent"
     assert members["h3"]["removed_in_ms"] > 0
     assert {name: item["slots"] > 0 for name, item in members.items()} == {"h1": True, "h2": True, "h3": True}
-    await done(replica, "drain", "h2", "--namespace=carts")
-    await done(replica, "drain", "h2", "--namespace=carts")
-    members = {item["name"]: item for item in json.loads(await done(replica, "members", "-o", "json"))["members"]}
+    await run_ok(replica, "drain", "h2", "--namespace=carts")
+    await run_ok(replica, "drain", "h2", "--namespace=carts")
+    members = {item["name"]: item for item in json.loads(await run_ok(replica, "members", "-o", "json"))["members"]}
     assert members["h2"]["draining"]
     assert members["h2"]["slots"] == 0
-    assert members["h2"]["awaited_slots"] > 0, "others wait for what it has not let go"
+    assert members["h2"]["awaited_slots"] > 0, "the unreleased slots of h2 are not listed as awaited"
     waited = await callboard(replica, "drain", "h2", "--namespace=carts", "--wait", "--wait-timeout=1ms")
     assert waited.exit_code == 1
     assert "h2 still owns 0 slots and has not released" in waited.output
-    await done(replica, "uncordon", "h2", "--namespace=carts")
+    await run_ok(replica, "uncordon", "h2", "--namespace=carts")
     assert "h2" not in replica.state.host_namespaces["carts"].marks
-    assert "h2 has its configured weight" in await done(replica, "weight", "h2", "0", "--namespace=carts")
+    assert "h2 has its configured weight" in await run_ok(replica, "weight", "h2", "0", "--namespace=carts")
 
 
-async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
-    wanted: list[dict[str, Any]] = [{"cordoned": True}, {"weight": 7}, {"draining": True}]
-    requests = [admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="h1", **each) for each in wanted]
+async def test_concurrent_marks_are_all_kept() -> None:
+    changes: list[dict[str, Any]] = [{"cordoned": True}, {"weight": 7}, {"draining": True}]
+    requests = [admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="h1", **each) for each in changes]
     async with ActorTestCluster([Cart], log_times=LogTimes()) as cluster:
         await asyncio.gather(*(cluster.operate("MarkHost", request) for request in requests))
         marks = cluster.replicas["replica-1"].state.host_namespaces[NAMESPACE].marks
@@ -78,13 +89,13 @@ async def test_marks_that_are_made_at_the_same_time_are_all_kept() -> None:
 
 
 @pytest.mark.parametrize("error", [NotApplied("full"), OutcomeUnknown("no answer")])
-async def test_nothing_changed_is_reported_only_when_certain(
+async def test_only_definite_failure_reports_no_change(
     replica: Replica, error: ProposalError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def propose(_: bytes, *, timeout_ms: int) -> ApplyResult:
         raise error
 
-    await done(replica, "namespace", "create", "carts")
+    await run_ok(replica, "namespace", "create", "carts")
     with monkeypatch.context() as failing:
         failing.setattr(replica.engine, "propose", propose)
         rejected = await callboard(replica, "cordon", "h1", "--before-start", "--namespace=carts")
@@ -93,13 +104,13 @@ async def test_nothing_changed_is_reported_only_when_certain(
 
 
 async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
-    """One after the other would move what the first gives up to the second, and then once more."""
-    await done(replica, "namespace", "create", "carts")
+    """Draining the hosts one by one would move some slots twice: first within the zone, and then out of it."""
+    await run_ok(replica, "namespace", "create", "carts")
     await join(replica, "h1", "h2", zone="a")
     await join(replica, "h3", "h4", zone="b")
     before = replica.state.host_namespaces["carts"]
-    shown = await done(replica, "drain", "--label=zone=a", "--label=disk=ssd", "--namespace=carts")
-    assert "every member with zone=a, disk=ssd is draining" in shown
+    output = await run_ok(replica, "drain", "--label=zone=a", "--label=disk=ssd", "--namespace=carts")
+    assert "every member with zone=a, disk=ssd is draining" in output
     after = replica.state.host_namespaces["carts"]
     assert after.version == before.version.next()
     owned_before, owned_after = (each.tables["Cart"].owners for each in (before, after))
@@ -107,58 +118,58 @@ async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
     moved = [slot for slot, owner in enumerate(owned_after) if owner != owned_before[slot]]
     assert moved == [slot for slot, owner in enumerate(owned_before) if owner in gone]
     assert not gone & set(owned_after)
-    nobody = await callboard(replica, "drain", "--label=zone=c", "--namespace=carts")
-    assert nobody.exit_code == 1
-    assert "no host with zone=c is a member of namespace carts: its members are h1, h2, h3, h4" in nobody.output
-    await done(replica, "cordon", "h5", "--before-start", "--namespace=carts")
+    unmatched = await callboard(replica, "drain", "--label=zone=c", "--namespace=carts")
+    assert unmatched.exit_code == 1
+    assert "no host with zone=c is a member of namespace carts: its members are h1, h2, h3, h4" in unmatched.output
+    await run_ok(replica, "cordon", "h5", "--before-start", "--namespace=carts")
     freed = await callboard(replica, "uncordon", "--label=zone=a", "--namespace=carts")
     assert (freed.exit_code, freed.stderr.split()[-1]) == (0, "h5")
     assert list(replica.state.host_namespaces["carts"].marks) == ["h5"]
 
 
 async def test_handoff_lists_the_awaited_hosts(replica: Replica) -> None:
-    await done(replica, "namespace", "create", "carts", "--slot-bits=4")
+    await run_ok(replica, "namespace", "create", "carts", "--slot-bits=4")
     await join(replica, "h1")
     await join(replica, "h2")
-    assert "h1/" in await done(replica, "handoff")
-    told = json.loads(await done(replica, "handoff", "-o", "json"))["waiting"]
-    assert {giver["cause"] for item in told for giver in item["givers"]} == {"not heard"}
-    assert all(item["waited_ms"] >= 0 and giver["remaining_ms"] for item in told for giver in item["givers"])
-    shown = replica.metrics.exposition().decode()
-    assert 'callboard_namespace_members{namespace="carts"} 2.0' in shown
-    assert 'callboard_namespace_waiting_slots{giver="h1",namespace="carts"} 16.0' in shown
-    assert 'callboard_namespace_oldest_wait_seconds{namespace="carts"}' in shown
-    assert 'callboard_namespace_next_removal_seconds{namespace="carts"}' in shown
-    await done(replica, "remove", "h1", "--namespace=carts")
+    assert "h1/" in await run_ok(replica, "handoff")
+    pending = json.loads(await run_ok(replica, "handoff", "-o", "json"))["waiting"]
+    assert {giver["cause"] for item in pending for giver in item["givers"]} == {"not heard"}
+    assert all(item["waited_ms"] >= 0 and giver["remaining_ms"] for item in pending for giver in item["givers"])
+    output = replica.metrics.exposition().decode()
+    assert 'callboard_namespace_members{namespace="carts"} 2.0' in output
+    assert 'callboard_namespace_waiting_slots{giver="h1",namespace="carts"} 16.0' in output
+    assert 'callboard_namespace_oldest_wait_seconds{namespace="carts"}' in output
+    assert 'callboard_namespace_next_removal_seconds{namespace="carts"}' in output
+    await run_ok(replica, "remove", "h1", "--namespace=carts")
     again = await callboard(replica, "remove", "h1", "--namespace=carts")
     assert (again.exit_code, again.stderr) == (1, "Error: nothing was removed: host h1 is not a member\n")
-    waiting = json.loads(await done(replica, "handoff", "-o", "json"))["waiting"]
+    waiting = json.loads(await run_ok(replica, "handoff", "-o", "json"))["waiting"]
     assert {item["owner"] for item in waiting} == {"h2"}
     assert {giver["cause"] for item in waiting for giver in item["givers"]} == {"removed"}
-    found = json.loads(await done(replica, "lookup", "Cart", "alice", "--namespace=carts", "-o", "json"))
+    found = json.loads(await run_ok(replica, "lookup", "Cart", "alice", "--namespace=carts", "-o", "json"))
     assert found["host"] == "h2"
     assert not found["granted"] or found["slot"] not in range(waiting[0]["first"], waiting[-1]["first"] + 1)
 
 
-async def test_a_request_id_gets_the_first_answer_at_the_next_leader_too(replica: Replica) -> None:
-    await done(replica, "namespace", "create", "carts")
+async def test_request_id_is_deduplicated_across_epochs(replica: Replica) -> None:
+    await run_ok(replica, "namespace", "create", "carts")
     await join(replica, "h1")
     removal = ("remove", "h1", "--namespace=carts", "--request-id=one", "-o", "json")
-    first = await done(replica, *removal)
+    first = await run_ok(replica, *removal)
     await join(replica, "h1")
     leader_epoch = replica.leader_epoch
     replica.epochs._on_deposed("an election")
     await until(lambda: replica.leader_epoch not in {None, leader_epoch}, "another epoch")
-    assert await done(replica, *removal) == first
-    assert "h1" in replica.state.host_namespaces["carts"].members, "it was removed once more"
+    assert await run_ok(replica, *removal) == first
+    assert "h1" in replica.state.host_namespaces["carts"].members, "the repeated request removed the host again"
     reused = await callboard(replica, "remove", "h2", "--namespace=carts", "--request-id=one")
     assert "request_id one was used for another request" in reused.output
 
 
-async def test_a_namespace_of_sidecars_is_not_one_of_python_hosts(replica: Replica) -> None:
-    report = report_of("10.0.0.1:50002", "Cart")
-    async with sidecar(replica.grpc_port, report) as hand:
-        await hand.complete_round(report)
+async def test_host_commands_reject_sidecar_namespace(replica: Replica) -> None:
+    report = make_report("10.0.0.1:50002", "Cart")
+    async with connect_sidecar(replica.grpc_port, report) as dapr:
+        await dapr.complete_round(report)
         rejected = await callboard(replica, "namespace", "create", "default")
         assert "namespace default exists with policy barrier" in rejected.output
         assert "namespace default is for sidecars" in (await callboard(replica, "cordon", "h1")).output

@@ -1,4 +1,4 @@
-"""A cluster moves into another group of replicas, while its hosts keep their slots."""
+"""Tests moving a cluster to a new group of replicas while its hosts keep their slots."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from callboard.server.admin.changes import AdminChanges
 from callboard.server.replica import Replica
 from callboard.transport import Code, StatusError
 from harness.cluster.processes import Cluster
-from tests.support.replicas import LONG_TIMEOUTS, callboard, host_of, memory_settings, serving, until
+from tests.support.replicas import LONG_TIMEOUTS, callboard, make_host, memory_settings, run_replica, until
 
 
 class Counter(Actor):
@@ -37,39 +37,37 @@ class Counter(Actor):
         return self.count
 
 
-async def resized(former: Replica, new: Replica, file: Path) -> tuple[int, str]:
-    """Exit code and last line of `callboard resize`."""
+async def run_resize(former: Replica, new: Replica, file: Path) -> tuple[int, str]:
+    """Run `callboard resize`, and return its exit code and last line of output."""
     result = await callboard(former, "resize", str(file), "--yes", f"--to=127.0.0.1:{new.grpc_port}")
     return result.exit_code, result.output.splitlines()[-1]
 
 
-def options_of(replica: Replica) -> dict[str, Any]:
-    """The options of a command that asks this replica."""
+def make_cli_options(replica: Replica) -> dict[str, Any]:
+    """Return the CLI options that connect a command to this replica."""
     tls = dict.fromkeys(("tls_ca_file", "tls_cert_file", "tls_key_file"))
     return {"addresses": (f"127.0.0.1:{replica.grpc_port}",), "timeout_ms": 5000, **tls}
 
 
-def restored(file: Path, replica: Replica, successor: str) -> None:
-    """Restore as a command does."""
+def run_restore(file: Path, replica: Replica, successor: str) -> None:
+    """Call `restore_from` in a Click context, as the CLI does."""
     with click.Context(click.Command("restore")):
-        restore_from(file, options_of(replica), successor=successor)
+        restore_from(file, make_cli_options(replica), successor=successor)
 
 
-async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    told: list[tuple[str, ...]] = []
+async def test_resize_keeps_actors_active(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[tuple[str, ...]] = []
     monkeypatch.setattr(
-        supervisor, "report_host", lambda _namespace, _name, _hello, cluster, _tls: told.append(cluster)
+        supervisor, "report_host", lambda _namespace, _name, _hello, cluster, _tls: reported.append(cluster)
     )
-    async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
+    async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         router = Router(cluster=f"127.0.0.1:{former.grpc_port}")
-        async with host_of(former, "h1", Counter, store=MemoryStore()) as host, router:
+        async with make_host(former, "h1", Counter, store=MemoryStore()) as host, router:
             assert await router.client.actor(Counter, "a").add() == 1
             member = former.state.host_namespaces["default"].members["h1"]
-            assert await resized(former, new, tmp_path / "state") == (
+            assert await run_resize(former, new, tmp_path / "state") == (
                 0,
                 f"The new group is serving. To verify: callboard doctor --address 127.0.0.1:{new.grpc_port}",
             )
@@ -80,7 +78,7 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             assert new.state.host_namespaces["default"].members["h1"] == member
 
             assert host.runner.protocol.incarnation == member.incarnation
-            await until(lambda: told[-1][0] == address, "callboard run would deregister with the new group")
+            await until(lambda: reported[-1][0] == address, "callboard run would deregister with the new group")
             moved = f"the cluster moved into another group of replicas: {address}"
             assert former.explain_not_ready() == moved
             rejected = await callboard(former, "namespace", "create", "other")
@@ -90,107 +88,104 @@ async def test_a_cluster_moves_into_another_group_and_actors_stay_where_they_are
             stale = await callboard(former, "backup", str(tmp_path / "hourly"))
             assert (stale.exit_code, f"use --address {address}" in stale.output) == (1, True)
             assert (await callboard(new, "backup", str(tmp_path / "next"))).exit_code == 0
-            code, text = await resized(former, new, tmp_path / "state")
+            code, text = await run_resize(former, new, tmp_path / "state")
             assert code == 1
             assert "is in use. If an earlier run moved the cluster there, the move is complete" in text
 
 
-async def test_a_move_starts_no_generation_and_tolerates_a_wrong_clock(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
+async def test_resize_tolerates_wrong_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         await new.wait_for_leader_epoch()
         monkeypatch.setattr("time.time_ns", lambda: 2**31 * 10**9)
-        code, text = await resized(former, new, tmp_path / "state")
+        code, text = await run_resize(former, new, tmp_path / "state")
         assert code == 0, text
 
 
-async def test_a_full_disk_retires_no_group_unless_resize_reports_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with serving() as former, serving(evolve(memory_settings(), await_restore=True)) as new:
+async def test_resize_write_failure_reports_if_group_retired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         with monkeypatch.context() as patched:
             patched.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
-            code, text = await resized(former, new, tmp_path / "state")
+            code, text = await run_resize(former, new, tmp_path / "state")
         assert (code, "No space left" in text, former.state.successor) == (1, True, None)
-        code, text = await resized(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
+        code, text = await run_resize(former, new, tmp_path / ("n" * 250))  # its temporary name is too long
         assert (code, "The old group is retired" in text) == (3, True), text
-        assert (await resized(former, new, tmp_path / "state"))[0] == 0
+        assert (await run_resize(former, new, tmp_path / "state"))[0] == 0
 
 
-async def test_a_state_that_another_group_took_is_restored_in_a_new_generation(tmp_path: Path) -> None:
-    """As when all disks of the new group are lost: nobody may go on with the same versions and fences twice."""
+async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> None:
+    """If the new group loses all disks, a restore from the resize file must not reuse versions or fencing tokens."""
     awaiting = evolve(memory_settings(), await_restore=True)
-    async with serving() as former, serving(awaiting) as new, serving(awaiting) as third:
+    async with run_replica() as former, run_replica(awaiting) as new, run_replica(awaiting) as third:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
-        failed = await resized(former, new, tmp_path / "nowhere" / "state")
+        failed = await run_resize(former, new, tmp_path / "nowhere" / "state")
         assert failed[0] == 1
         assert "cannot write" in failed[1]
-        assert former.state.successor is None, "it has ended, and nobody has its last state"
-        assert (await resized(former, new, tmp_path / "state"))[0] == 0
+        assert former.state.successor is None, "the group retired although its state could not be saved"
+        assert (await run_resize(former, new, tmp_path / "state"))[0] == 0
         assert "group ended, moved to" in CliRunner().invoke(main, ["inspect", str(tmp_path / "state")]).output
-        rejected = await resized(former, third, tmp_path / "other")
+        rejected = await run_resize(former, third, tmp_path / "other")
         assert rejected[0] != 0
         assert "the cluster moved into another group of replicas" in rejected[1]
         assert (await callboard(third, "restore", str(tmp_path / "state"))).exit_code == 0
         assert third.state.generation > new.state.generation
 
 
-async def test_an_interrupted_move_continues_without_the_former_group_and_in_no_other_group(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The answer to the end is lost, then the former replicas are. The cluster has had namespaces, and has none now."""
+async def test_interrupted_resize_resumes_only_in_successor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The resize completes from its file after the response to `EndGroup` is lost and the former replicas stop.
+
+    All namespaces were deleted beforehand, so the state is empty but not new.
+    """
     end, asked, file = AdminChanges.end_group, [], tmp_path / "state"
 
-    async def loses_a_reply(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
+    async def lose_first_reply(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
         await end(self, successor, addresses)
         asked.append(successor)
         if len(asked) == 1:
             raise StatusError(Code.UNAVAILABLE, "the leader was lost")
 
-    monkeypatch.setattr(AdminChanges, "end_group", loses_a_reply)
+    monkeypatch.setattr(AdminChanges, "end_group", lose_first_reply)
     awaiting = evolve(memory_settings(), await_restore=True)
-    async with serving(awaiting) as new, serving(awaiting) as third:
-        async with serving() as former:
+    async with run_replica(awaiting) as new, run_replica(awaiting) as third:
+        async with run_replica() as former:
             leader_epoch = await former.wait_for_leader_epoch()
             await leader_epoch.proposer.propose(CreateNamespace("sidecars"))
             await leader_epoch.proposer.propose(DeleteNamespace("sidecars"))
             with monkeypatch.context() as interrupted:
                 interrupted.setattr(resize, "restore_from", lambda *_, **__: sys.exit(130))
-                assert (await resized(former, new, file))[0] == 130
+                assert (await run_resize(former, new, file))[0] == 130
             assert asked == [new.state.awaiting] * 2
         with pytest.raises(RejectedError, match="not the retired group's successor"):
-            await asyncio.to_thread(restored, file, third, new.state.awaiting)
+            await asyncio.to_thread(run_restore, file, third, new.state.awaiting)
         assert third.state.is_new
-        assert (await resized(former, new, file))[0] == 0
+        assert (await run_resize(former, new, file))[0] == 0
         assert new.state.deleted == former.state.deleted
 
 
 @pytest.mark.slow
-async def test_no_cluster_moves_away_from_loopback_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new group would reject every host."""
+async def test_resize_to_remote_group_rejects_loopback_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replicas on other machines would reject every host that advertises a loopback address."""
     monkeypatch.setattr(resize, "_wait_for_successor", lambda _: "new")
     for remote_step in ("_require_all", "_require_level", "restore_from"):
         monkeypatch.setattr(resize, remote_step, lambda *_, **__: None)
-    async with serving(memory_settings()) as former, host_of(former, "beside", Counter, store=MemoryStore()):
+    async with run_replica(memory_settings()) as former, make_host(former, "beside", Counter, store=MemoryStore()):
         result = await callboard(former, "resize", str(tmp_path / "last"), "--yes", "--to=a.test:1,b.test:1,c.test:1")
         assert "host beside advertises 127.0.0.1:" in result.output
         assert former.state.successor is None
 
 
 @pytest.mark.slow
-async def test_no_cluster_moves_to_a_part_of_a_group(tmp_path: Path) -> None:
+async def test_resize_requires_all_new_replica_addresses(tmp_path: Path) -> None:
     new = Cluster(3, directory=tmp_path)
     for server in new.servers:
         server.command.append("--await-restore")
     try:
         new.start()
-        async with serving(memory_settings()) as former:
+        async with run_replica(memory_settings()) as former:
             result = await callboard(former, "resize", str(tmp_path / "last"), "--yes", f"--to={new.addresses[0]}")
             assert "--to omits replica-2, replica-3" in result.output
             assert former.state.successor is None

@@ -40,12 +40,12 @@ from tests.support.cart import Cart
 from tests.support.replicas import (
     LONG_TIMEOUTS,
     callboard,
-    host_of,
+    connect_sidecar,
+    disk_settings,
+    make_host,
+    make_report,
     memory_settings,
-    on_disk,
-    report_of,
-    serving,
-    sidecar,
+    run_replica,
     until,
 )
 
@@ -53,7 +53,7 @@ HOSTS = tuple(SidecarRecord(f"10.0.{n // 250}.{n % 250}:50002", "shop", ("Cart",
 
 
 async def fill(replica: Replica) -> None:
-    """Two namespaces; one with more members than one log entry takes."""
+    """Create two namespaces, one of which has more members than fit in a log entry."""
     assert replica.leader_epoch is not None
     await replica.leader_epoch.proposer.propose(CreateNamespace("default"))
     await replica.leader_epoch.proposer.propose(CreateNamespace("empty"))
@@ -64,9 +64,9 @@ async def fill(replica: Replica) -> None:
         )
 
 
-async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_member_list_is_paginated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "LIST_BYTES", 10_000)
-    async with serving() as replica:
+    async with run_replica() as replica:
         await fill(replica)
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
@@ -81,7 +81,7 @@ async def test_a_long_list_of_members_comes_in_several_replies(monkeypatch: pyte
 
 
 async def test_inspect_reports_how_hosts_are_marked() -> None:
-    async with serving() as replica:
+    async with run_replica() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         marks = (HostMark("x", cordoned=True, weight=200), HostMark("y", draining=True))
@@ -94,7 +94,10 @@ async def test_inspect_reports_how_hosts_are_marked() -> None:
 
 
 async def test_backup_rejects_addresses_from_two_clusters(tmp_path: Path) -> None:
-    async with serving(on_disk(tmp_path / "one")) as one, serving(on_disk(tmp_path / "other")) as other:
+    async with (
+        run_replica(disk_settings(tmp_path / "one")) as one,
+        run_replica(disk_settings(tmp_path / "other")) as other,
+    ):
         await fill(one)
         await fill(other)
         for replicas, code in (((one, other), 1), ((one, one), 0)):
@@ -114,12 +117,12 @@ async def test_backup_rejects_addresses_from_two_clusters(tmp_path: Path) -> Non
             assert "nothing was changed: the replicas belong to different clusters" in rejected.stderr
 
 
-async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_path: Path) -> None:
-    async with serving(on_disk(tmp_path / "one")) as source:
+async def test_backup_restores_across_engines(tmp_path: Path) -> None:
+    async with run_replica(disk_settings(tmp_path / "one")) as source:
         await fill(source)
         before = source.state
         content = encode_state(before)
-    async with serving(memory_settings(member_grace_ms=60_000)) as target:
+    async with run_replica(memory_settings(member_grace_ms=60_000)) as target:
         restored = await target.admin.restorer.restore(content, 0)
         assert (restored.namespaces, restored.members) == (2, 600)
         namespace = target.state.namespaces["default"]
@@ -129,18 +132,18 @@ async def test_a_backup_moves_from_engine_to_engine_into_a_new_generation(tmp_pa
         assert target.state.epoch > before.epoch
         numbers = [member.incarnation for member in namespace.members.values()]
         assert min(numbers) >= before.next_incarnation, "an incarnation was issued twice"
-        report = report_of(HOSTS[0].name, *HOSTS[0].actor_types)
-        async with sidecar(target.grpc_port, report) as hand:
-            pushed = await hand.complete_round(report)
+        report = make_report(HOSTS[0].name, *HOSTS[0].actor_types)
+        async with connect_sidecar(target.grpc_port, report) as dapr:
+            pushed = await dapr.complete_round(report)
             assert pushed.version == namespace.version.wire, "an unchanged host caused a round after the restore"
 
 
-async def test_a_new_leader_warns_of_the_sidecars_that_did_not_come_back() -> None:
-    async with serving() as source:
+async def test_new_leader_warns_about_missing_sidecars() -> None:
+    async with run_replica() as source:
         await fill(source)
         content = encode_state(source.state)
     with capture_logs() as lines:
-        async with serving(memory_settings(member_grace_ms=1)) as target:
+        async with run_replica(memory_settings(member_grace_ms=1)) as target:
             await target.admin.restorer.restore(content, 0)
             await wait_until(lambda: not target.state.namespaces["default"].members, what="sidecars are removed")
     warned = [each for each in lines if each["log_level"] == "warning" and each.get("namespace") == "default"]
@@ -148,11 +151,11 @@ async def test_a_new_leader_warns_of_the_sidecars_that_did_not_come_back() -> No
     assert min(each.name for each in HOSTS) in warned[0]["hosts"]
 
 
-async def test_the_same_restore_can_be_repeated_and_another_is_rejected(tmp_path: Path) -> None:
-    async with serving() as source:
+async def test_only_same_restore_can_be_repeated(tmp_path: Path) -> None:
+    async with run_replica() as source:
         await fill(source)
         content = encode_state(source.state)
-    async with serving(on_disk(tmp_path / "two")) as target:
+    async with run_replica(disk_settings(tmp_path / "two")) as target:
         first = await target.admin.restorer.restore(content, 0)
         again = await target.admin.restorer.restore(content, 0)
         assert (again.generation, first.restored_before, again.restored_before) == (first.generation, False, True)
@@ -165,7 +168,7 @@ async def test_the_same_restore_can_be_repeated_and_another_is_rejected(tmp_path
 
 @pytest.mark.parametrize("damage", [b"", b"garbage", None])
 async def test_a_damaged_file_is_rejected_and_changes_nothing(damage: bytes | None) -> None:
-    async with serving() as target:
+    async with run_replica() as target:
         content = damage if damage is not None else encode_state(target.state)[:-1]
         before = target.state
         with pytest.raises(RestoreRejectedError, match="the backup cannot be read"):
@@ -173,9 +176,9 @@ async def test_a_damaged_file_is_rejected_and_changes_nothing(damage: bytes | No
         assert target.state == before
 
 
-async def test_out_of_range_generations_are_rejected_with_their_origin(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stores keep fences as signed 64-bit numbers, with the generation in the upper half."""
-    async with serving() as target:
+async def test_out_of_range_generation_error_names_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stores keep fencing tokens as signed 64-bit numbers, with the generation in the upper half."""
+    async with run_replica() as target:
         with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, exceeds"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
         monkeypatch.setattr("time.time_ns", lambda: 2**33 * 10**9)
@@ -187,7 +190,7 @@ async def test_out_of_range_generations_are_rejected_with_their_origin(monkeypat
 
 async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> None:
     settings = evolve(LONG_TIMEOUTS, lease_ms=400_000)
-    async with serving(on_disk(tmp_path / "one")) as source:
+    async with run_replica(disk_settings(tmp_path / "one")) as source:
         leader_epoch = await source.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 5, settings))
         host = HostRecord("h1", "h1:7301", ("Cart",), "p")
@@ -196,9 +199,9 @@ async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> No
         await leader_epoch.proposer.propose(ConfigureNamespace("carts", balance=Balance.OFF))
         before = source.state.host_namespaces["carts"]
         content = encode_state(source.state)
-    async with serving(on_disk(tmp_path / "two")) as target:
+    async with run_replica(disk_settings(tmp_path / "two")) as target:
         restored = await target.admin.restorer.restore(content, 0)
-        assert (restored.namespaces, restored.members) == (1, 0), "Python hosts come back by themselves"
+        assert (restored.namespaces, restored.members) == (1, 0), "Python hosts should rejoin instead of being restored"
         namespace = target.state.host_namespaces["carts"]
         assert (namespace.settings, namespace.slot_bits, namespace.marks) == (settings, 5, before.marks)
         assert namespace.balance is Balance.OFF
@@ -207,24 +210,26 @@ async def test_restored_namespaces_wait_for_earlier_leases(tmp_path: Path) -> No
         namespace = target.state.host_namespaces["carts"]
         assert namespace.version > before.version
         assert min(namespace.grants["Cart"].fences) > max(before.grants["Cart"].fences)
-        [former_life] = namespace.tombstones
-        assert set(namespace.grants["Cart"].pending.values()) == {(former_life,)}, "a slot may be granted immediately"
+        [earlier_hosts] = namespace.tombstones
+        assert set(namespace.grants["Cart"].pending.values()) == {(earlier_hosts,)}, (
+            "a slot does not wait for earlier leases"
+        )
 
 
-async def test_a_restored_namespace_rejects_hosts_with_another_store_until_an_operator_allows_it() -> None:
-    grant = HostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreOwnership())
-    wrong = evolve(grant, store_id="other")
-    async with serving() as source:
+async def test_restored_namespace_remembers_its_store() -> None:
+    original = HostRecord("h1", "h1:7301", ("Cart",), "p", store_id="db", store_floor=StoreOwnership())
+    wrong = evolve(original, store_id="other")
+    async with run_replica() as source:
         leader_epoch = await source.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
-        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (grant,)))
+        await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "carts", (original,)))
         content = encode_state(source.state)
-    async with serving() as between:  # no host joins before the next backup
+    async with run_replica() as between:  # no host joins before the next backup
         await between.admin.restorer.restore(content, 0)
         content = encode_state(between.state)
-    async with serving() as target:
+    async with run_replica() as target:
         await target.admin.restorer.restore(content, 0)
-        assert find_changed_store_problem("carts", target.state.host_namespaces["carts"], grant) is None
+        assert find_changed_store_problem("carts", target.state.host_namespaces["carts"], original) is None
         assert "has its state in store db" in str(
             find_changed_store_problem("carts", target.state.host_namespaces["carts"], wrong)
         )
@@ -233,23 +238,23 @@ async def test_a_restored_namespace_rejects_hosts_with_another_store_until_an_op
 
 
 async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
-    """The whole way of an operator after the loss of all replicas, while a host and a sidecar keep dialling."""
-    async with serving(on_disk(tmp_path / "one")) as source:
+    """Runs the whole recovery from the loss of all replicas, while a host and a sidecar keep trying to connect."""
+    async with run_replica(disk_settings(tmp_path / "one")) as source:
         await fill(source)
         leader_epoch = await source.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         backup, content = source.state, encode_state(source.state)
-    settings = evolve(on_disk(tmp_path / "two"), await_restore=True)
-    async with serving(settings) as target, AsyncExitStack() as stack:
-        host = host_of(target, "h1", Cart, store=MemoryStore(), namespace="carts")
+    settings = evolve(disk_settings(tmp_path / "two"), await_restore=True)
+    async with run_replica(settings) as target, AsyncExitStack() as stack:
+        host = make_host(target, "h1", Cart, store=MemoryStore(), namespace="carts")
         stack.push_async_callback(host.kill)
         joining = asyncio.ensure_future(host.start())
         await until(lambda: host.membership.has_started, "the host dials")
         awaited = f"waiting for a restore: run or repeat {RESTORE_COMMAND}"
-        await nobody_is_let_in(target, host, awaited)
+        await assert_all_clients_rejected(target, host, awaited)
         assert target.state.is_new
 
-        # A restore that is interrupted after its first steps, by a change of leader.
+        # A leader change interrupts the restore after its first steps.
         leader_epoch = await target.wait_for_leader_epoch()
         begin = BeginRestore(digest(backup), backup.generation + 5, backup.epoch, backup.next_incarnation)
         assert (await leader_epoch.proposer.propose(begin)).succeeded
@@ -258,7 +263,7 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
         target.epochs._on_deposed("an election")
         await until(lambda: target.leader_epoch not in {None, leader_epoch}, "the next epoch")
-        await nobody_is_let_in(target, host, "a restore is not complete; if it was interrupted, repeat")
+        await assert_all_clients_rejected(target, host, "a restore is not complete; if it was interrupted, repeat")
         assert not target.state.host_namespaces["carts"].members
 
         assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
@@ -267,21 +272,25 @@ async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Pa
         assert list(target.state.host_namespaces["carts"].members) == ["h1"]
         assert target.explain_not_ready() is None
         assert (await target.admin.restorer.restore(content, 0)).generation == backup.generation + 5
-        assert list(target.state.host_namespaces["carts"].members) == ["h1"], "a repetition changed something"
-    async with serving(settings) as target:
-        assert target.group.restore_awaited() is None, "the flag may stay set"
+        assert list(target.state.host_namespaces["carts"].members) == ["h1"], (
+            "repeating the restore changed the members"
+        )
+    async with run_replica(settings) as target:
+        assert target.group.restore_awaited() is None, "--await-restore blocks a cluster that is already restored"
 
 
-async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
-    """Every way into the state is shut, and says why."""
+async def assert_all_clients_rejected(replica: Replica, host: Host, reason: str) -> None:
+    """Check that the replica rejects sidecars, hosts and operator commands with this reason."""
     assert str(replica.explain_not_ready()).startswith(reason)
     assert replica.leads()
-    assert replica.metrics.registry.get_sample_value("callboard_leading") == 0, "so that CallboardNoLeader fires"
-    async with sidecar(replica.grpc_port) as hand:
-        status, text = await hand.ending()
+    assert replica.metrics.registry.get_sample_value("callboard_leading") == 0, (
+        "callboard_leading must be 0 so that CallboardNoLeader fires"
+    )
+    async with connect_sidecar(replica.grpc_port) as dapr:
+        status, text = await dapr.read_status()
         assert (status, text.startswith(reason)) == ("UNAVAILABLE", True)
     before = host.runner.connection.streams_ended
-    await until(lambda: host.runner.connection.streams_ended > before + 1, "the host was refused, and dials again")
+    await until(lambda: host.runner.connection.streams_ended > before + 1, "the rejected host dials again")
     assert host.runner.protocol.incarnation == 0
     with pytest.raises(NotApplied, match=reason):
         await (await replica.wait_for_leader_epoch()).leader_runner("carts")
@@ -302,11 +311,11 @@ async def nobody_is_let_in(replica: Replica, host: Host, reason: str) -> None:
     assert reason in status_shown.stdout
 
 
-async def test_a_replica_with_data_keeps_the_flag_without_a_warning(tmp_path: Path) -> None:
-    settings = on_disk(tmp_path / "one")
-    async with serving(settings) as replica:
+async def test_await_restore_flag_is_ignored_with_existing_data(tmp_path: Path) -> None:
+    settings = disk_settings(tmp_path / "one")
+    async with run_replica(settings) as replica:
         await fill(replica)
     with capture_logs() as logs:
-        async with serving(evolve(settings, await_restore=True)) as replica:
-            await until(lambda: not replica.state.is_new, "the state is there again")
+        async with run_replica(evolve(settings, await_restore=True)) as replica:
+            await until(lambda: not replica.state.is_new, "the state is loaded")
     assert not [each for each in logs if "--await-restore" in each["event"]]

@@ -17,35 +17,35 @@ from callboard.server.replica import Replica
 from callboard.transport.identity import ClientIdentity, OperatorIdentity
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.processes import run_command
-from tests.support.browser import PHONE, hard_to_read, page_of
+from tests.support.browser import PHONE, find_readability_problems, open_page
 from tests.support.cart import Cart
 from tests.support.replicas import (
     LONG_TIMEOUTS,
-    group,
-    host_of,
+    connect_sidecar,
     join,
+    make_host,
+    make_report,
     memory_settings,
-    report_of,
-    serving,
-    sidecar,
+    run_replica,
+    run_replica_group,
     until,
 )
 
 DESKTOP = {"viewport": {"width": 1280, "height": 900}}
 
 
-def console_of(replica: Replica) -> str:
+def get_console_url(replica: Replica) -> str:
     return f"http://127.0.0.1:{replica.healthz_port}/"
 
 
 @pytest.mark.slow
-async def test_an_operator_finds_an_actor_and_drains_its_host_by_keyboard() -> None:
+async def test_lookup_and_drain_work_by_keyboard() -> None:
     store = MemoryStore()
     async with (
-        serving() as replica,
-        host_of(replica, "h1", Cart, store=store),
-        host_of(replica, "h2", Cart, store=store),
-        page_of(console_of(replica), **DESKTOP) as page,
+        run_replica() as replica,
+        make_host(replica, "h1", Cart, store=store),
+        make_host(replica, "h2", Cart, store=store),
+        open_page(get_console_url(replica), **DESKTOP) as page,
     ):
         await page.get_by_role("heading", name="Every slot is served").wait_for()
         await page.get_by_label("Find an actor").fill("alice")
@@ -88,9 +88,9 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
             await key.wait_until_leaving()
 
     async with (
-        serving() as replica,
-        host_of(replica, "h1", serve, store=MemoryStore()),
-        page_of(console_of(replica), **DESKTOP) as page,
+        run_replica() as replica,
+        make_host(replica, "h1", serve, store=MemoryStore()),
+        open_page(get_console_url(replica), **DESKTOP) as page,
     ):
         await page.get_by_text("Tenant: 2 owned keys running, 1 waiting to start").wait_for()
         await page.get_by_role("button", name="h1").click()
@@ -103,9 +103,9 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
 async def test_move_is_shown_and_counted() -> None:
     store = MemoryStore()
     async with (
-        serving() as replica,
-        host_of(replica, "h1", Cart, store=store) as host,
-        host_of(replica, "h2", Cart, store=store),
+        run_replica() as replica,
+        make_host(replica, "h1", Cart, store=store) as host,
+        make_host(replica, "h2", Cart, store=store),
     ):
         address = f"--address=127.0.0.1:{replica.grpc_port}"
         changed = await run_command("namespace", "set", "default", "--balance=cpu", address)
@@ -116,17 +116,17 @@ async def test_move_is_shown_and_counted() -> None:
         moved = await run_command("move", "Cart", "alice", "--to", taker, address)
         assert f"Cart/alice is moving to {taker}, with its whole slot" in moved.stdout
         assert b'swaps_total{cause="operator",namespace="default"} 1.0' in replica.metrics.exposition()
-        async with page_of(console_of(replica), **DESKTOP) as page:
+        async with open_page(get_console_url(replica), **DESKTOP) as page:
             await page.get_by_text("balancing keys and CPU time").wait_for()
             await page.get_by_text(f"of Cart moved from {giver} to {taker}: an operator moved 'alice'").wait_for()
 
 
 @pytest.mark.slow
-async def test_actors_of_sidecars_are_found_too() -> None:
+async def test_console_finds_sidecar_actors() -> None:
     async with (
-        serving() as replica,
-        sidecar(replica.grpc_port, report_of("10.0.0.1:50002", "Cart")),
-        page_of(console_of(replica), **DESKTOP) as page,
+        run_replica() as replica,
+        connect_sidecar(replica.grpc_port, make_report("10.0.0.1:50002", "Cart")),
+        open_page(get_console_url(replica), **DESKTOP) as page,
     ):
         await page.get_by_text("waiting for 10.0.0.1:50002").wait_for()
         await page.get_by_label("Find an actor").fill("alice")
@@ -136,24 +136,24 @@ async def test_actors_of_sidecars_are_found_too() -> None:
 
 @pytest.mark.slow
 async def test_hundreds_of_hosts_render_on_desktop_and_phone() -> None:
-    async with serving() as replica:
+    async with run_replica() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EVENTUAL, 10, LONG_TIMEOUTS))
         former = HostRecord("shop-1", "shop-1:7301", ("Former",), process="earlier")
         await leader_epoch.proposer.propose(CommitHostBatch(leader_epoch.number, "default", (former,)))
         await join(replica, *(f"shop-{number}" for number in range(1, 301)), namespace="default")
         for options in (DESKTOP, {**PHONE, "color_scheme": "dark"}):
-            async with page_of(console_of(replica), **options) as page:
+            async with open_page(get_console_url(replica), **options) as page:
                 await page.get_by_text("300 hosts, 2 actor types, policy eventual, table version 3").wait_for()
                 assert await page.locator("#actor-types option").last.inner_text() == "Former (no host)"
                 assert await page.locator("#rows tr").count() == 100
                 await page.get_by_label("Filter").fill("shop-277")
                 await page.get_by_role("button", name="shop-277").click()
                 await page.get_by_text("shop-277:7301").wait_for()
-                assert await hard_to_read(page) == []
+                assert await find_readability_problems(page) == []
 
 
-async def asked(
+async def post_request(
     address: str, method: str, request: dict[str, Any], headers: dict[str, str] | None = None, tls: Any = None
 ) -> tuple[int, str]:
     connector = aiohttp.TCPConnector(ssl=tls if tls is not None else True)
@@ -176,48 +176,48 @@ async def asked(
     ],
     ids=["no origin", "another site", "hidden origin", "another site's name for this address", "no address", "no host"],
 )
-async def test_pages_of_other_sites_can_neither_change_nor_read(headers: dict[str, str]) -> None:
-    async with serving() as replica, host_of(replica, "h1", Cart, store=MemoryStore()):
+async def test_cross_origin_requests_are_rejected(headers: dict[str, str]) -> None:
+    async with run_replica() as replica, make_host(replica, "h1", Cart, store=MemoryStore()):
         fields = {"namespace": "default", "host": "h1"}
-        assert (await asked(console_of(replica), "state", {}))[0] == 200
+        assert (await post_request(get_console_url(replica), "state", {}))[0] == 200
         for method in ("RemoveHost", "state"):
-            assert (await asked(console_of(replica), method, fields, headers))[0] == 403
+            assert (await post_request(get_console_url(replica), method, fields, headers))[0] == 403
         assert "h1" in replica.state.host_namespaces["default"].members
 
 
-async def test_the_console_answers_under_an_advertised_name_with_capitals() -> None:
-    """Browsers send the name in lower case."""
-    async with serving(evolve(memory_settings(), advertise_host="Placement.Example")) as replica:
+async def test_advertised_name_is_case_insensitive() -> None:
+    """Browsers send host names in lower case."""
+    async with run_replica(evolve(memory_settings(), advertise_host="Placement.Example")) as replica:
         headers = {"Origin": "http://placement.example", "Host": "placement.example"}
-        assert (await asked(console_of(replica), "state", {}, headers))[0] == 200
+        assert (await post_request(get_console_url(replica), "state", {}, headers))[0] == 200
 
 
 @pytest.mark.slow
 async def test_replicas_forward_the_browser_identity_to_the_leader(tmp_path: Path) -> None:
     ca = CertificateAuthority()
 
-    async with group(tmp_path, ca) as replicas:
+    async with run_replica_group(tmp_path, ca) as replicas:
         leader = next(replica for replica in replicas if replica.leads())
         follower = next(replica for replica in replicas if not replica.leads())
         address = f"https://127.0.0.1:{follower.healthz_port}/"
         await until(lambda: follower.group.leader_id() == leader.settings.replica_id, "the follower knows the leader")
         host = {"namespace": "default", "host": "h1"}
-        for identity, may in ((OperatorIdentity("ops"), True), (ClientIdentity("shop", "guest"), False)):
+        for identity, is_operator in ((OperatorIdentity("ops"), True), (ClientIdentity("shop", "guest"), False)):
             tls = ca.context(tmp_path / identity.name, identity)
-            status, text = await asked(address, "state", {}, tls=tls)
+            status, text = await post_request(address, "state", {}, tls=tls)
             assert status == 200
-            assert f'"operator":{str(may).lower()}' in text
+            assert f'"operator":{str(is_operator).lower()}' in text
             assert f'"seen_by":"{leader.settings.replica_id}"' in text
-            status, text = await asked(address, "RemoveHost", host, tls=tls)
-            assert (status, "for operators" in text) == ((404, False) if may else (403, True))
-        assert (await asked(address, "state", {}, tls=ca.context(tmp_path)))[0] == 403
+            status, text = await post_request(address, "RemoveHost", host, tls=tls)
+            assert (status, "for operators" in text) == ((404, False) if is_operator else (403, True))
+        assert (await post_request(address, "state", {}, tls=ca.context(tmp_path)))[0] == 403
         async with aiohttp.request("GET", f"{address}healthz", ssl=ca.context(tmp_path)) as probe:
-            assert probe.status == 200, "the probes of an orchestrator have no certificate"
+            assert probe.status == 200, "a health probe without a client certificate was rejected"
 
 
 async def test_the_console_rejects_json_that_is_nested_too_deeply() -> None:
-    async with serving() as replica:
-        address, body = console_of(replica), b'{"a":' + b"[" * 5000
+    async with run_replica() as replica:
+        address, body = get_console_url(replica), b'{"a":' + b"[" * 5000
         headers = {"Origin": address.rstrip("/"), "Content-Type": "application/json"}
         async with aiohttp.request("POST", f"{address}console/state", data=body, headers=headers) as reply:
             assert "the request is not a JSON object" in await reply.text()

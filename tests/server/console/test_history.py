@@ -21,14 +21,14 @@ async def test_console_history_and_view_cache_are_bounded(monkeypatch: pytest.Mo
         service = cluster.replicas["replica-1"]._console
         assert service is not None
 
-        async def changes(actor_type: str) -> list[str]:
+        async def list_changes(actor_type: str) -> list[str]:
             reply = await service.ask("state", json.dumps({"actor_type": actor_type}).encode(), operator="ada")
             return [each["text"] for each in json.loads(reply)["history"]]
 
-        before = [await changes(actor_type) for actor_type in "abc"]
+        before = [await list_changes(actor_type) for actor_type in "abc"]
         for weight in (7, 8, 9):
             await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", weight=weight))
         newest = ["host-1 has weight 9", "host-1 has weight 8"]
-        assert [await changes(actor_type) for actor_type in "abc"] == [*before[:2], newest]
+        assert [await list_changes(actor_type) for actor_type in "abc"] == [*before[:2], newest]
         await cluster.advance(console.VIEW_MS)
-        assert await changes("a") == newest
+        assert await list_changes("a") == newest

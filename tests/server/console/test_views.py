@@ -43,8 +43,8 @@ from tests.support.races.group import Group
 pytestmark = pytest.mark.virtual_time
 
 
-async def leader_of(*names: str) -> Replica:
-    """A leader, whose namespace "first" has members of these names."""
+async def start_leader(*names: str) -> Replica:
+    """Start a leader whose namespace "first" has members with these names."""
     group = Group()
     await group.begin()
     await change(group.replicas["r1"], *names)
@@ -57,8 +57,8 @@ async def change(leader: Replica, *names: str, **more: Any) -> None:
     assert (await epoch.proposer.propose(CommitHostBatch(epoch.number, "first", hosts, **more))).succeeded
 
 
-async def test_the_console_lists_each_change_once_and_caches_views_briefly() -> None:
-    leader = await leader_of("a", "b", "c")
+async def test_console_history_lists_each_change_once() -> None:
+    leader = await start_leader("a", "b", "c")
 
     async def history() -> list[str]:
         assert leader._console is not None
@@ -79,14 +79,14 @@ async def test_the_console_lists_each_change_once_and_caches_views_briefly() -> 
         assert (await history())[0].startswith(f"{name} is gone: {line}")
 
 
-async def test_slots_wait_in_the_table_of_their_own_actor_type() -> None:
-    namespace = (await leader_of("a")).state.host_namespaces["first"]
+async def test_waiting_slots_are_listed_per_actor_type() -> None:
+    namespace = (await start_leader("a")).state.host_namespaces["first"]
     namespace, waiting = evolve(namespace, grants={}), [PendingHandoff("Cart", 3, 2, 1, 1, 0, ())]
     assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 
-async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner() -> None:
-    leader = await leader_of("a", "b", "c")
+async def test_member_pagination_and_lookup_without_owner() -> None:
+    leader = await start_leader("a", "b", "c")
     namespace = leader.state.host_namespaces["first"]
     assert [each.name for each in views.list_members("first", namespace, None, after="b")] == ["c"]
     await change(leader, removals=tuple(Removal(each.name, each.incarnation) for each in namespace.members.values()))
@@ -97,27 +97,27 @@ async def test_members_come_in_pages_and_nobody_serves_a_slot_without_an_owner()
     ("policy", "heard_ms", "state"),
     [
         (Policy.EXCLUSIVE, 2_000, "connected"),
-        (Policy.EXCLUSIVE, 4_000, "silent"),  # it has stopped admitting turns
+        (Policy.EXCLUSIVE, 4_000, "silent"),  # the host has stopped admitting turns
         (Policy.EVENTUAL, 20_000, "connected"),  # its renewal is not yet due
         (Policy.EVENTUAL, 70_000, "silent"),  # its removal is due in 20 s
     ],
 )
 async def test_a_frozen_host_is_silent_despite_its_open_stream(policy: Policy, heard_ms: int, state: str) -> None:
-    namespace = (await leader_of("a")).state.host_namespaces["first"]
+    namespace = (await start_leader("a")).state.host_namespaces["first"]
     namespace = evolve(namespace, policy=policy, settings=HandoffSettings(failure_timeout_ms=90_000))
     leases = [LeaseState(namespace.members["a"].incarnation, "a", connected=True, heard_ms=heard_ms, margin_ms=1)]
     assert [each.state for each in views.list_members("first", namespace, leases)] == [state]
     assert any(views.list_silent("first", namespace, leases)) == (state == "silent")
 
 
-async def test_each_gauge_of_a_namespace_has_a_value_at_the_leader() -> None:
-    leader = await leader_of("a")
+async def test_leader_exports_every_namespace_gauge() -> None:
+    leader = await start_leader("a")
     await change(leader, "b")
     families = [each for each in leader.metrics.registry.collect() if each.name.startswith("callboard_namespace_")]
     assert families
     empty = {each.name.removeprefix("callboard_namespace_") for each in families if not each.samples}
     empty -= {"busiest_host_cores", "mean_host_cores"}  # measured only with `--balance cpu`
-    assert empty <= {"vanished_seconds", "recent_losses", "failing_work"}, "only failures have these"
+    assert empty <= {"vanished_seconds", "recent_losses", "failing_work"}, f"gauges without a value: {empty}"
 
 
 async def test_a_rejected_request_reports_its_own_error() -> None:
@@ -126,7 +126,7 @@ async def test_a_rejected_request_reports_its_own_error() -> None:
     with pytest.raises(StatusError, match="host"):
         decode_message(admin_pb2.MarkHostRequest, admin_pb2.MarkHostRequest(host="h" * 1000).SerializeToString())
     with pytest.raises(StatusError, match="host a and labels are both given"):
-        await (await leader_of("a")).admin.changes.mark_host(
+        await (await start_leader("a")).admin.changes.mark_host(
             admin_pb2.MarkHostRequest(namespace="first", host="a", labels={"zone": "z"}, cordoned=True)
         )
 
@@ -139,13 +139,13 @@ async def test_a_rejected_request_reports_its_own_error() -> None:
         (("b", "c"), "an election"),
     ],
 )
-def test_a_replica_without_a_leader_reports_what_it_waits_for(connected: tuple[str, ...], text: str) -> None:
+def test_leaderless_replica_explains_wait(connected: tuple[str, ...], text: str) -> None:
     settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))
     status = EngineStatus("", "a", Leadership(None, 1, is_local=False), 0, 0, durable=True, peers_connected=connected)
     assert health.explain_missing_leader(settings, status) == text
 
 
-async def test_the_log_reports_each_failure_kind_and_aggregates_host_events() -> None:
+async def test_failures_are_throttled_and_events_aggregated() -> None:
     failing, logger = FailingWork(), Mock()
     gathered = BatchedLog(logger)
     with capture_logs():
@@ -159,7 +159,7 @@ async def test_the_log_reports_each_failure_kind_and_aggregates_host_events() ->
     assert len(failing._throttles) == 2
 
 
-def test_an_observer_that_raises_harms_neither_the_state_nor_other_observers() -> None:
+def test_failing_state_observer_is_isolated() -> None:
     state_machine, observer = ReplicatedStateMachine(), Mock()
     state_machine.observe(Mock(side_effect=KeyError))
     state_machine.observe(observer)
@@ -168,18 +168,18 @@ def test_an_observer_that_raises_harms_neither_the_state_nor_other_observers() -
     assert (observer.call_count, [each["log_level"] for each in lines]) == (1, ["error"])
 
 
-def test_a_host_that_an_operator_has_removed_has_no_recent_losses() -> None:
+def test_operator_removal_is_not_counted_as_loss() -> None:
     assert list_recent_losses(admin_pb2.HostDepartures(departures=[admin_pb2.Departure(cause=Cause.REMOVED)])) == []
 
 
 @pytest.mark.parametrize("only_here", [False, True])
-def test_the_console_rejects_other_machines_only_if_it_has_to(only_here: bool) -> None:
+def test_local_only_console_rejects_remote_clients(only_here: bool) -> None:
     with pytest.raises(web.HTTPForbidden) if only_here else nullcontext():
         ConsoleWeb._check_host(Mock(_only_here=only_here, _tls=True), Mock(remote="192.0.2.1"))
 
 
 @pytest.mark.parametrize("outcome", [KeyError("a bug"), CommandResult(ResultCode.STALE_EPOCH, detail="over")])
-async def test_a_leader_ends_its_epoch_once_if_a_proposal_shows_that_it_has_to(outcome: object) -> None:
+async def test_stale_or_crashed_proposal_ends_epoch_once(outcome: object) -> None:
     runner = Mock(_epoch=Mock(proposer=Mock(propose=AsyncMock(side_effect=[outcome]))))
     with capture_logs():
         await LeaderRunner._propose(runner, 1, OpenSession())
@@ -193,13 +193,13 @@ def test_a_replica_counts_each_rejection_of_a_caller_once() -> None:
     assert [each.count for each in rejected.list_recent()] == [3]
 
 
-def test_links_keep_a_certificate_of_their_own_alongside_that_of_sentry() -> None:
+def test_sentry_does_not_replace_peer_link_certificate() -> None:
     own, certified = Mock(), Mock()
     settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).with_certificates(certified)
     assert (settings.tls, settings.engine.tls) == (certified, own)
 
 
-async def test_only_the_first_epoch_of_a_volatile_engine_raises_the_generation() -> None:
+async def test_volatile_engine_raises_generation_only_once() -> None:
     settings = ServerSettings(healthz_port=None, metrics_enabled=False, engine=MemorySettings())
     replica = Replica(settings, Group().system("r1"))
     await replica.start()

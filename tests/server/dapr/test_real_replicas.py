@@ -19,13 +19,13 @@ from harness.dapr.tables import TableHost, build_tables
 from spec.model import ring
 
 LONG_TIMEOUTS = ("--member-grace-period", "60s", "--disseminate-timeout", "60s")
-"""For a machine that is busy with other tests: neither time-out is what this test is about."""
+"""Flags that keep these timeouts from firing on a busy test machine."""
 QUICK = SidecarSettings(heartbeat_s=0.1, reconnect_pause_s=0.1, open_failed_pause_s=0.1)
 
 
 @pytest.mark.slow
 @pytest.mark.process
-async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tmp_path: Path) -> None:
+async def test_sidecars_survive_full_outage_and_leader_crash(tmp_path: Path) -> None:
     sidecars, checks = list[Sidecar](), OrderChecker()
 
     def start(number: int, kind: type[ModernSidecar | HeartbeatSidecar]) -> None:
@@ -34,8 +34,8 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
         sidecars.append(Sidecar(protocol, Connector(tuple(cluster.addresses)), checks))
         sidecars[-1].start()
 
-    async def agreed() -> int:
-        """Wait until all have the table of all, and return its version."""
+    async def wait_for_agreement() -> int:
+        """Wait until every sidecar has the same complete table, and return its version."""
         protocols = [sidecar.protocol for sidecar in sidecars]
         digest = build_tables((TableHost(each.spec.name, "app"), ("Cart",)) for each in protocols).digest
         await wait_until(
@@ -43,7 +43,7 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
                 all(each.settled and each.digest == digest for each in protocols)
                 and len({each.table_version for each in protocols}) == 1
             ),
-            what="one table everywhere",
+            what="all sidecars have the same table",
         )
         return protocols[0].table_version
 
@@ -51,7 +51,7 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
         try:
             for number in range(6):
                 start(number, HeartbeatSidecar if number % 2 else ModernSidecar)
-            version = await agreed()
+            version = await wait_for_agreement()
             names, leader = [sidecar.name for sidecar in sidecars], await cluster.leader()
             members = {member.name: member.incarnation for member in await leader.members("default")}
             assert members.keys() == set(names)
@@ -60,13 +60,13 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
             kill_all(cluster.servers)
             cluster.start()
             await cluster.wait_ready()
-            assert await agreed() == version, "no round was needed"
+            assert await wait_for_agreement() == version, "the restart changed the table version"
             leader = await cluster.leader()
             assert {member.name: member.incarnation for member in await leader.members("default")} == members
 
             leader.kill()
             start(6, ModernSidecar)
-            await agreed()
+            await wait_for_agreement()
             assert checks.violations == []
         finally:
             await asyncio.gather(*(sidecar.kill() for sidecar in sidecars))
@@ -74,10 +74,10 @@ async def test_tables_survive_a_full_outage_and_rounds_survive_a_leader_crash(tm
 
 @pytest.mark.slow
 @pytest.mark.process
-async def test_half_close_ends_the_stream_whatever_is_being_written(tmp_path: Path) -> None:
-    """Sidecars that half-close with their first message race the server's first orders; none may be left waiting."""
-    patient = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy machine, 100 first messages take long
-    async with Cluster(1, "memory", directory=tmp_path, flags=patient) as cluster:
+async def test_half_close_ends_stream_during_write(tmp_path: Path) -> None:
+    """A half-close right after the first report races with the server's first orders. Every stream must still end."""
+    flags = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy machine, 100 first messages take long
+    async with Cluster(1, "memory", directory=tmp_path, flags=flags) as cluster:
         connector = Connector(tuple(cluster.addresses))
 
         async def report_and_leave(number: int) -> str:

@@ -24,26 +24,26 @@ from callboard.transport.tls import CertificateReloader
 from callboard.transport.tunnels import Tunnels
 from harness.cluster.certificates import CertificateAuthority
 from tests.support import replicas
-from tests.support.doctor import says
+from tests.support.doctor import wait_for_findings
 from tests.support.replicas import memory_settings, until
-from tests.support.sentry import PLACEMENT, SENTRY, TOKEN, Sentry, serving
-from tests.support.transports import served
+from tests.support.sentry import PLACEMENT, SENTRY, TOKEN, Sentry, run_sentry
+from tests.support.transports import run_server
 
 
-async def who(_message: bytes, call: ServerCall) -> bytes:
+async def describe_peer(_message: bytes, call: ServerCall) -> bytes:
     return str(call.peer).encode()
 
 
-FOR_REPLICAS = Service("S", {"Who": who}, callers=(ReplicaIdentity,))
+FOR_REPLICAS = Service("S", {"Who": describe_peer}, callers=(ReplicaIdentity,))
 
 
 async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
-    async with serving(tmp_path, service) as settings:
+    async with run_sentry(tmp_path, service) as settings:
         identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
         assert CertificateReloader(files).current().certificate.count(b"PRIVATE KEY") == 2
-        assert files.certificate.stat().st_mode & 0o077 == 0, "others can read the key"
+        assert files.certificate.stat().st_mode & 0o077 == 0, "other users can read the key"
         await identity.close()
         assert not files.certificate.exists()
     (asked,) = service.asked
@@ -55,38 +55,40 @@ async def test_a_certificate_is_renewed_before_it_expires(tmp_path: Path, monkey
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
     monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.0)
     service = Sentry(CertificateAuthority())
-    async with serving(tmp_path, service) as settings:
+    async with run_sentry(tmp_path, service) as settings:
         identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
         certificates = [files.certificate.read_bytes()]
-        await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced")
+        await until(lambda: files.certificate.read_bytes() not in certificates, "the certificate is replaced")
 
         service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
         certificates.append(files.certificate.read_bytes())
         asked = len(service.asked)
-        await until(lambda: len(service.asked) > asked + 2, "Sentry is asked again after nonsense")
+        await until(lambda: len(service.asked) > asked + 2, "the request is retried after an invalid response")
         certificates.append(files.certificate.read_bytes())
-        assert CertificateReloader(files).current().certificate == certificates[-1], "the last good one stays"
+        assert CertificateReloader(files).current().certificate == certificates[-1], (
+            "the last valid certificate was not kept"
+        )
         # The next renewal is the last: if `close` cancelled one as it connects, a socket could stay open.
         monkeypatch.setattr(sentry, "RENEWED_AFTER", 0.5)
         service.spoil = lambda _reply: None
-        await until(lambda: files.certificate.read_bytes() not in certificates, "it is replaced again")
+        await until(lambda: files.certificate.read_bytes() not in certificates, "the certificate is replaced again")
         await identity.close()
 
 
 async def test_deleted_certificate_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sentry, "RETRY_S", 0.01)
-    async with serving(tmp_path, Sentry(CertificateAuthority())) as settings:
+    async with run_sentry(tmp_path, Sentry(CertificateAuthority())) as settings:
         identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
         shutil.rmtree(files.certificate.parent)
-        await until(files.certificate.exists, "it is replaced")
+        await until(files.certificate.exists, "the certificate is replaced")
         await identity.close()
 
 
 async def test_renewals_reread_token_and_anchors(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
-    async with serving(tmp_path, service) as settings:
+    async with run_sentry(tmp_path, service) as settings:
         identity = SentryIdentity(settings, GrpcTransport())
         files = await identity.open()
         for token in ("second", "third"):
@@ -102,8 +104,8 @@ async def test_renewals_reread_token_and_anchors(tmp_path: Path) -> None:
         await identity.close()
 
 
-async def rejection(settings: SentrySettings) -> str:
-    """Return what an operator reads when there is no certificate."""
+async def get_sentry_error(settings: SentrySettings) -> str:
+    """Check that the certificate request fails, and return the error message."""
     identity = SentryIdentity(settings, GrpcTransport())
     with pytest.raises(SentryError) as rejected:
         await identity.open()
@@ -114,26 +116,27 @@ async def rejection(settings: SentrySettings) -> str:
 
 async def test_a_failed_certificate_request_reports_the_cause(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
-    async with serving(tmp_path, service) as settings:
+    async with run_sentry(tmp_path, service) as settings:
         service.spoil = lambda reply: setattr(reply, "workload_certificate", b"nonsense")
-        assert "not a matching PEM pair" in await rejection(settings)
+        assert "not a matching PEM pair" in await get_sentry_error(settings)
         service.spoil = lambda reply: reply.Clear()
-        assert await rejection(settings) == (
+        assert await get_sentry_error(settings) == (
             f"Sentry at {settings.address} did not issue a certificate: its certificate has expired already"
         )
         (tmp_path / "token").write_text("another")
-        assert f"Sentry at {settings.address} did not issue a certificate: PERMISSION_DENIED: the" in await rejection(
-            settings
+        assert (
+            f"Sentry at {settings.address} did not issue a certificate: PERMISSION_DENIED: the"
+            in await get_sentry_error(settings)
         )
         (tmp_path / "token").write_bytes(b"\xff")
-        assert "can't decode" in await rejection(settings)
+        assert "can't decode" in await get_sentry_error(settings)
         (tmp_path / "token").unlink()
-        assert "No such file or directory: " in await rejection(settings)
+        assert "No such file or directory: " in await get_sentry_error(settings)
         (tmp_path / "token").write_text(TOKEN)
         anchors = CertificateAuthority().write(tmp_path / "stranger", "x").ca
-        assert "issuer certificate (it names " in await rejection(evolve(settings, anchors=anchors))
+        assert "issuer certificate (it names " in await get_sentry_error(evolve(settings, anchors=anchors))
         anchors.unlink()
-        assert f"cannot read the certificate authority file {anchors}" in await rejection(
+        assert f"cannot read the certificate authority file {anchors}" in await get_sentry_error(
             evolve(settings, anchors=anchors)
         )
 
@@ -143,11 +146,11 @@ async def test_a_silent_sentry_times_out(tmp_path: Path, monkeypatch: pytest.Mon
     with socket.create_server(("127.0.0.1", 0)) as silent:
         anchors = CertificateAuthority().write(tmp_path, "x").ca
         settings = SentrySettings("127.0.0.1", silent.getsockname()[1], anchors)
-        assert (await rejection(settings)).endswith("did not issue a certificate: no response")
+        assert (await get_sentry_error(settings)).endswith("did not issue a certificate: no response")
 
 
-async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_path: Path) -> None:
-    """As when it restarts. Any error but SentryError would end renewing for good."""
+async def test_dropped_connection_raises_sentry_error(tmp_path: Path) -> None:
+    """Sentry drops connections when it restarts. Any exception but `SentryError` would stop renewals permanently."""
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
@@ -159,12 +162,14 @@ async def test_a_sentry_that_ends_the_connection_is_a_failure_like_others(tmp_pa
     async with await asyncio.start_server(hang_up, "127.0.0.1", 0, ssl=context) as server:
         port = server.sockets[0].getsockname()[1]
         settings = SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system")
-        assert "did not issue a certificate: this port belongs to another TLS service" in await rejection(settings)
+        assert "did not issue a certificate: this port belongs to another TLS service" in await get_sentry_error(
+            settings
+        )
 
 
 async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
     service = Sentry(CertificateAuthority())
-    async with serving(tmp_path, service, name="spiffe://cluster.local/ns/default/shop") as settings:
+    async with run_sentry(tmp_path, service, name="spiffe://cluster.local/ns/default/shop") as settings:
         reason = r"its certificate identifies spiffe://cluster\.local/ns/default/shop, not"
         with pytest.raises(SentryError, match=reason):
             await SentryIdentity(settings, GrpcTransport()).open()
@@ -179,11 +184,11 @@ async def test_only_sentry_itself_gets_the_token(tmp_path: Path) -> None:
         (SENTRY, SENTRY, "not a replica"),
     ],
 )
-async def test_replicas_with_certificates_from_sentry_call_only_each_other(
+async def test_sentry_certified_replicas_accept_only_each_other(
     server: str, client: str, rejection: str, tmp_path: Path
 ) -> None:
     ca, tasks = CertificateAuthority(), asyncio.all_tasks()
-    async with served(FOR_REPLICAS, certificates=CertificateReloader(ca.write(tmp_path / "a", server))) as port:
+    async with run_server(FOR_REPLICAS, certificates=CertificateReloader(ca.write(tmp_path / "a", server))) as port:
         own = CertificateReloader(ca.write(tmp_path / "b", client))
         channel = GrpcTransport().dial(f"127.0.0.1:{port.port}", message_bytes=1000, certificates=own)
         with pytest.raises(StatusError, match=rejection) if rejection else nullcontext():
@@ -197,7 +202,7 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
     ca, tunnels = CertificateAuthority(), Tunnels()
     own = CertificateReloader(ca.write(tmp_path / "a", PLACEMENT))
     sidecar = CertificateReloader(ca.write(tmp_path / "b", PLACEMENT.replace(part, other))).current()
-    async with served(FOR_REPLICAS, certificates=own) as server:
+    async with run_server(FOR_REPLICAS, certificates=own) as server:
         address = await tunnels.open("127.0.0.1", server.port, sidecar.client, own.identity())
         channel = GrpcTransport().dial(address, message_bytes=1000)
         with pytest.raises(StatusError, match=r"PERMISSION_DENIED.*required role: replica"):
@@ -207,14 +212,14 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
     assert not await asyncio.to_thread(Path(address.removeprefix("unix:")).exists)
 
 
-async def test_a_sentry_certificate_is_valid_but_grants_no_operator_access(tmp_path: Path) -> None:
-    """Also with an engine that has no links between replicas."""
+async def test_sentry_certificate_grants_no_operator_access(tmp_path: Path) -> None:
+    """The certificate is valid for a replica, even with an engine that has no links between replicas."""
     files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
-    async with replicas.serving(settings.with_certificates(files)) as replica:
+    async with replicas.run_replica(settings.with_certificates(files)) as replica:
         assert [list(each.problems) for each in inspect_certificates(replica.settings, replica.system.clock)] == [[]]
-        await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
-    async with replicas.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
+        await wait_for_findings([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
+    async with replicas.run_replica(evolve(memory_settings(), tls=files)) as replica:  # without the Sentry settings
         await replica.wait_for_leader_epoch()
         own = CertificateReloader(files)
         channel = GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)

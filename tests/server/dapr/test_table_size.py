@@ -11,23 +11,23 @@ from callboard.server.dapr.tables import OrderCache, encode_update_order
 TYPES = tuple(f"OrderActor{number:02}" for number in range(20))
 
 
-def fleet(hosts: int) -> dict[str, SidecarMember]:
+def make_fleet(hosts: int) -> dict[str, SidecarMember]:
     names = (f"10.1.{number // 250}.{number % 250}:50002" for number in range(hosts))
     return {name: SidecarMember(SidecarRecord(name, f"shop-{i:04}", TYPES), i + 1) for i, name in enumerate(names)}
 
 
 def test_a_thousand_hosts_with_twenty_types_fit_one_message() -> None:
-    payload = encode_update_order(7, fleet(1000), 100)
+    payload = encode_update_order(7, make_fleet(1000), 100)
     assert len(payload) < ORDER_BYTES_MAX
     order = placement_pb2.PlacementOrder.FromString(payload)
     assert all(len(table.load_map) == 1000 for table in order.tables.entries.values())
     assert len(order.tables.entries) == 20
 
 
-def test_each_version_is_serialised_once_and_old_ones_are_dropped() -> None:
-    cache, members = OrderCache(100), fleet(3)
+def test_order_cache_keeps_only_recent_versions() -> None:
+    cache, members = OrderCache(100), make_fleet(3)
     first = cache.order(Phase.UPDATE, 1, lambda _version: members)
-    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is first, "serialised again"
+    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is first, "the order was serialized twice"
     cache.order(Phase.LOCK, 2, lambda _version: members)
     cache.order(Phase.LOCK, 3, lambda _version: members)
-    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is not first, "kept for ever"
+    assert cache.order(Phase.UPDATE, 1, lambda _version: {}) is not first, "the old version was not evicted"

@@ -28,7 +28,7 @@ from tests.support.cart import Cart
 
 
 class Guest:
-    """A member that sends any renewal."""
+    """A member that sends arbitrary renewals, including invalid ones."""
 
     def __init__(self, stream: StreamCall, incarnation: int) -> None:
         self.stream, self.incarnation, self.number = stream, incarnation, 0
@@ -101,7 +101,7 @@ async def test_violation_closes_only_its_stream(expected: str, relayed: bool) ->
 @pytest.mark.virtual_time
 async def test_host_cannot_report_for_another() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster, join(cluster, NAMESPACE) as guest:
-        for _ in range(3):  # repetitions take another path
+        for _ in range(3):  # repeated renewals use a different code path
             await guest.renew(incarnation=cluster.hosts["host-1"].runner.protocol.incarnation, load={"problems": ["x"]})
             await asyncio.sleep(0.15)
             assert get_runner(cluster, NAMESPACE).problems() == []
@@ -111,7 +111,7 @@ async def test_host_cannot_report_for_another() -> None:
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("relayed", [False, True])
-async def test_flood_is_slowed_and_loses_nothing(relayed: bool) -> None:
+async def test_message_flood_is_throttled_without_loss(relayed: bool) -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster, join(cluster, relayed=relayed) as guest:
         now, runner, count = asyncio.get_running_loop().time, get_runner(cluster, "other"), 20 * WINDOW_MESSAGES
         began_s = now()
@@ -133,12 +133,12 @@ async def test_relay_waits_for_a_busy_leader(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.virtual_time
-async def test_expensive_messages_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_inbox_serves_streams_round_robin(monkeypatch: pytest.MonkeyPatch) -> None:
     loop, inbox, handled = asyncio.get_running_loop(), Inbox(), list[int]()
     idle_s = loop.time
 
     class BusyLoop:
-        """Each handled message has taken 0.1 s."""
+        """A fake event loop whose clock advances by 0.1 s for each handled message."""
 
         def time(self) -> float:
             return idle_s() + 0.1 * len(handled)
@@ -185,7 +185,7 @@ def test_largest_reports_are_within_the_limits() -> None:
     st.sampled_from([0, 1]),
     st.sets(st.integers(0, 9), max_size=2),
 )
-def test_parts_apply_together_or_not_at_all(changes: list[str], base_number: int, lost: set[int]) -> None:
+def test_split_renewal_applies_atomically(changes: list[str], base_number: int, lost: set[int]) -> None:
     renewal = Renewal(
         *(2, 1, 1, 1, 2, base_number),
         dropped=tuple(SlotRun("Cart", slot, 1) for slot, each in enumerate(changes) if each == "d"),

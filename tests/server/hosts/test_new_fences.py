@@ -20,8 +20,7 @@ SLOT_BITS = 8
 
 
 async def restore_and_scatter(cluster: ActorTestCluster) -> None:
-    """Restore the cluster, whose numbers are high from then on. Then let hosts come and go, which scatters their
-    slots."""
+    """Restore the cluster to get large versions and fencing tokens, then replace hosts to scatter their slots."""
     replica, (first,) = cluster.replicas[REPLICA], cluster.hosts
     backup = encode_state(replica.state)
     await cluster.stop(first)
@@ -34,19 +33,19 @@ async def restore_and_scatter(cluster: ActorTestCluster) -> None:
     await cluster.until(cluster.settled, "every actor is served")
 
 
-async def end_all_leases(cluster: ActorTestCluster) -> None:
-    """The only replica does nothing for longer than a lease lasts."""
+async def expire_all_leases(cluster: ActorTestCluster) -> None:
+    """Pause the only replica for longer than a lease."""
     cluster.processes[REPLICA].freeze()
     await cluster.advance(10_000)
     cluster.processes[REPLICA].thaw()
 
 
 @pytest.mark.slow
-async def test_an_actor_of_every_slot_answers_after_a_restore_and_the_end_of_all_leases() -> None:
+async def test_all_slots_recover_after_restore_and_lease_expiry() -> None:
     async with ActorTestCluster(KINDS, slot_bits=SLOT_BITS) as cluster:
         await restore_and_scatter(cluster)
         cluster.log.slow_down(REPLICA, 700)
-        await end_all_leases(cluster)
+        await expire_all_leases(cluster)
         await cluster.until(cluster.settled, "every actor is served")
         for kind in KINDS:
             ids = {slot_of(get_type_name(kind), str(number), SLOT_BITS): str(number) for number in range(3000)}

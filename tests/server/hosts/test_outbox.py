@@ -12,7 +12,7 @@ from callboard.transport import Code, ServerCall, StatusError
 
 
 class BlockedCall:
-    """A call whose writes wait for `room`, and an outbox that was given two messages."""
+    """A fake call whose writes block until `room` completes. Its outbox starts with two messages."""
 
     def __init__(self) -> None:
         self.written: list[bytes] = []
@@ -37,7 +37,7 @@ async def test_writes_start_immediately_and_never_overlap() -> None:
     assert not call.outcome.done()
 
 
-async def test_a_failed_write_is_reported_and_is_the_last() -> None:
+async def test_failed_write_is_reported_and_stops_outbox() -> None:
     call = BlockedCall()
     call.room.set_exception(StatusError(Code.CANCELLED, "the client is gone"))
     with pytest.raises(StatusError, match="gone"):
@@ -56,7 +56,7 @@ async def test_close_cancels_the_write_in_progress(has_room: bool) -> None:
     assert call.written == [b"1"]
 
 
-async def test_task_can_await_the_same_future() -> None:
+async def test_another_task_can_await_future_of_blocked_write() -> None:
     call = BlockedCall()
     asyncio.get_running_loop().call_soon(call.room.set_result, None)
     await call.room

@@ -22,13 +22,13 @@ from callboard.transport import Code, Status, StreamCall
 from callboard.transport.grpc_transport import STREAMS_PER_CONNECTION_MAX, GrpcTransport
 from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
-from tests.support.replicas import LONG_TIMEOUTS, memory_settings, serving, streamed, until
+from tests.support.replicas import LONG_TIMEOUTS, memory_settings, open_stream, run_replica, until
 
 RECORD = HostRecord("h1", "h1:7301", ("Cart",), process="token")
 
 
-class Heard:
-    """What a leader sends to a host. A `Link`."""
+class FakeLink:
+    """A `Link` to a host that discards messages and records the stream's final status."""
 
     def __init__(self) -> None:
         self.ended: Status | None = None
@@ -43,75 +43,77 @@ class Heard:
         self.ended = status
 
 
-def hello(name: str = "h1") -> relays_pb2.RelayedMessage:
-    said = Hello("carts", Policy.EXCLUSIVE, evolve(RECORD, name=name))
-    return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(said)))
+def make_hello(name: str = "h1") -> relays_pb2.RelayedMessage:
+    hello = Hello("carts", Policy.EXCLUSIVE, evolve(RECORD, name=name))
+    return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(hello)))
 
 
-async def test_a_relay_relays_more_streams_than_one_connection_carries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # streams, without members and their tables
+async def test_relay_exceeds_per_connection_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # open streams without creating members
     count = STREAMS_PER_CONNECTION_MAX + 100
-    async with serving() as replica:
+    async with run_replica() as replica:
 
-        def streams() -> int:
+        def count_streams() -> int:
             runner = replica.epochs.leader_runners().get("carts")
             return 0 if runner is None else runner.stream_count()
 
         relay = Relay(GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1 << 20))
         used: set[int] = set()
-        for _ in range(2):  # the second time in a new call
-            links = [Heard() for _ in range(count)]
+        for _ in range(2):  # the second iteration uses a new gRPC call
+            links = [FakeLink() for _ in range(count)]
             numbers = [relay.open(link) for link in links]
-            assert used.isdisjoint(numbers), "a late part of the first call would reach a stream of the second"
+            assert used.isdisjoint(numbers), (
+                "stream numbers were reused, so a late message could reach the wrong stream"
+            )
             used.update(numbers)
             for number, link in zip(numbers, links, strict=True):
-                relay.send(number, link, hello())
-            await until(lambda: streams() == count, "the leader has every host stream")
+                relay.send(number, link, make_hello())
+            await until(lambda: count_streams() == count, "the leader has every host stream")
             relay.end(numbers[0], links[0])
-            await until(lambda: streams() == count - 1, "one stream ends alone")
+            await until(lambda: count_streams() == count - 1, "exactly one stream is closed")
             for number, link in zip(numbers, links, strict=True):
                 relay.end(number, link)
-            await until(lambda: streams() == 0, "all streams are closed")
-        number = relay.open(first := Heard())
+            await until(lambda: count_streams() == 0, "all streams are closed")
+        number = relay.open(first := FakeLink())
         relay.send(number, first, relays_pb2.RelayedMessage())
-        await until(lambda: first.ended is not None, "a stream without a hello is refused")
+        await until(lambda: first.ended is not None, "a stream without a hello is rejected")
         assert first.ended == Status(Code.INVALID_ARGUMENT, "the first relayed message is not a hello")
         await relay.close()
 
 
 async def test_repeated_messages_are_sent_as_a_number() -> None:
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
-    async with serving(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
-        stream = await streamed(channel, RELAY)
+    async with run_replica(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+        stream = await open_stream(channel, RELAY)
 
-        async def say(**part: Any) -> None:
+        async def send_part(**part: Any) -> None:
             parts = [relays_pb2.Part(stream=1, **part)]
             await stream.write(relays_pb2.Parts(parts=parts).SerializeToString())
 
         async def renew(renewal: Renewal) -> None:
             message = host_pb2.HostMessage(renewal=convert.encode_renewal(renewal))
-            await say(message=relays_pb2.RelayedMessage(message=message).SerializeToString())
+            await send_part(message=relays_pb2.RelayedMessage(message=message).SerializeToString())
 
-        await say(message=hello().SerializeToString())
-        welcome = (await replies(stream, "welcome")).welcome
+        await send_part(message=make_hello().SerializeToString())
+        welcome = (await read_message(stream, "welcome")).welcome
         first = Renewal(number=1, incarnation=welcome.incarnation, connection=1, epoch=welcome.epoch, version=0)
         await renew(first)
-        await replies(stream, "reply")
+        await read_message(stream, "reply")
         for number in (2, 3):
-            await say(repeated=number, load=host_pb2.Load(actors=number))
-            assert await next_part(stream) == relays_pb2.Part(stream=1, repeated=number)
+            await send_part(repeated=number, load=host_pb2.Load(actors=number))
+            assert await read_part(stream) == relays_pb2.Part(stream=1, repeated=number)
             assert replica.epochs.leader_runners()["carts"].load(welcome.incarnation) == host_pb2.Load(actors=number)
         stream.close()
 
 
-async def next_part(stream: StreamCall) -> relays_pb2.Part:
-    """The next message of the leader, which has one part."""
+async def read_part(stream: StreamCall) -> relays_pb2.Part:
+    """Read the leader's next message, and return its only part."""
     (part,) = relays_pb2.Parts.FromString(await stream.read() or b"").parts
     return part
 
 
-async def replies(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
-    """The next message of this kind."""
+async def read_message(stream: StreamCall, kind: str) -> host_pb2.ServerMessage:
+    """Read until a message of this kind arrives, and return it."""
     while True:
         for part in relays_pb2.Parts.FromString(await stream.read() or b"").parts:
             message = host_pb2.ServerMessage.FromString(part.message)
@@ -126,11 +128,11 @@ async def test_a_relay_redials_a_silent_leader() -> None:
         assert service is not None
 
         async def is_answered() -> bool:
-            """Whether the leader answers a host that waits for 2 s, here by a refusal."""
-            to_host, said = HostSender(cast("Any", None)), host_pb2.Hello(namespace="default")
-            route = await service._attach(said, to_host)
+            """Return whether the leader responds to a relayed hello within 2 s. The response is a rejection."""
+            to_host, hello = HostSender(cast("Any", None)), host_pb2.Hello(namespace="default")
+            route = await service._attach(hello, to_host)
             assert isinstance(route, RelayedRoute)
-            route.send(host_pb2.HostMessage(hello=said), by_relay=False)
+            route.send(host_pb2.HostMessage(hello=hello), by_relay=False)
             await asyncio.sleep(2)
             route.close()
             return to_host._status.done()
@@ -138,7 +140,7 @@ async def test_a_relay_redials_a_silent_leader() -> None:
         assert await is_answered()
         (relay,) = service._leaders.values()
         connection = cast("Any", relay._channel)._connection
-        connection.line.drop()  # as when a firewall forgets it, or the leader's name gets another address
+        connection.line.drop()  # as after a firewall timeout or a change of the leader's IP address
         connection.server_end.line.drop()
         answered = [await is_answered() for _ in range(10)]
         assert not answered[0]

@@ -1,4 +1,4 @@
-"""Tests that hosts spread over the replicas, and find another one with few connections."""
+"""Tests that hosts spread over the replicas, and open few connections when they fail over."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_hosts_return_to_a_restarted_replica() -> None:
             redials = count_redials(cluster)
             await cluster.start_replica(follower)
             await cluster.advance(8000)
-            assert count_redials(cluster) - redials == 4, "each redirect reaches its target"
+            assert count_redials(cluster) - redials == 4, "expected one redial for each of the 4 redirected hosts"
         assert max(host.runner.protocol.incarnation for host in cluster.hosts.values()) == 10
 
 
@@ -71,7 +71,9 @@ async def test_redirects_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
         before = set[tuple[str, str]]()
         for _ in range(2):
             cluster.processes[cluster.log.leader or ""].call(service.check_streams)
-            assert len(set(service._redirected) - before) == len(service._redirected) == 1, "the oldest is forgotten"
+            assert len(set(service._redirected) - before) == len(service._redirected) == 1, (
+                "only the newest redirect should be recorded"
+            )
             before = set(service._redirected)
 
 
@@ -97,7 +99,7 @@ async def test_follower_that_cannot_relay_gets_no_hosts(monkeypatch: pytest.Monk
         await asyncio.sleep(8)
         with monkeypatch.context() as during:
             during.setattr(HostStream, "redirect", lambda _, address: targets.append(address))
-            center.network.cut("p3", "p1")  # the client ports; the log keeps working
+            center.network.cut("p3", "p1")  # cuts only the client ports, so replication continues
             await asyncio.sleep(15)
         assert "p3:50005" not in targets
         center.network.heal("p3", "p1")
@@ -106,7 +108,7 @@ async def test_follower_that_cannot_relay_gets_no_hosts(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-async def test_host_that_comes_back_may_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_is_not_redirected_again_after_returning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         for _ in range(3):

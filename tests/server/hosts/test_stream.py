@@ -33,13 +33,13 @@ from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
 from tests.support.replicas import (
     LONG_TIMEOUTS,
-    ending,
-    host_of,
+    connect_sidecar,
+    make_host,
+    make_report,
     memory_settings,
-    report_of,
-    serving,
-    sidecar,
-    streamed,
+    open_stream,
+    read_status,
+    run_replica,
     until,
 )
 
@@ -48,22 +48,24 @@ PLACEMENT = "/callboard.host.v1.Placement"
 
 @pytest.fixture
 async def replica() -> AsyncIterator[Replica]:
-    async with serving(
+    async with run_replica(
         evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     ) as replica:
         yield replica
 
 
-def host(replica: Replica, name: str, store_id: str = "store", **options: Any) -> Host:
-    """A host of namespace carts, with a state store of its own that says that it is this one."""
+def make_cart_host(replica: Replica, name: str, store_id: str = "store", **options: Any) -> Host:
+    """Return a host of namespace carts, with its own memory store whose id is `store_id`."""
     store = MemoryStore()
     store.store_id = store_id
-    return host_of(replica, name, Cart, store=store, namespace="carts", **options)
+    return make_host(replica, name, Cart, store=store, namespace="carts", **options)
 
 
-async def test_a_removed_host_comes_back_as_another_incarnation() -> None:
-    """Its slots do not wait for its lease, since it also deregisters on its next stream: closing the former stream
-    often loses the deregistration."""
+async def test_removed_host_rejoins_as_new_incarnation() -> None:
+    """The host's slots are granted again without waiting for its lease to expire.
+
+    Closing the old stream often loses the deregistration, so the host repeats it on the next stream.
+    """
     async with ActorTestCluster([Cart]) as cluster:
         began_ms, runner = cluster.clock.now_ms(), cluster.hosts["host-1"].runner
         for _ in range(5):
@@ -74,20 +76,20 @@ async def test_a_removed_host_comes_back_as_another_incarnation() -> None:
 
 
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
-async def test_the_first_hello_creates_a_namespace_with_what_is_configured(policy: Policy) -> None:
+async def test_first_hello_creates_namespace_from_settings(policy: Policy) -> None:
     service_settings = HostServiceSettings(policy=policy, slot_bits=5, handoff=LONG_TIMEOUTS)
-    async with serving(evolve(memory_settings(), host_service=service_settings)) as replica:
+    async with run_replica(evolve(memory_settings(), host_service=service_settings)) as replica:
         other = Policy.EVENTUAL if policy is Policy.EXCLUSIVE else Policy.EXCLUSIVE
         with pytest.raises(HostRefusedError, match=f"has policy {other}, but namespace carts has {policy}: set"):
-            await host(replica, "h1", policy=other).start()
+            await make_cart_host(replica, "h1", policy=other).start()
         created = replica.state.host_namespaces["carts"]
         assert (created.policy, created.slot_bits, created.settings) == (policy, 5, LONG_TIMEOUTS)
-        async with host(replica, "h1", policy=policy) as joined:
+        async with make_cart_host(replica, "h1", policy=policy) as joined:
             assert await joined.client.actor(Cart, "a").add() == 1
 
 
-async def test_concurrent_hosts_with_different_stores_do_not_both_join(replica: Replica) -> None:
-    hosts = [host(replica, f"h{number}", f"file-{number % 2}") for number in range(4)]
+async def test_concurrent_joins_agree_on_one_store(replica: Replica) -> None:
+    hosts = [make_cart_host(replica, f"h{number}", f"file-{number % 2}") for number in range(4)]
     replies = await asyncio.gather(*(each.start() for each in hosts), return_exceptions=True)
     rejected = [reply for reply in replies if isinstance(reply, HostRefusedError)]
     assert len(rejected) == 2
@@ -99,7 +101,7 @@ async def test_concurrent_hosts_with_different_stores_do_not_both_join(replica: 
 async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.MonkeyPatch) -> None:
     encode, encoded = convert.encode_delta, Counter[tuple[int, int]]()
 
-    def counted(delta: TableDelta) -> host_pb2.TableDelta:
+    def encode_and_count(delta: TableDelta) -> host_pb2.TableDelta:
         encoded[delta.from_version, delta.to_version] += 1
         return encode(delta)
 
@@ -108,30 +110,32 @@ async def test_tables_are_encoded_once_for_all_recipients(monkeypatch: pytest.Mo
         routers = [Router(cluster=address, namespace=NAMESPACE, system=system) for _ in range(5)]
         for router in routers:
             await stack.enter_async_context(router)
-        await cluster.until(lambda: all(router.view is not None for router in routers), "all have a table")
-        monkeypatch.setattr(convert, "encode_delta", counted)
+        await cluster.until(lambda: all(router.view is not None for router in routers), "every router has a table")
+        monkeypatch.setattr(convert, "encode_delta", encode_and_count)
         await cluster.add_host()
         await cluster.until(lambda: all(len(router.view.hosts if router.view else ()) == 6 for router in routers))
-    assert sorted(encoded.values()) == [1, 2], "once for the newcomer; once for all hosts, once for all watchers"
+    assert sorted(encoded.values()) == [1, 2], (
+        "expected one snapshot for the new host, and one delta each for hosts and watchers"
+    )
 
 
 async def test_tables_that_are_too_large_are_not_sent(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver, "TABLE_BYTES_MAX", 10)
-    async with host(replica, "h1") as joined:
-        await until(lambda: joined.runner.connection.streams_ended > 0, "its stream ends")
+    async with make_cart_host(replica, "h1") as joined:
+        await until(lambda: joined.runner.connection.streams_ended > 0, "the host's stream is closed")
         assert joined.view is None
-        await until(lambda: bool(replica.failing.list_persistent()), "it fails again")
+        await until(lambda: bool(replica.failing.list_persistent()), "the failure is reported as persistent")
         assert "use fewer slot bits" in replica.failing.list_persistent()[0]
         monkeypatch.undo()
         assert await joined.client.actor(Cart, "a").add() == 1
 
 
 async def test_python_hosts_and_sidecars_cannot_share_a_namespace(replica: Replica) -> None:
-    report = report_of("10.0.0.1:50002", "Cart")
-    async with sidecar(replica.grpc_port, report) as hand:
-        await hand.complete_round(report)
+    report = make_report("10.0.0.1:50002", "Cart")
+    async with connect_sidecar(replica.grpc_port, report) as dapr:
+        await dapr.complete_round(report)
         with pytest.raises(HostRefusedError, match="namespace default is for Dapr sidecars: give this host another"):
-            await host_of(replica, "h1", Cart, store=MemoryStore()).start()
+            await make_host(replica, "h1", Cart, store=MemoryStore()).start()
     assert replica.leader_epoch is not None
     await replica.leader_epoch.leader_runner("shop")
     with pytest.raises(NamespaceRejectedError, match="namespace shop is for Python hosts: give this sidecar another"):
@@ -139,68 +143,70 @@ async def test_python_hosts_and_sidecars_cannot_share_a_namespace(replica: Repli
 
 
 async def test_the_log_names_a_sidecar_that_disconnects(replica: Replica) -> None:
-    report = report_of("10.0.0.1:50002", "Cart")
+    report = make_report("10.0.0.1:50002", "Cart")
     with capture_logs() as logs:
-        async with sidecar(replica.grpc_port, report) as hand:
-            await hand.complete_round(report)
+        async with connect_sidecar(replica.grpc_port, report) as dapr:
+            await dapr.complete_round(report)
         line = {"event": "sidecars disconnected", "host": report.name}
-        await until(lambda: any(line.items() <= each.items() for each in logs), "the leader logs it")
+        await until(lambda: any(line.items() <= each.items() for each in logs), "the leader logs the disconnect")
 
 
-async def next_table(watch: StreamCall) -> TableDelta:
-    """The next update that has one."""
+async def read_table(watch: StreamCall) -> TableDelta:
+    """Read updates until one contains a table, and return that table."""
     while True:
         update = host_pb2.WatchUpdate.FromString(await watch.read() or b"")
         if update.HasField("table"):
             return convert.decode_delta(update.table)
 
 
-async def test_a_replica_without_a_leader_denies_no_namespace(
+async def test_leaderless_replica_does_not_report_missing_namespace(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its log may be empty, as after the loss of its disk."""
+    """The replica's log may be empty after a disk loss, so it cannot know whether the namespace exists."""
     request = host_pb2.WatchRequest(namespace="unknown", protocol_version=convert.PROTOCOL_VERSION)
     async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         with monkeypatch.context() as patch:
             patch.setattr(replica.engine, "leadership", lambda: SimpleNamespace(leader=None))
-            watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
+            watch = await open_stream(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
             with pytest.raises(StatusError, match="no leader is known"):
                 await watch.read()
             assert replica.explain_not_ready() == "no leader is known: an election"
 
 
-async def test_table_watches(replica: Replica) -> None:
-    async with host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
+async def test_watch_sends_snapshot_then_deltas(replica: Replica) -> None:
+    async with make_cart_host(replica, "h1"), open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         unknown = host_pb2.WatchRequest(namespace="carts", protocol_version=9)
-        watch = await streamed(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
+        watch = await open_stream(channel, f"{PLACEMENT}/Watch", unknown.SerializeToString())
         with pytest.raises(StatusError, match="protocol_version 9 is not supported; this replica supports 2"):
             await watch.read()
         request = host_pb2.WatchRequest(namespace="carts", protocol_version=convert.PROTOCOL_VERSION)
-        watch = await streamed(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
+        watch = await open_stream(channel, f"{PLACEMENT}/Watch", request.SerializeToString())
         update = host_pb2.WatchUpdate.FromString(await watch.read() or b"")
         assert (update.leader_known, update.policy) == (True, "exclusive")
         assert 0 < update.applied_index <= replica.state.applied_index
-        snapshot = convert.decode_delta(update.table) if update.HasField("table") else await next_table(watch)
+        snapshot = convert.decode_delta(update.table) if update.HasField("table") else await read_table(watch)
         assert snapshot.is_snapshot
-        async with host(replica, "h2"):
-            delta = await next_table(watch)
+        async with make_cart_host(replica, "h2"):
+            delta = await read_table(watch)
             assert delta.from_version == snapshot.to_version
             assert [entry.name for entry in delta.hosts] == ["h2"]
 
 
-def hello(address: str = "h:1", **changes: Any) -> host_pb2.HostMessage:
+def make_hello(address: str = "h:1", **changes: Any) -> host_pb2.HostMessage:
     description = host_pb2.HostDescription(address=address, actor_types=["Cart"], weight=100)
     usual = {"name": "h", "namespace": "n", "protocol_version": 2, "connection": 1, "policy": "exclusive"}
     return host_pb2.HostMessage(hello=host_pb2.Hello(**{**usual, **changes}, process="p", host=description))
 
 
 async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
-    """A newer host describes itself by a field that this release does not know. It reaches the log, and operators."""
+    """A field that a newer host adds to its description is stored in the log and returned to operators."""
     unknown = b"\xfa\x7f\x03new"  # field 2047, three bytes
-    newer = hello().hello
+    newer = make_hello().hello
     newer.host.MergeFromString(unknown)
     async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
-        stream = await streamed(channel, f"{PLACEMENT}/Session", host_pb2.HostMessage(hello=newer).SerializeToString())
+        stream = await open_stream(
+            channel, f"{PLACEMENT}/Session", host_pb2.HostMessage(hello=newer).SerializeToString()
+        )
         await stream.read()
     record = replica.state.host_namespaces["n"].members["h"].host
     assert convert.build_description(record) == newer.host
@@ -215,32 +221,32 @@ async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
             [host_pb2.HostMessage(deregistration=host_pb2.Deregistration(incarnation=1))],
             "must be a hello, not deregistration",
         ),
-        ([hello(protocol_version=7)], "protocol_version 7"),
-        ([hello(address="")], "'' is not host:port"),
-        ([hello(address="unix:/run/socket")], "'unix:/run/socket' is not host:port"),
-        ([hello(), hello(name="h2")], "host name changed from h to h2 on one stream"),
-        ([hello(), hello(namespace="m")], "host namespace changed from n to m on one stream"),
+        ([make_hello(protocol_version=7)], "protocol_version 7"),
+        ([make_hello(address="")], "'' is not host:port"),
+        ([make_hello(address="unix:/run/socket")], "'unix:/run/socket' is not host:port"),
+        ([make_hello(), make_hello(name="h2")], "host name changed from h to h2 on one stream"),
+        ([make_hello(), make_hello(namespace="m")], "host namespace changed from n to m on one stream"),
     ],
 )
-async def test_a_stream_with_a_bad_hello_or_another_hosts_identity_is_rejected(
+async def test_invalid_hello_is_rejected(
     replica: Replica, messages: list[bytes | host_pb2.HostMessage], text: str
 ) -> None:
     encoded = [message if isinstance(message, bytes) else message.SerializeToString() for message in messages]
     async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
-        status = await ending(await streamed(channel, f"{PLACEMENT}/Session", *encoded))
+        status = await read_status(await open_stream(channel, f"{PLACEMENT}/Session", *encoded))
     assert status.code == Code.INVALID_ARGUMENT
     assert text in status.text
 
 
-async def test_a_stream_cannot_act_for_another_host_while_no_leader_is_known() -> None:
-    said = host_pb2.HostMessage(hello=host_pb2.Hello(namespace="n", name="h2")).SerializeToString()
-    call = SimpleNamespace(read=AsyncMock(return_value=said))
+async def test_name_change_is_rejected_without_leader() -> None:
+    renamed = host_pb2.HostMessage(hello=host_pb2.Hello(namespace="n", name="h2")).SerializeToString()
+    call = SimpleNamespace(read=AsyncMock(return_value=renamed))
 
-    async def nobody_leads(_: host_pb2.Hello, _to_host: HostSender) -> LeaderRoute:
+    async def never_attach(_: host_pb2.Hello, _to_host: HostSender) -> LeaderRoute:
         await asyncio.Event().wait()
         raise AssertionError
 
     runner = HostStream(cast("ServerCall", call), 1, LeaderContact(), ChangeNotifier(), directory=Mock())
     hello = host_pb2.Hello(namespace="n", name="h")
-    status = await runner.serve(hello, check=lambda _: None, attach=nobody_leads, large_messages=asyncio.Lock())
+    status = await runner.serve(hello, check=lambda _: None, attach=never_attach, large_messages=asyncio.Lock())
     assert status == Status(Code.INVALID_ARGUMENT, "host name changed from h to h2 on one stream")

@@ -20,7 +20,7 @@ DONE = CommandResult(ResultCode.OK, number=7)
 
 
 class ScriptedEngine:
-    """Answers proposals from a list."""
+    """A fake engine that responds to proposals with a fixed list of results and errors."""
 
     limits = EngineLimits()
 
@@ -44,15 +44,13 @@ class ScriptedEngine:
         ([NotApplied("full"), OutcomeUnknown("no answer"), NotApplied("full"), ApplyResult(9, DONE)], 0),
     ],
 )
-async def test_a_position_is_named_unless_an_earlier_attempt_may_have_taken_effect(
-    replies: list[Any], position: int
-) -> None:
+async def test_log_position_is_omitted_after_unknown_outcome(replies: list[Any], position: int) -> None:
     engine = cast("Engine", ScriptedEngine(*replies))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=ProposalLimits(pause_ms=0))
     assert await proposer.propose_at(OpenSession()) == (DONE, position)
 
 
-async def test_an_unanswered_proposal_is_reported_as_unanswered() -> None:
+async def test_exhausted_retries_raise_outcome_unknown() -> None:
     engine = cast("Engine", ScriptedEngine(*[OutcomeUnknown("no answer")] * 5))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, limits=ProposalLimits(pause_ms=0))
     with pytest.raises(OutcomeUnknown):
@@ -60,7 +58,7 @@ async def test_an_unanswered_proposal_is_reported_as_unanswered() -> None:
 
 
 class SlowEngine(MemoryEngine):
-    """While `swallowing` it says of an entry that nobody knows; it can commit later."""
+    """An engine that holds commands back and raises `OutcomeUnknown` while `swallowing` is set."""
 
     swallowing = False
 
@@ -94,18 +92,18 @@ async def test_an_abandoned_command_has_no_effect_after_a_later_one() -> None:
     assert set(state_machine.state.namespaces) == {"next"}
     await proposer.propose(CreateNamespace("third"))
     (session,) = state_machine.state.sessions.values()
-    assert len(session.answers) == 1, "answers that nobody will ask for again are kept"
+    assert len(session.answers) == 1, "the session keeps results that will never be requested again"
     await engine.stop()
 
 
 class SmallEngine(ScriptedEngine):
-    """Takes small entries only."""
+    """A scripted engine that limits commands to 1 KiB."""
 
     limits = EngineLimits(command_bytes=1024)
 
 
 @pytest.mark.virtual_time
-async def test_an_oversized_command_is_an_error_the_second_time() -> None:
+async def test_repeated_oversized_command_is_logged_as_error() -> None:
     failing = FailingWork()
     engine = cast("Engine", SmallEngine(ApplyResult(5, DONE)))
     proposer = Proposer(engine, observe_latency_s=lambda _: None, failing=failing)
@@ -132,4 +130,4 @@ async def test_a_persisting_transient_failure_becomes_an_error() -> None:
     assert asyncio.get_running_loop().time() - since_s == 18
     assert [each["log_level"] for each in logs] == ["info", "error"]
     await asyncio.sleep(10)
-    assert failing.list_persistent() == [], "nobody tries any more"
+    assert failing.list_persistent() == [], "the failure is still listed after the attempts stopped"

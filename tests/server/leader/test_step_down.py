@@ -1,4 +1,4 @@
-"""An unfit leader steps down and says why. The fault matrix measures what that costs on the real Raft engine."""
+"""Tests that an unfit leader steps down and reports why. The fault matrix measures the cost on the Raft engine."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.cart import Cart
 from tests.support.claims import catching
 from tests.support.doctor import diagnose
-from tests.support.metrics import lasting, metrics
-from tests.support.replicas import group, memory_settings, until
+from tests.support.metrics import find_lasting_alerts, scrape_cluster
+from tests.support.replicas import memory_settings, run_replica_group, until
 from tests.support.sentry import PLACEMENT
 
 FIRST = "replica-1"
@@ -60,7 +60,7 @@ async def close_port(cluster: ActorTestCluster, name: str) -> None:
     ("name", "condition"),
     [(FIRST, Condition.SLOW_QUORUM), (FIRST, Condition.PORT_UNREACHABLE), ("replica-2", Condition.PORT_UNREACHABLE)],
 )
-async def test_an_unfit_replica_does_not_lead_and_every_report_reports_why(name: str, condition: Condition) -> None:
+async def test_unfit_replica_does_not_lead_and_reports_why(name: str, condition: Condition) -> None:
     async with make_cluster() as cluster:
         await cluster.advance(3000)
         if condition is Condition.SLOW_QUORUM:
@@ -73,12 +73,12 @@ async def test_an_unfit_replica_does_not_lead_and_every_report_reports_why(name:
         assert (count_step_downs(cluster), list_unready(cluster)) == (int(name == FIRST), [name])
         text = replica.fitness.state.problems[condition]
         assert text in str(replica.explain_not_ready())
-        assert lasting(metrics(cluster), minutes=2) == {"CallboardReplicaUnfit"}
+        assert find_lasting_alerts(scrape_cluster(cluster), minutes=2) == {"CallboardReplicaUnfit"}
         reply = await replica.admin.status(admin_pb2.StatusRequest(health=True))
         assert any(text in each.what for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)])))
 
 
-async def test_a_recovered_replica_is_ready_and_deposes_nobody() -> None:
+async def test_recovered_replica_does_not_depose_leader() -> None:
     async with make_cluster() as cluster:
         cluster.log.slow_down(FIRST, 1200)
         await cluster.advance(6000)
@@ -105,7 +105,7 @@ async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off(bug: str) -
         assert await cluster.client.actor(Cart, "a").add() == 1
 
 
-async def test_quorum_checks_do_not_wait_for_a_slow_leaders_retests() -> None:
+async def test_quorum_checks_do_not_wait_for_fitness_retests() -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         await cluster.stop("host-1")
         await cluster.advance(3000)
@@ -140,7 +140,7 @@ async def test_load_neither_causes_nor_hides_a_port_fault(is_blocked: bool) -> N
         work.cancel()
 
 
-async def test_one_pause_or_one_bad_follower_deposes_nobody() -> None:
+async def test_leader_survives_one_pause_or_slow_follower() -> None:
     async with make_cluster() as cluster:
         await cluster.advance(3000)
         for name in cluster.replicas:
@@ -196,10 +196,12 @@ async def test_an_expired_certificate_deposes_a_leader(bug: str, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("shared_name", ["", PLACEMENT], ids=["own-authority", "sentry"])
 async def test_ports_are_probed_under_tls(tmp_path: Path, shared_name: str) -> None:
-    async with group(tmp_path, CertificateAuthority(), shared_name=shared_name) as replicas:
+    async with run_replica_group(tmp_path, CertificateAuthority(), shared_name=shared_name) as replicas:
         leader = next(each for each in replicas if each.leads())
         followers = [each for each in replicas if each is not leader]
-        await until(lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "probes are answered")
+        await until(
+            lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "the followers' probes succeed"
+        )
         assert leader._server is not None
         await leader._server.stop(0)
         await until(lambda: any(each.leads() for each in followers), "another replica leads")
@@ -209,17 +211,19 @@ async def test_ports_are_probed_under_tls(tmp_path: Path, shared_name: str) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("followers_crash", [True, False])
-async def test_a_leader_on_etcd_tells_crashed_followers_from_a_blocked_port(
+async def test_etcd_leader_distinguishes_crash_from_blocked_port(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, followers_crash: bool
 ) -> None:
     with EtcdCluster(tmp_path / "etcd", 1) as etcd:
         settings = EtcdSettings(endpoints=etcd.endpoints[0], data_dir=tmp_path, lease_ms=6000)
-        async with group(tmp_path, CertificateAuthority(), settings) as (leader, *followers):
-            await until(lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "probes are answered")
+        async with run_replica_group(tmp_path, CertificateAuthority(), settings) as (leader, *followers):
+            await until(
+                lambda: all(each.fitness.prober.is_leader_fit() for each in followers), "the followers' probes succeed"
+            )
             if followers_crash:
                 monkeypatch.setattr(Election, "resign", AsyncMock())  # a crash leaves the lease behind
                 await asyncio.gather(*(each.stop() for each in followers))
-                await until(lambda: not leader.engine.status().peers_connected, "their leases have expired")
+                await until(lambda: not leader.engine.status().peers_connected, "the followers' leases expire")
             else:
                 assert leader._server is not None
                 await leader._server.stop(0)
@@ -230,7 +234,7 @@ async def test_a_leader_on_etcd_tells_crashed_followers_from_a_blocked_port(
 @pytest.mark.slow
 async def test_a_leader_steps_down_before_its_certificate_expires(tmp_path: Path) -> None:
     ca = CertificateAuthority()
-    async with group(tmp_path, ca) as replicas:
+    async with run_replica_group(tmp_path, ca) as replicas:
         leader = next(each for each in replicas if each.leads())
         name = leader.settings.replica_id
         ca.write(tmp_path / name, replica_identity(name), "127.0.0.1", valid=dt.timedelta(seconds=6))
@@ -257,6 +261,9 @@ async def test_a_leader_that_may_only_read_etcd_steps_down(tmp_path: Path) -> No
             epoch = await replicas[0].wait_for_leader_epoch()
         etcd.make_read_only(prefix="/callboard/", root_password="secret")
         epoch.quorum_checks.request(lambda _confirmed: None)
-        await until(lambda: Condition.WRITES_FAILING in replicas[0].fitness.state.problems, "the leader notices")
+        await until(
+            lambda: Condition.WRITES_FAILING in replicas[0].fitness.state.problems,
+            "the leader detects the failing writes",
+        )
         await until(replicas[1].leads, "the other replica leads")
         assert "permission denied" in str(replicas[0].explain_not_ready())

@@ -25,14 +25,14 @@ from callboard.testing import ActorTestCluster
 from harness.cluster.certificates import CertificateAuthority
 from harness.cluster.etcd import EtcdCluster
 from tests.support.cart import Cart
-from tests.support.replicas import group, until
+from tests.support.replicas import run_replica_group, until
 
 PRESENT = feature_levels.KNOWN_FEATURE_LEVEL
 
 
 @pytest.fixture(params=["pysyncobj", "etcd"])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str, Any]]:
-    """Settings for `group`. With etcd no replica's --initial-cluster names the others."""
+    """Yield engine arguments for `run_replica_group`. With etcd, replicas get no peers from --initial-cluster."""
     if request.param == "pysyncobj":
         yield {}
         return
@@ -40,24 +40,24 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[dict[str,
         yield {"etcd": EtcdSettings(endpoints=",".join(etcd.endpoints), lease_ms=60_000)}
 
 
-async def examined(replicas: list[Replica]) -> DiagnosticReport:
+async def collect_diagnostics(replicas: list[Replica]) -> DiagnosticReport:
     request = admin_pb2.StatusRequest(health=True)
     return DiagnosticReport([ReplicaReport("h:1", await each.admin.status(request)) for each in replicas])
 
 
 @pytest.mark.slow
-async def test_the_leader_waits_for_the_last_replica_and_names_it(
+async def test_upgrade_waits_for_last_replica_and_names_it(
     engine: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "REPORT_S", 0.05)
-    async with group(tmp_path, CertificateAuthority(), **engine) as replicas:
+    async with run_replica_group(tmp_path, CertificateAuthority(), **engine) as replicas:
         monkeypatch.setattr(feature_levels, "KNOWN_FEATURE_LEVEL", PRESENT + 1)
         await until(
             lambda: all(len(each.engine.status().peers_connected) == 2 for each in replicas),
             "the replicas know each other",
         )
 
-        async def upgraded(replica: Replica) -> None:
+        async def upgrade_replica(replica: Replica) -> None:
             replica.upgrade._settings = evolve(replica.settings, feature_level=PRESENT + 1)
             replica.upgrade.known = PRESENT + 1
             replica.upgrade._waiting.after_s = 0
@@ -68,25 +68,26 @@ async def test_the_leader_waits_for_the_last_replica_and_names_it(
         with capture_logs() as lines:
             async with asyncio.TaskGroup() as tasks:
                 for replica in others:
-                    tasks.create_task(upgraded(replica))
-                await until(lambda: any("feature_level" in line for line in lines), "the leader waits, or raises")
+                    tasks.create_task(upgrade_replica(replica))
+                await until(lambda: any("feature_level" in line for line in lines), "the leader logs its decision")
                 assert "raised the feature level" not in [line["event"] for line in lines]
                 await until(
-                    lambda: others[0].upgrade.find_pending() == (PRESENT + 1, [name]), "only the last is awaited"
+                    lambda: others[0].upgrade.find_pending() == (PRESENT + 1, [name]),
+                    "only the last replica is awaited",
                 )
-                found = await examined(replicas)
+                found = await collect_diagnostics(replicas)
                 assert any(each.what.endswith(f"support it, and is waiting for {name}.") for each in diagnose(found))
                 assert "3 of 3 replicas responded" in summarize(found)
                 with pytest.raises(ProposalError, match=f"the backup has feature level {PRESENT + 1}"):
                     await others[0].admin.restorer.restore(encode_state(ReplicatedState(feature_level=PRESENT + 1)), 0)
                 assert {each.state.feature_level for each in replicas} == {PRESENT}
-                tasks.create_task(upgraded(last))
+                tasks.create_task(upgrade_replica(last))
         assert {each.state.feature_level for each in replicas} == {PRESENT + 1}
         assert any(name in line.get("waits_for", "") and line["log_level"] == "warning" for line in lines)
 
 
 async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its replica may have gone back to the former version."""
+    """The replica that sent the report may since have been downgraded."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)
         monkeypatch.setattr(leader.upgrade, "_settings", evolve(leader.settings, feature_level=PRESENT + 1))

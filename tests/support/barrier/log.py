@@ -11,7 +11,7 @@ from tests.support.log_entries import check_fits
 
 
 class BarrierLog:
-    """Commands commit one after the other, immediately. The first leader is leading from the beginning."""
+    """A log that commits each command immediately. It starts with a leader and an empty namespace."""
 
     def __init__(self, namespace_name: str = "default") -> None:
         self.namespace_name = namespace_name
@@ -21,7 +21,7 @@ class BarrierLog:
 
     @property
     def namespace(self) -> SidecarNamespace:
-        """As all that has committed leaves it."""
+        """The namespace after all committed commands."""
         return self.state.namespaces[self.namespace_name]
 
     @property
@@ -30,26 +30,22 @@ class BarrierLog:
         return Started(self.namespace.version, self.namespace.members)
 
     def apply(self, command: Command) -> None:
-        """One more command commits.
-
-        Raises:
-            AssertionError: it is refused, or fits no log entry.
-        """
+        """Commit a command. Raises AssertionError if it is rejected or too large for a log entry."""
         check_fits(command)
         self.state, result = membership.apply(self.state, self.state.applied_index + 1, Request(command))
         if not result.succeeded:
-            raise AssertionError(f"{command} is refused: {result}")
+            raise AssertionError(f"{command} was rejected: {result}")
 
     def commit(self, batch: ProposeBatch) -> BatchCommitted:
-        """The batch of the leader commits. Raises AssertionError as `apply` does."""
+        """Commit a batch that the leader proposed, and return the event that confirms it."""
         self.change(batch.upserts, batch.removals)
         return BatchCommitted(batch.batch_id, self.namespace.version, self.namespace.members)
 
     def change(self, upserts: tuple[SidecarRecord, ...], removals: tuple[Removal, ...]) -> SidecarNamespace:
-        """Members change by somebody's batch. Raises AssertionError as `apply` does."""
+        """Commit a membership change, and return the updated namespace."""
         self.apply(CommitBatch(self.state.epoch, self.namespace_name, upserts, removals))
         return self.namespace
 
     def start_epoch(self) -> None:
-        """A leader starts its epoch: an epoch of its own."""
+        """Start the epoch of a new leader."""
         self.apply(StartEpoch("r1", str(self.state.epoch)))

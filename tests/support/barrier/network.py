@@ -42,18 +42,18 @@ SETTLING_STEPS_MAX = 100
 Table = dict[str, tuple[str, ...]]
 
 
-def _nobody(_what: str) -> None:
-    """Hears of rare situations."""
+def _ignore_situation(_what: str) -> None:
+    """Discard the checker's report that it reached a rare situation."""
 
 
 def table_of(members: Mapping[str, SidecarMember]) -> Table:
-    """Return each member's actor types, as a table has them."""
+    """Return each member's actor types, by name."""
     return {name: member.host.actor_types for name, member in members.items()}
 
 
 @define
 class Order:
-    """An order on its way."""
+    """An order in flight to a sidecar."""
 
     phase: Phase
     version: int
@@ -62,10 +62,10 @@ class Order:
 
 @define(eq=False)
 class Sidecar:
-    """A sidecar process. `heartbeats` makes it one of 1.16 (counts locks and sends its report), else one of 1.18.
+    """A model of a sidecar process.
 
-    Those of harness/dapr take every order as Dapr's do, on real streams. To these an order out of turn is a
-    violation.
+    With `heartbeats` it behaves like Dapr 1.16, which counts locks and repeats its report; otherwise like 1.18. Unlike
+    the sidecars in harness/dapr, it reports an out-of-sequence order as a violation.
     """
 
     name: str
@@ -84,19 +84,19 @@ class Sidecar:
         return SidecarReport(self.name, f"app-{self.name}", self.types, 0, operation)
 
     def connected(self) -> None:
-        """A new stream forgets what the old one was about, but not the table."""
+        """Reset the round state for a new stream, but keep the table."""
         self.locks = 0
         self.last_phase = None
         self.current_version = -1
 
-    def obey(self, order: Order) -> SidecarReport | None:
-        """Carry an order out; returns the acknowledgement, if it sends one. Raises ConnectionError to hang up."""
+    def apply_order(self, order: Order) -> SidecarReport | None:
+        """Apply an order and return the acknowledgement, if any. Raises ConnectionError to close the stream."""
         if self.heartbeats:
-            self._count(order)
+            self._apply_counting_locks(order)
             return None
-        return self._guarded(order)
+        return self._apply_versioned(order)
 
-    def _guarded(self, order: Order) -> SidecarReport | None:
+    def _apply_versioned(self, order: Order) -> SidecarReport | None:
         if order.phase is Phase.LOCK:
             self.last_phase, self.current_version = Phase.LOCK, order.version
         elif order.phase is Phase.UPDATE:
@@ -112,11 +112,11 @@ class Sidecar:
             self.locks = 0
         return SidecarReport("", "", (), 0, HostOperation[order.phase.name], self.current_version)
 
-    def _count(self, order: Order) -> None:
+    def _apply_counting_locks(self, order: Order) -> None:
         if order.phase is Phase.LOCK:
             self.locks += 1
             if self.locks > 1:
-                raise PropertyViolation("BarrierOrder", f"{self.name} got a lock while locked: it stays locked")
+                raise PropertyViolation("BarrierOrder", f"{self.name} received a lock while already locked")
         elif order.phase is Phase.UPDATE:
             self.install(order)
         elif self.locks == 0:
@@ -126,7 +126,7 @@ class Sidecar:
 
     def install(self, order: Order) -> None:
         if order.version < self.installed_version:
-            text = f"{self.name} installs {order.version} after {self.installed_version}"
+            text = f"{self.name} installed table {order.version} after table {self.installed_version}"
             raise PropertyViolation("TableMonotonic", text)
         assert order.table is not None
         self.installed_version, self.table = order.version, order.table
@@ -134,7 +134,7 @@ class Sidecar:
 
 @define(eq=False)
 class Link:
-    """A stream: orders not yet written, orders on the wire, messages on their way up (None: it was closed)."""
+    """A stream with its unwritten orders, orders in flight, and messages to the leader. None ends the uplink."""
 
     stream_id: int
     sidecar: Sidecar
@@ -163,10 +163,10 @@ class BarrierNetwork:
         self._lead()
 
     def _lead(self) -> None:
-        """A leader's protocol begins."""
+        """Start the protocol of a new leader."""
         self._note_table()
         self.protocol = BarrierNamespace(self.settings)
-        self.checker = RoundChecker(self.settings, _nobody)
+        self.checker = RoundChecker(self.settings, _ignore_situation)
         self.handle(self.log.started)
 
     # ---- the replicated state
@@ -184,10 +184,10 @@ class BarrierNetwork:
         self._note_table()
         return committed
 
-    # ---- what may happen
+    # ---- events
 
     def start_epoch(self, *, batch_survives: bool = False) -> None:
-        """A new leader: every stream breaks; the batch in flight may or may not have been committed."""
+        """Change the leader, which breaks every stream. The batch in flight commits only if `batch_survives`."""
         if self.batch is not None and batch_survives:
             self._commit(self.batch)
         self.log.start_epoch()
@@ -198,7 +198,7 @@ class BarrierNetwork:
         self._lead()
 
     def start_sidecar(self, name: str, types: tuple[str, ...], *, heartbeats: bool) -> None:
-        """A new process. One that had the name before is not coming back, though its stream may live on for a while."""
+        """Start a sidecar. It replaces any process with the same name, whose stream may stay open for a while."""
         for older in self.sidecars:
             if older.name == name:
                 older.gone = True
@@ -207,7 +207,7 @@ class BarrierNetwork:
         self.connect(sidecar)
 
     def stop_sidecar(self, sidecar: Sidecar) -> None:
-        """The process ends and does not come back."""
+        """Stop a sidecar permanently."""
         sidecar.gone = True
         self.sidecars.remove(sidecar)
         link = self.link_of(sidecar)
@@ -226,13 +226,13 @@ class BarrierNetwork:
         self.handle(StreamOpened(link.stream_id, sidecar.report()))
 
     def hang_up(self, link: Link) -> None:
-        """The sidecar's end of the stream is gone; the leader learns of it later."""
+        """Close the sidecar's end of a stream. The leader notices later."""
         link.hung_up = True
         link.transport.clear()
         link.uplink.append(None)
 
     def write(self, link: Link) -> None:
-        """The oldest order leaves the leader's process."""
+        """Write the leader's oldest unwritten order to the stream."""
         order = link.unwritten.popleft()
         self.checker.on_written(link.stream_id, order.phase, order.version)
         if not link.hung_up:
@@ -240,10 +240,10 @@ class BarrierNetwork:
         self.handle(OrderWritten(link.stream_id, order.phase, order.version))
 
     def deliver(self, link: Link) -> None:
-        """The sidecar obeys its oldest order."""
+        """Deliver the oldest order in flight to the sidecar."""
         order = link.transport.popleft()
         try:
-            acknowledgement = link.sidecar.obey(order)
+            acknowledgement = link.sidecar.apply_order(order)
         except ConnectionError:
             self.hang_up(link)
             return
@@ -251,7 +251,7 @@ class BarrierNetwork:
             link.uplink.append(acknowledgement)
 
     def receive(self, link: Link) -> None:
-        """The leader takes in the oldest message of a stream."""
+        """Deliver the sidecar's oldest message to the leader."""
         message = link.uplink.popleft()
         if message is None:
             del self.links[link.stream_id]
@@ -273,7 +273,7 @@ class BarrierNetwork:
             link.uplink.append(sidecar.report())
 
     def finish_batch(self, how: str) -> None:
-        """Answer the batch in flight: `committed`, `failed` (to be tried again) or `rejected`."""
+        """Complete the batch in flight. `how` is "committed", "failed" (retryable) or "refused"."""
         batch, self.batch = self.batch, None
         assert batch is not None
         if how == "committed":
@@ -282,7 +282,7 @@ class BarrierNetwork:
             self.handle(BatchFailed(batch.batch_id, retry=how == "failed"))
 
     def raise_generation(self) -> None:
-        """An operator raises the version."""
+        """Raise the generation, as an operator would."""
         self.log.apply(RaiseGeneration(self.log.state.generation + 1))
         self._note_table()
         self.handle(TablesChanged(self.namespace.version, self.namespace.members))
@@ -295,10 +295,12 @@ class BarrierNetwork:
             self.handle(BarrierTick())
             following = self.protocol.next_deadline_ms()
             if following is not None and following <= self.now_ms:
-                raise PropertyViolation("Convergence", f"the protocol wants ticks for ever at {self.now_ms} ms")
+                raise PropertyViolation(
+                    "Convergence", f"a tick at {self.now_ms} ms left the next deadline at {following} ms"
+                )
         self.now_ms = until_ms
 
-    # ---- carrying out effects, and checking them
+    # ---- applying and checking effects
 
     def handle(self, event: Event) -> None:
         effects = self.protocol.handle(event, self.now_ms)
@@ -309,7 +311,7 @@ class BarrierNetwork:
         self.checker.on_tick(self.now_ms, 0)
 
     def observe(self, event: Event, effects: list[Effect]) -> None:
-        """For those who watch as well."""
+        """Do nothing. Subclasses override this to inspect each event and its effects."""
 
     def _apply_effect(self, effect: Effect) -> None:
         match effect:
@@ -325,7 +327,9 @@ class BarrierNetwork:
                 if status == "DEADLINE_EXCEEDED":
                     self.checker.cut(stream_id, self.now_ms)
                 elif status not in {"ABORTED", "RESOURCE_EXHAUSTED"}:
-                    raise PropertyViolation("Convergence", f"{link.sidecar.name} did nothing wrong: {status}: {text}")
+                    raise PropertyViolation(
+                        "Convergence", f"the leader disconnected healthy sidecar {link.sidecar.name}: {status}: {text}"
+                    )
                 self.checker.on_closed(stream_id)
                 link.hung_up = True
             case RoundFinished(version):
@@ -345,12 +349,12 @@ class BarrierNetwork:
     # ---- convergence
 
     def settle(self) -> None:
-        """No faults from here on: everything must come to rest, with everyone up to date and nobody locked."""
+        """Run without faults until idle, then check that every sidecar is unlocked and has the newest table."""
         for sidecar in self.sidecars:
             sidecar.silent = False
         self.advance(self.settings.member_grace_ms)
         for _ in range(SETTLING_STEPS_MAX):
-            moved = self._move_everything() or self.batch is not None
+            moved = self._deliver_all() or self.batch is not None
             deadline_ms = self.protocol.next_deadline_ms()
             if not moved and deadline_ms is None:
                 self._check_converged()
@@ -358,10 +362,10 @@ class BarrierNetwork:
             if not moved and deadline_ms is not None:
                 self.advance(deadline_ms - self.now_ms)
         raise PropertyViolation(
-            "Convergence", f"no rest after {SETTLING_STEPS_MAX} exchanges: {self.protocol.status()}"
+            "Convergence", f"still not idle after {SETTLING_STEPS_MAX} exchanges: {self.protocol.status()}"
         )
 
-    def _move_everything(self) -> bool:
+    def _deliver_all(self) -> bool:
         moved = False
         for sidecar in self.sidecars:
             if self.link_of(sidecar) is None:
@@ -377,7 +381,7 @@ class BarrierNetwork:
         return moved
 
     def flow(self, link: Link) -> bool:
-        """Everything under way on a stream arrives, as far as the sidecar takes part; returns whether there was any."""
+        """Deliver a stream's pending messages, except to a silent sidecar. Return whether any were pending."""
         moved = bool(link.unwritten or link.transport or link.uplink)
         while link.unwritten and link.stream_id in self.links:
             self.write(link)
@@ -404,12 +408,12 @@ class BarrierNetwork:
             assert link is not None
             checker = self.checker.streams[link.stream_id]
             if checker.newest != (Phase.UNLOCK, newest) or checker.owed:
-                text = f"the last order to {sidecar.name} on this stream is {checker.newest}, it owes {checker.owed}"
+                text = f"the last order to {sidecar.name} is {checker.newest}; unacknowledged: {checker.owed}"
                 raise PropertyViolation("Convergence", text)
 
 
-def one_move(network: BarrierNetwork, link: Link, which: int) -> None:
-    """One order written, one obeyed, or one message received, if there is any."""
+def move_one_message(network: BarrierNetwork, link: Link, which: int) -> None:
+    """Write one order (`which` is 0), deliver one (1), or receive one message (2), if any is pending."""
     if which == 0 and link.unwritten:
         network.write(link)
     elif which == 1 and link.transport and not link.sidecar.silent and not link.hung_up:

@@ -1,11 +1,11 @@
-"""Random walks over everything that may happen in a `BarrierNetwork`."""
+"""Random walks over the events and faults of a `BarrierNetwork`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
 
-from tests.support.barrier.network import BarrierNetwork, Link, Sidecar, one_move
+from tests.support.barrier.network import BarrierNetwork, Link, Sidecar, move_one_message
 
 NAMES = ("a", "b", "c", "d", "e")
 TYPE_SETS: tuple[tuple[str, ...], ...] = ((), ("T1",), ("T1", "T2"), ("T2",))
@@ -13,7 +13,7 @@ TYPE_SETS: tuple[tuple[str, ...], ...] = ((), ("T1",), ("T1", "T2"), ("T2",))
 Step = Callable[[BarrierNetwork, Random, Sidecar], None]
 
 
-def _some_link(network: BarrierNetwork, random: Random) -> Link | None:
+def _pick_link(network: BarrierNetwork, random: Random) -> Link | None:
     return random.choice(list(network.links.values())) if network.links else None
 
 
@@ -29,12 +29,12 @@ def _change_types(network: BarrierNetwork, random: Random, sidecar: Sidecar) -> 
     network.change_types(sidecar, random.choice(TYPE_SETS))
 
 
-def _fall_silent_or_wake(_: BarrierNetwork, random: Random, sidecar: Sidecar) -> None:
+def _set_silent(_: BarrierNetwork, random: Random, sidecar: Sidecar) -> None:
     sidecar.silent = random.random() < 0.25
 
 
 def _hang_up(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+    link = _pick_link(network, random)
     if link is not None and not link.hung_up:
         network.hang_up(link)
 
@@ -66,22 +66,22 @@ def _advance(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
 
 
 def _flow(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+    link = _pick_link(network, random)
     if link is not None:
         network.flow(link)
 
 
 def _move(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+    link = _pick_link(network, random)
     if link is not None:
-        one_move(network, link, random.randrange(3))
+        move_one_message(network, link, random.randrange(3))
 
 
 STEPS: dict[Step, int] = {
     _start: 20,
     _stop: 2,
     _change_types: 20,
-    _fall_silent_or_wake: 20,
+    _set_silent: 20,
     _hang_up: 20,
     _reconnect: 70,
     _heartbeat: 50,
@@ -95,7 +95,7 @@ STEPS: dict[Step, int] = {
 
 
 def walk(network: BarrierNetwork, random: Random, steps: int) -> None:
-    """So many random steps, then the check of convergence. Raises PropertyViolation."""
+    """Take random steps, then check convergence. Raises PropertyViolation."""
     for _ in range(steps):
         step = _start if not network.sidecars else random.choices(list(STEPS), list(STEPS.values()))[0]
         sidecar = random.choice(network.sidecars) if network.sidecars else Sidecar("", (), heartbeats=False)

@@ -33,7 +33,7 @@ from tests.support.consensus.state_machine import RAISE, ListMachine
 
 TIMEOUT_MS = 20_000
 LIMITS = EngineLimits(pending_proposals=64, command_bytes=4096)
-"""Small bounds, which every tested engine is built with."""
+"""Small limits, used for every engine under test."""
 
 
 class Ability(enum.Enum):
@@ -50,7 +50,7 @@ class Ability(enum.Enum):
 
 
 class Cluster(abc.ABC):
-    """n replicas of one engine in this process. `start` makes a new machine and a new engine on the old files."""
+    """The replicas of one engine, in this process. A restarted replica keeps only its files."""
 
     abilities: frozenset[Ability] = frozenset()
 
@@ -61,14 +61,14 @@ class Cluster(abc.ABC):
 
     @abc.abstractmethod
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
-        """A new engine object for `replica_id` with `LIMITS`, over the files that this replica left."""
+        """Build an engine with `LIMITS` on the replica's existing files."""
 
     async def kill(self, replica_id: str) -> None:
         """Stop the replica as abruptly as the engine allows, without a final message or write."""
         raise NotImplementedError
 
     async def isolate(self, replica_id: str) -> None:
-        """Cut the replica off from all others; it keeps running."""
+        """Partition a running replica from all others."""
         raise NotImplementedError
 
     async def heal(self) -> None:
@@ -80,7 +80,7 @@ class Cluster(abc.ABC):
         raise NotImplementedError
 
     async def start(self, replica_id: str, *observers: LeadershipObserver) -> Engine:
-        """Start the replica on its old files, with an empty machine."""
+        """Start the replica on its existing files, with an empty state machine."""
         state_machine = ListMachine()
         engine = self.build(replica_id, state_machine)
         for observer in observers:
@@ -96,18 +96,18 @@ class Cluster(abc.ABC):
         await engine.stop()
 
     async def start_all(self) -> None:
-        """Start what does not run."""
+        """Start every replica that is not running."""
         for replica_id in self.replica_ids:
             if replica_id not in self.engines:
                 await self.start(replica_id)
 
     async def close(self) -> None:
-        """Stop everything that still runs."""
+        """Stop every running replica."""
         for replica_id in list(self.engines):
             await self.stop(replica_id)
 
     async def leader(self, among: Sequence[str] | None = None) -> str:
-        """Wait until one replica leads and has proved it by a confirmed read."""
+        """Wait until a replica confirms its leadership with a linearizable read, and return its id."""
         names = [name for name in (among or self.replica_ids) if name in self.engines]
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         while asyncio.get_running_loop().time() < deadline:
@@ -125,7 +125,7 @@ class Cluster(abc.ABC):
         raise AssertionError(f"no leader: {[(name, self.engines[name].leadership()) for name in names]}")
 
     async def append(self, command: bytes, among: Sequence[str] | None = None) -> ApplyResult:
-        """Propose at whoever leads, until it is acknowledged. Only for commands of which a duplicate does no harm."""
+        """Propose a command to the current leader until it is acknowledged. Retries may duplicate the command."""
         deadline = asyncio.get_running_loop().time() + DEADLINE_S
         names = [name for name in (among or self.replica_ids) if name in self.engines]
         while asyncio.get_running_loop().time() < deadline:
@@ -136,18 +136,18 @@ class Cluster(abc.ABC):
                 except (NotApplied, OutcomeUnknown):
                     pass
             await asyncio.sleep(0.01)
-        raise AssertionError("nothing was acknowledged")
+        raise AssertionError(f"{command!r} was not acknowledged within {DEADLINE_S} s")
 
 
 async def eventually(condition: Callable[[], bool], what: str) -> None:
     """Wait until `condition` holds."""
     deadline = asyncio.get_running_loop().time() + DEADLINE_S
     while not condition():
-        assert asyncio.get_running_loop().time() < deadline, f"never came true: {what}"
+        assert asyncio.get_running_loop().time() < deadline, f"timed out waiting until {what}"
         await asyncio.sleep(0.01)
 
 
-async def settled(cluster: Cluster) -> list[bytes]:
+async def wait_for_agreement(cluster: Cluster) -> list[bytes]:
     """Wait for every running replica, check that all hold the same entries, and return the commands."""
     await cluster.leader()
     for engine in cluster.engines.values():
@@ -162,18 +162,18 @@ async def settled(cluster: Cluster) -> list[bytes]:
 
 
 async def retry_read_barrier(engine: Engine) -> int:
-    """A confirmed read, repeated while elections are going on."""
+    """Retry a read barrier through elections, and return its index."""
     deadline = asyncio.get_running_loop().time() + DEADLINE_S
     while True:
         try:
             return await engine.read_barrier(timeout_ms=2000)
         except ReadFailed:
-            assert asyncio.get_running_loop().time() < deadline, "no barrier ever succeeded"
+            assert asyncio.get_running_loop().time() < deadline, f"no read barrier succeeded within {DEADLINE_S} s"
             await asyncio.sleep(0.02)
 
 
-async def outcome(proposal: Awaitable[ApplyResult]) -> ApplyResult | NotApplied | OutcomeUnknown:
-    """The result of a proposal or the way in which it was refused, as a value."""
+async def capture_outcome(proposal: Awaitable[ApplyResult]) -> ApplyResult | NotApplied | OutcomeUnknown:
+    """Return a proposal's result, or its error instead of raising it."""
     try:
         return await proposal
     except (NotApplied, OutcomeUnknown) as error:
@@ -181,30 +181,30 @@ async def outcome(proposal: Awaitable[ApplyResult]) -> ApplyResult | NotApplied 
 
 
 class Clients:
-    """Clients that propose one command after the other, read now and then, and check what they are told."""
+    """Concurrent clients that propose commands, occasionally read, and check the responses."""
 
     def __init__(self, cluster: Cluster, count: int = 4, *, pause_s: float = 0.001) -> None:
         self.acknowledged = 0
-        """Commands so far."""
+        """The number of acknowledged commands."""
         self._cluster = cluster
         self._commands: list[bytes] = []
-        self._ends: list[ApplyResult | NotApplied | OutcomeUnknown] = []
+        self._outcomes: list[ApplyResult | NotApplied | OutcomeUnknown] = []
         self._pause_s = pause_s
         self._last_index = 0
-        """The highest position that was acknowledged to anybody."""
+        """The highest log index acknowledged to any client."""
         self._running = True
         self._tasks = [asyncio.ensure_future(self._run(Random(number))) for number in range(count)]
 
     async def progress(self, count: int = 20) -> None:
-        """Wait for so many more acknowledged commands."""
+        """Wait until `count` more commands are acknowledged."""
         goal = self.acknowledged + count
         await eventually(lambda: self.acknowledged >= goal, f"{count} more commands are acknowledged")
 
     async def stop(self) -> None:
-        """Let each end its present command. Then compare what they were told with the log of all replicas."""
+        """Let each client finish its command, then compare all outcomes with the replicas' logs."""
         self._running = False
         await asyncio.gather(*self._tasks)
-        assert_outcomes(await settled(self._cluster), self._commands, self._ends)
+        assert_outcomes(await wait_for_agreement(self._cluster), self._commands, self._outcomes)
 
     async def _run(self, random: Random) -> None:
         while self._running:
@@ -213,23 +213,25 @@ class Clients:
             engine = random.choice(engines) if engines else None
             if engine is not None and random.random() < 0.1:
                 with suppress(ReadFailed):
-                    assert await engine.read_barrier(timeout_ms=1000) >= before, "a read misses what was acknowledged"
+                    assert await engine.read_barrier(timeout_ms=1000) >= before, (
+                        f"a read missed acknowledged index {before}"
+                    )
             elif engine is not None and engine.leadership().is_local:
                 await self._propose(engine, before)
 
     async def _propose(self, engine: Engine, before: int) -> None:
         slot = len(self._commands)
         self._commands.append(b"%d" % slot)
-        self._ends.append(OutcomeUnknown("under way"))
-        end = self._ends[slot] = await outcome(engine.propose(self._commands[slot], timeout_ms=3000))
-        if isinstance(end, ApplyResult):
-            assert end.index > before, "a command comes before one that was acknowledged earlier"
+        self._outcomes.append(OutcomeUnknown("under way"))
+        outcome = self._outcomes[slot] = await capture_outcome(engine.propose(self._commands[slot], timeout_ms=3000))
+        if isinstance(outcome, ApplyResult):
+            assert outcome.index > before, f"a command got index {outcome.index} after index {before} was acknowledged"
             self.acknowledged += 1
-            self._last_index = max(self._last_index, end.index)
+            self._last_index = max(self._last_index, outcome.index)
 
 
-def needs(cluster: Cluster, *abilities: Ability, replicas: int = 1) -> None:
-    """Skip the test unless the cluster can do all this."""
+def skip_unless_supported(cluster: Cluster, *abilities: Ability, replicas: int = 1) -> None:
+    """Skip the test unless the cluster has these abilities and enough replicas."""
     missing = [ability.name.lower() for ability in abilities if ability not in cluster.abilities]
     if missing:
         pytest.skip(f"this engine cannot: {', '.join(missing)}")
@@ -238,7 +240,7 @@ def needs(cluster: Cluster, *abilities: Ability, replicas: int = 1) -> None:
 
 
 class EngineConformance:
-    """Inherit this in a test module that defines the fixture `cluster` (started, closed by the fixture)."""
+    """Subclass this in a test module whose `cluster` fixture starts and closes a cluster."""
 
     async def test_propose_returns_its_position_and_result(self, cluster: Cluster) -> None:
         leader = await cluster.leader()
@@ -253,14 +255,12 @@ class EngineConformance:
         engine = cluster.engines[await cluster.leader()]
         commands = [b"c%d" % number for number in range(60)]
         replies = await asyncio.gather(*(engine.propose(command, timeout_ms=TIMEOUT_MS) for command in commands))
-        applied = await settled(cluster)
+        applied = await wait_for_agreement(cluster)
         assert sorted(applied) == sorted(commands)
         assert [applied[int(str(reply.result)) - 1] for reply in replies] == commands
         assert len({reply.index for reply in replies}) == len(commands)
 
-    async def test_a_linearizable_read_shows_every_acknowledged_command_on_every_replica(
-        self, cluster: Cluster
-    ) -> None:
+    async def test_reads_see_acknowledged_commands(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         for number in range(5):
             reply = await engine.propose(b"%d" % number, timeout_ms=TIMEOUT_MS)
@@ -275,13 +275,13 @@ class EngineConformance:
             indexes = await asyncio.gather(*(engine.read_barrier(timeout_ms=TIMEOUT_MS) for _ in range(200)))
             assert len(indexes) == 200
 
-    async def test_a_raising_command_counts_as_applied_and_stops_no_replica(self, cluster: Cluster) -> None:
+    async def test_raising_command_counts_as_applied(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         bad = await engine.propose(RAISE + b"on purpose", timeout_ms=TIMEOUT_MS)
         assert isinstance(bad.result, RuntimeError)
         good = await engine.propose(b"after", timeout_ms=TIMEOUT_MS)
         assert good.index > bad.index
-        assert await settled(cluster) == [RAISE + b"on purpose", b"after"]
+        assert await wait_for_agreement(cluster) == [RAISE + b"on purpose", b"after"]
 
     async def test_command_size_limit(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
@@ -289,35 +289,35 @@ class EngineConformance:
         with pytest.raises(NotApplied):
             await engine.propose(b"x" * (LIMITS.command_bytes + 1), timeout_ms=TIMEOUT_MS)
         await engine.propose(b"y" * LIMITS.command_bytes, timeout_ms=TIMEOUT_MS)
-        assert [len(command) for command in await settled(cluster)] == [LIMITS.command_bytes]
+        assert [len(command) for command in await wait_for_agreement(cluster)] == [LIMITS.command_bytes]
 
-    async def test_a_cancelled_proposal_harms_nothing(self, cluster: Cluster) -> None:
+    async def test_cancelled_proposal_does_not_block_next(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         task = asyncio.ensure_future(engine.propose(b"cancelled", timeout_ms=TIMEOUT_MS))
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         await engine.propose(b"next", timeout_ms=TIMEOUT_MS)
-        commands = await settled(cluster)
+        commands = await wait_for_agreement(cluster)
         assert commands[-1] == b"next"
         assert commands.count(b"cancelled") <= 1
 
     async def test_observers_are_notified_of_changes_and_may_raise(self, cluster: Cluster) -> None:
         replica = cluster.replica_ids[0]
         await cluster.stop(replica)
-        heard: list[Leadership] = []
+        observed: list[Leadership] = []
 
         def broken(leadership: Leadership) -> None:
             raise RuntimeError("an observer")
 
-        engine = await cluster.start(replica, broken, heard.append)
-        await eventually(lambda: bool(heard) and heard[-1].leader is not None, "a leader is announced")
+        engine = await cluster.start(replica, broken, observed.append)
+        await eventually(lambda: bool(observed) and observed[-1].leader is not None, "a leader is announced")
         await cluster.leader()
-        assert heard[-1] == engine.leadership()
-        assert [leadership.term for leadership in heard] == sorted(leadership.term for leadership in heard)
+        assert observed[-1] == engine.leadership()
+        assert [leadership.term for leadership in observed] == sorted(leadership.term for leadership in observed)
 
     async def test_followers_reject_and_name_the_leader(self, cluster: Cluster) -> None:
-        needs(cluster, replicas=3)
+        skip_unless_supported(cluster, replicas=3)
         leader = await cluster.leader()
         followers = [name for name in cluster.replica_ids if name != leader]
         for name in followers:
@@ -326,7 +326,7 @@ class EngineConformance:
                 await cluster.engines[name].propose(b"no", timeout_ms=TIMEOUT_MS)
             assert rejection.value.leader == leader
             assert cluster.engines[name].leadership().leader == leader
-        assert await settled(cluster) == []
+        assert await wait_for_agreement(cluster) == []
 
     async def test_status_is_accurate(self, cluster: Cluster) -> None:
         leader = await cluster.leader()
@@ -339,7 +339,7 @@ class EngineConformance:
         assert status.durable == (Ability.DURABLE in cluster.abilities)
         assert leader not in status.peers_connected
 
-    async def test_an_engine_starts_once(self, cluster: Cluster) -> None:
+    async def test_engine_cannot_start_twice(self, cluster: Cluster) -> None:
         replica = cluster.replica_ids[0]
         engine = cluster.engines[replica]
         with pytest.raises(EngineStartError):
@@ -355,16 +355,16 @@ class EngineConformance:
         await asyncio.sleep(0)
         await cluster.stop(leader)
         await engine.stop()
-        ends = await asyncio.gather(*(outcome(task) for task in pending))
-        assert all(isinstance(end, ApplyResult | NotApplied | OutcomeUnknown) for end in ends)
+        outcomes = await asyncio.gather(*(capture_outcome(task) for task in pending))
+        assert all(isinstance(outcome, ApplyResult | NotApplied | OutcomeUnknown) for outcome in outcomes)
         with pytest.raises(NotApplied):
             await engine.propose(b"late", timeout_ms=TIMEOUT_MS)
         with pytest.raises(ReadFailed):
             await engine.read_barrier(timeout_ms=TIMEOUT_MS)
         assert not engine.leadership().is_local
 
-    async def test_acknowledged_commands_survive_a_restart_of_all(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE)
+    async def test_commands_survive_cluster_restart(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.DURABLE)
         engine = cluster.engines[await cluster.leader()]
         term = engine.leadership().term
         before = [b"%d" % number for number in range(20)]
@@ -373,26 +373,26 @@ class EngineConformance:
         for name in cluster.replica_ids:
             await cluster.stop(name)
         await cluster.start_all()
-        assert await settled(cluster) == before
+        assert await wait_for_agreement(cluster) == before
         await cluster.append(b"after")
         leader = await cluster.leader()
         assert cluster.engines[leader].leadership().term >= term
-        assert await settled(cluster) == [*before, b"after"]
+        assert await wait_for_agreement(cluster) == [*before, b"after"]
 
-    async def test_acknowledged_commands_survive_a_kill_of_all_under_load(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE)
+    async def test_commands_survive_cluster_crash_under_load(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.DURABLE)
         engine = cluster.engines[await cluster.leader()]
         commands = [b"%d" % number for number in range(60)]
         tasks = [asyncio.ensure_future(engine.propose(command, timeout_ms=TIMEOUT_MS)) for command in commands]
         await asyncio.wait(tasks[:20], return_when=asyncio.FIRST_COMPLETED)
         for name in cluster.replica_ids:
             await cluster.kill(name)
-        ends = await asyncio.gather(*(outcome(task) for task in tasks))
+        outcomes = await asyncio.gather(*(capture_outcome(task) for task in tasks))
         await cluster.start_all()
-        assert_outcomes(await settled(cluster), commands, ends)
+        assert_outcomes(await wait_for_agreement(cluster), commands, outcomes)
 
-    async def test_a_new_leader_follows_and_loses_nothing(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE, replicas=3)
+    async def test_failover_keeps_acknowledged_commands(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.DURABLE, replicas=3)
         leader = await cluster.leader()
         term = cluster.engines[leader].leadership().term
         await cluster.engines[leader].propose(b"before", timeout_ms=TIMEOUT_MS)
@@ -402,42 +402,46 @@ class EngineConformance:
         assert successor != leader
         assert cluster.engines[successor].leadership().term > term
         await cluster.start(leader)
-        commands = await settled(cluster)
+        commands = await wait_for_agreement(cluster)
         assert commands[0] == b"before"
         assert b"after" in commands
 
-    async def test_an_isolated_leader_confirms_nothing(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.ISOLATE, replicas=3)
+    async def test_isolated_leader_cannot_commit_or_read(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.ISOLATE, replicas=3)
         old = await cluster.leader()
         others = [name for name in cluster.replica_ids if name != old]
         await cluster.isolate(old)
         commands = [b"lost%d" % number for number in range(10)]
         isolated = cluster.engines[old]
-        ends = await asyncio.gather(*(outcome(isolated.propose(command, timeout_ms=3000)) for command in commands))
-        assert not any(isinstance(end, ApplyResult) for end in ends)
+        outcomes = await asyncio.gather(
+            *(capture_outcome(isolated.propose(command, timeout_ms=3000)) for command in commands)
+        )
+        assert not any(isinstance(outcome, ApplyResult) for outcome in outcomes)
         with pytest.raises(ReadFailed):
             await isolated.read_barrier(timeout_ms=500)
         await eventually(lambda: not isolated.leadership().is_local, "the isolated leader steps down")
         await cluster.append(b"kept", others)
         await cluster.heal()
-        assert_outcomes(await settled(cluster), [*commands], ends, others=[b"kept"])
+        assert_outcomes(await wait_for_agreement(cluster), [*commands], outcomes, others=[b"kept"])
 
     async def test_waiting_proposals_are_bounded(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.ISOLATE, Ability.HANG, replicas=3)
+        skip_unless_supported(cluster, Ability.ISOLATE, Ability.HANG, replicas=3)
         leader = await cluster.leader()
         await cluster.isolate(leader)
         engine = cluster.engines[leader]
         count = LIMITS.pending_proposals
-        tasks = [asyncio.ensure_future(outcome(engine.propose(b"%d" % i, timeout_ms=2000))) for i in range(count + 5)]
-        ends = await asyncio.gather(*tasks)
-        assert all(isinstance(end, QueueFull) for end in ends[count:])
-        assert not any(isinstance(end, QueueFull) for end in ends[:count])
+        tasks = [
+            asyncio.ensure_future(capture_outcome(engine.propose(b"%d" % i, timeout_ms=2000))) for i in range(count + 5)
+        ]
+        outcomes = await asyncio.gather(*tasks)
+        assert all(isinstance(outcome, QueueFull) for outcome in outcomes[count:])
+        assert not any(isinstance(outcome, QueueFull) for outcome in outcomes[:count])
         await cluster.heal()
-        commands = await settled(cluster)
+        commands = await wait_for_agreement(cluster)
         assert not {b"%d" % number for number in range(count, count + 5)} & set(commands)
 
-    async def test_a_replica_that_was_away_catches_up(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE, replicas=3)
+    async def test_restarted_follower_catches_up(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.DURABLE, replicas=3)
         leader = await cluster.leader()
         away = next(name for name in cluster.replica_ids if name != leader)
         await cluster.stop(away)
@@ -449,12 +453,12 @@ class EngineConformance:
                 await cluster.compact(name)
             await cluster.append(b"after the snapshot")
         await cluster.start(away)
-        assert len(await settled(cluster)) >= 50
+        assert len(await wait_for_agreement(cluster)) >= 50
         if Ability.COMPACT in cluster.abilities:
-            assert cluster.state_machines[away].restores > 0, "it should have been brought up by a snapshot"
+            assert cluster.state_machines[away].restores > 0, f"{away} caught up without a snapshot"
 
     async def test_restart_from_snapshot_and_log(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE, Ability.COMPACT)
+        skip_unless_supported(cluster, Ability.DURABLE, Ability.COMPACT)
         before = [b"%d" % number for number in range(10)]
         for command in before[:6]:
             await cluster.append(command)
@@ -466,10 +470,10 @@ class EngineConformance:
         for name in cluster.replica_ids:
             await cluster.kill(name)
         await cluster.start_all()
-        assert list(dict.fromkeys(await settled(cluster))) == before
+        assert list(dict.fromkeys(await wait_for_agreement(cluster))) == before
 
     async def test_leadership_moves_to_the_only_eligible_replica(self, cluster: Cluster) -> None:
-        needs(cluster, replicas=3)
+        skip_unless_supported(cluster, replicas=3)
         clients = Clients(cluster)
         for chosen in reversed(cluster.replica_ids):
             for name, engine in cluster.engines.items():
@@ -489,8 +493,8 @@ class EngineConformance:
             await cluster.stop(await cluster.leader())
             await cluster.append(b"after an election")
 
-    async def test_a_stale_eligible_replica_blocks_no_election(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.ISOLATE, replicas=3)
+    async def test_stale_eligible_replica_does_not_block_election(self, cluster: Cluster) -> None:
+        skip_unless_supported(cluster, Ability.ISOLATE, replicas=3)
         leader = await cluster.leader()
         stale, *others = (name for name in cluster.replica_ids if name != leader)
         for name in others:
@@ -500,10 +504,10 @@ class EngineConformance:
         await cluster.stop(leader)
         await cluster.heal()
         await cluster.leader([stale])
-        assert b"missed" in await settled(cluster)
+        assert b"missed" in await wait_for_agreement(cluster)
 
     async def test_outcomes_stay_correct_across_leader_changes(self, cluster: Cluster) -> None:
-        needs(cluster, Ability.DURABLE, Ability.ISOLATE, replicas=3)
+        skip_unless_supported(cluster, Ability.DURABLE, Ability.ISOLATE, replicas=3)
         clients = Clients(cluster)
         for _ in range(2):
             leader = await cluster.leader()
@@ -522,17 +526,25 @@ class EngineConformance:
 def assert_outcomes(
     log: Sequence[bytes],
     commands: Sequence[bytes],
-    ends: Sequence[ApplyResult | NotApplied | OutcomeUnknown],
+    outcomes: Sequence[ApplyResult | NotApplied | OutcomeUnknown],
     others: Sequence[bytes] = (),
 ) -> None:
-    """Applied means once in the log, rejected means never, unknown means at most once; nothing else is there."""
-    for command, end in zip(commands, ends, strict=True):
+    """Assert that the log matches the outcomes of the proposals.
+
+    An applied command appears once, a rejected one never, and one with an unknown outcome at most once. The log
+    contains nothing else, except `others`.
+    """
+    for command, outcome in zip(commands, outcomes, strict=True):
         count = log.count(command)
-        if isinstance(end, ApplyResult):
-            assert count == 1, f"{command!r} was acknowledged and is {count} times in the log"
-            assert log[int(str(end.result)) - 1] == command, "the result belongs to another command"
-        elif isinstance(end, NotApplied):
-            assert count == 0, f"{command!r} was refused with {end!r} and is in the log"
+        if isinstance(outcome, ApplyResult):
+            assert count == 1, f"{command!r} was acknowledged, but appears {count} times in the log"
+            assert log[int(str(outcome.result)) - 1] == command, (
+                f"{command!r} got another command's result, {outcome.result}"
+            )
+        elif isinstance(outcome, NotApplied):
+            assert count == 0, f"{command!r} was rejected with {outcome!r}, but is in the log"
         else:
-            assert count <= 1, f"{command!r} is {count} times in the log"
-    assert set(log) <= {*commands, *others}, "the log holds what nobody proposed"
+            assert count <= 1, f"{command!r} appears {count} times in the log"
+    assert set(log) <= {*commands, *others}, (
+        f"commands in the log were never proposed: {set(log).difference(commands, others)}"
+    )

@@ -34,16 +34,16 @@ class CountingLinks(Links):
         self._left: dict[tuple[str, str], int] = {}
 
     def cut_after(self, count: int, sender: str, receiver: str) -> None:
-        """Let so many more messages arrive from sender to receiver, and no other until `heal_all`."""
+        """Deliver `count` more messages from sender to receiver, then none until `heal_all`."""
         self._left[sender, receiver] = count
 
     def heal_all(self) -> None:
-        """See `RaftLinks`."""
+        """See `Links`."""
         self._left.clear()
         super().heal_all()
 
     def reachable(self, sender: str, receiver: str) -> bool:
-        """See `RaftLinks`, which asks this once for each message."""
+        """See `Links`. Each call counts as one message."""
         left = self._left.get((sender, receiver))
         if left == 0 or not super().reachable(sender, receiver):
             return False
@@ -53,12 +53,12 @@ class CountingLinks(Links):
 
 
 class EngineCluster(ProcessCluster):
-    """Replicas with the embedded engine. One that dies in the middle of a write is started again by itself.
+    """Replicas with the embedded engine. A replica that crashes during a write restarts automatically.
 
     `async with` starts and stops all replicas. Raft's properties are checked after each sync, and a violation ends the
     body of `async with` immediately.
 
-    `options`: of `PysyncobjOptions`, but for names and addresses.
+    `options` are passed to `PysyncobjOptions`, and must not include names or addresses.
     """
 
     def __init__(self, replica_ids: Iterable[str] = ("r1", "r2", "r3"), *, seed: int = 1, **options: Any) -> None:
@@ -68,7 +68,7 @@ class EngineCluster(ProcessCluster):
         self.replica_names = self.replica_ids
         self.violations: list[PropertyViolation] = []
         self._body: asyncio.Task[Any] | None = None
-        """Runs the body of `async with`."""
+        """The task that runs the body of `async with`."""
         self.tcp = Tcp(self.links)
         self.group = EmbeddedGroup(self, self.tcp, **{"settings": SETTINGS, "limits": LIMITS, **options})
 
@@ -129,19 +129,21 @@ class EngineCluster(ProcessCluster):
         return self.group.build_engine(replica_id, state_machine)
 
     async def lose_power(self, replica_id: str) -> None:
-        """End a replica together with what its disk had not synced."""
+        """Kill a replica and discard its unsynced writes."""
         self.group.disks[replica_id].power_lost = True
         self.kill_replica(replica_id)
 
     async def replace_disk(self, lost: str, survivors: Sequence[str], *, live: bool = False) -> None:
-        """Replace the lost disk of a replica, as `callboard replica --help` says. Leaves the replica down. `live`: the
-        survivors run, and go on."""
+        """Replace a replica's lost disk as described in `callboard replica --help`, and leave the replica stopped.
+
+        With `live`, the survivors accept the replacement without a restart.
+        """
         self.group.lose_disk(lost)
         if live:
             first = self.engine(survivors[0])
             line = first.propose_replacement(lost).ticket
             self.replicas[survivors[0]].call(first.accept_replacement, line)
-            for name in survivors[1:]:  # as after an interruption: they learn the ticket from the first
+            for name in survivors[1:]:  # the others get the ticket from the first, as after an interruption
                 self.replicas[name].call(self.engine(name).accept_replacement, first.propose_replacement(lost).present)
             self.group.operate(lost, partial(replace.create_directory, ticket=replace.decode_ticket(line)))
             return
@@ -180,11 +182,11 @@ class EngineCluster(ProcessCluster):
         return engine
 
     def view(self, replica_id: str) -> CoreView:
-        """Look inside a replica of a group that has met."""
+        """Return a replica's internal Raft state. The group must have formed."""
         view = self.engine(replica_id).inspect()
         assert view is not None
         return view
 
-    def hear(self, replica_id: str, peer_id: str, message: codec.Message) -> None:
-        """Let a replica receive a message that its peer never sent."""
+    def inject_message(self, replica_id: str, peer_id: str, message: codec.Message) -> None:
+        """Deliver a forged message from a peer to a replica."""
         self.replicas[replica_id].call(self.engine(replica_id).on_message, peer_id, codec.encode(message))

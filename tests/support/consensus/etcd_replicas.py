@@ -23,7 +23,7 @@ _numbers = itertools.count(1)
 
 
 class EtcdReplicas(Cluster):
-    """Replicas over one etcd cluster, under a prefix that nobody used before."""
+    """Replicas that share one etcd cluster, under a new key prefix."""
 
     abilities = frozenset({Ability.DURABLE, Ability.ISOLATE, Ability.COMPACT, Ability.HANG})
 
@@ -46,14 +46,14 @@ class EtcdReplicas(Cluster):
         self._settings = settings
 
     async def prepare(self) -> None:
-        """Lay the replicas' links to etcd."""
+        """Start a relay from each replica to each etcd endpoint."""
         for replica_id in self.replica_ids:
             links = [Relay(parse_host_port(endpoint)[1]) for endpoint in self.etcd.endpoints]
             self.links[replica_id] = links
             self.endpoints[replica_id] = tuple([f"127.0.0.1:{await link.start()}" for link in links])
 
     def build(self, replica_id: str, state_machine: ListMachine) -> Engine:
-        """An engine on the replica's directory."""
+        """See `Cluster`."""
         more = {} if self._clock is None else {"clock": self._clock}
         settings = EtcdSettings(
             data_dir=self.directory / replica_id,
@@ -64,13 +64,13 @@ class EtcdReplicas(Cluster):
         return EtcdEngine(state_machine, replica_id=replica_id, settings=settings, limits=LIMITS, **more)
 
     def engine(self, replica_id: str) -> EtcdEngine:
-        """The running engine, by its own type."""
+        """Return the running engine as an `EtcdEngine`."""
         engine = self.engines[replica_id]
         assert isinstance(engine, EtcdEngine)
         return engine
 
     async def kill(self, replica_id: str) -> None:
-        """As far as etcd can tell, the process is gone: no resignation, the lease stays until it runs out."""
+        """Stop a replica without resigning. As after a crash, its etcd lease remains until it expires."""
         engine = self.engine(replica_id)
         del self.engines[replica_id]
         await engine._shut_down(deregistration=False)
@@ -88,9 +88,9 @@ class EtcdReplicas(Cluster):
                 link.passing.set()
 
     async def compact(self, replica_id: str) -> None:
-        """The leader writes the snapshot for all; etcd forgets its history as well."""
+        """Have the leader write the shared snapshot, then compact etcd's history."""
         written = False
-        while not written:  # on a busy machine a lease runs out, or etcd answers late
+        while not written:  # on a busy machine, a lease can expire or etcd can respond late
             with suppress(EtcdUnreachable):
                 written = await self.engine(await self.leader()).write_snapshot()
         await asyncio.to_thread(self.etcd.compact)

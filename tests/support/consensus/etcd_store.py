@@ -1,4 +1,4 @@
-"""An in-memory etcd key space that can drop and delay the engine's requests."""
+"""An in-memory model of etcd's key space and transactions."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Store:
         return response
 
     def log(self) -> list[bytes]:
-        """All committed commands in order."""
+        """Return all committed commands in order."""
         start, end = KEYS.log, end_of(KEYS.log)
         entries = [decode(LogEntry, key, kv.value) for key, kv in sorted(self.keys.items()) if start <= key < end]
         return [command for entry in entries for command in entry.commands]

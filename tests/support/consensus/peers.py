@@ -28,7 +28,7 @@ IDS = ("a", "b", "c")
 
 @define
 class Recorder:
-    """Records what the links hand over, in the place of Raft."""
+    """Stands in for Raft and records the events of the links."""
 
     up: list[str] = field(factory=list)
     down: list[str] = field(factory=list)
@@ -48,7 +48,7 @@ class Recorder:
 
 @define
 class Side:
-    """One replica without a core."""
+    """One replica's links and directory, without a Raft core."""
 
     links: RaftLinks
     events: Recorder
@@ -56,7 +56,7 @@ class Side:
 
 
 class Group:
-    """A formed group of directories, and links that tests start."""
+    """Three replicas whose data directories already form a group. Tests start their links."""
 
     def __init__(self, tmp_path: Path, *, tls: bool) -> None:
         self.tls = tls
@@ -106,13 +106,13 @@ class Group:
         return caller
 
     async def greet(self, context: ssl.SSLContext | None = None, **changes: str) -> Caller:
-        """Call replica a with the hello of replica b, but for changes."""
+        """Connect to replica a and send replica b's hello, with `changes` applied."""
         caller = await self.call("a", context)
         caller.send(msgspec.msgpack.encode(msgspec.structs.replace(self.directories["b"].build_hello(), **changes)))
         return caller
 
-    async def accepted(self) -> Caller:
-        """Call replica a as replica b does."""
+    async def complete_handshake(self) -> Caller:
+        """Complete a handshake with replica a, posing as replica b."""
         caller = await self.greet()
         await caller.frame()
         return caller
@@ -132,14 +132,14 @@ class Caller:
     writer: asyncio.StreamWriter
 
     def send(self, payload: bytes) -> None:
-        self.writer.write(framed(payload))
+        self.writer.write(encode_frame(payload))
 
     async def frame(self) -> bytes:
         length, _ = struct.unpack("<II", await self.reader.readexactly(8))
         return await self.reader.readexactly(length)
 
     async def is_cut_off(self) -> bool:
-        """Read to the end; only an end comes."""
+        """Return True once the peer has closed the connection. Raises TimeoutError if it stays open."""
         async with asyncio.timeout(DEADLINE_S):
             try:
                 while await self.reader.read(1000):
@@ -150,5 +150,5 @@ class Caller:
         return True
 
 
-def framed(payload: bytes) -> bytes:
+def encode_frame(payload: bytes) -> bytes:
     return struct.pack("<II", len(payload), zlib.crc32(payload)) + payload

@@ -20,7 +20,7 @@ from callboard.consensus.interface import (
 )
 from callboard.testing.links import Links
 from callboard.testing.virtual_time import Process, current_process, get_virtual_loop
-from tests.support.consensus.conformance import TIMEOUT_MS, Ability, Cluster, outcome
+from tests.support.consensus.conformance import TIMEOUT_MS, Ability, Cluster, capture_outcome
 from tests.support.consensus.state_machine import ListMachine
 
 STEPS = 40
@@ -28,8 +28,8 @@ Outcome = ApplyResult | NotApplied | OutcomeUnknown
 
 
 @define
-class OwnMachine(ListMachine):
-    """Accepts commands only from the process of its replica."""
+class ProcessBoundMachine(ListMachine):
+    """A state machine that asserts that only its replica's process applies commands."""
 
     process: Process | None = None
 
@@ -40,7 +40,7 @@ class OwnMachine(ListMachine):
 
 
 class ProcessCluster(Cluster):
-    """n replicas, each a process. `links` are between them."""
+    """Replicas that each run in a simulated process, connected by `links`."""
 
     abilities = frozenset(Ability)
 
@@ -50,12 +50,12 @@ class ProcessCluster(Cluster):
         self.replicas: dict[str, Process] = {}
         self.loop: Any = get_virtual_loop("a cluster of processes")
         self.failures: dict[str, EngineFailed] = {}
-        """Why engines have stopped themselves. A test removes what it expects."""
+        """The error of each engine that failed. A test removes the errors that it expects."""
 
     async def start(self, replica_id: str, *observers: LeadershipObserver) -> Engine:
         """See `Cluster`."""
         process = self.replicas[replica_id] = Process(replica_id)
-        state_machine = self.state_machines[replica_id] = OwnMachine(process=process)
+        state_machine = self.state_machines[replica_id] = ProcessBoundMachine(process=process)
         engine = self.engines[replica_id] = process.call(self.build, replica_id, state_machine)
         for observer in observers:
             engine.observe_leadership(observer)
@@ -79,11 +79,11 @@ class ProcessCluster(Cluster):
         self.failures[replica_id] = await engine.wait_failed()
 
     def start_replica(self, name: str) -> None:
-        """Start a replica that does not run, without waiting for it."""
+        """Start a stopped replica in the background."""
         self.loop.create_task(self.start(name))
 
     def kill_replica(self, name: str) -> None:
-        """End the process of a replica as SIGKILL does."""
+        """Kill a replica's process, like SIGKILL."""
         self.engines.pop(name, None)
         self.replicas[name].kill()
 
@@ -106,17 +106,19 @@ class ProcessCluster(Cluster):
         self.links.heal_all()
 
     def others(self, *names: str) -> list[str]:
-        """Return all replicas but these."""
+        """Return the ids of all replicas except `names`."""
         return [name for name in self.replica_ids if name not in names]
 
     def propose(self, replica_id: str, commands: Sequence[bytes]) -> list[Awaitable[Outcome]]:
         """Propose commands in this order, without waiting for results."""
         engine = self.engines[replica_id]
-        return [asyncio.ensure_future(outcome(engine.propose(each, timeout_ms=TIMEOUT_MS))) for each in commands]
+        return [
+            asyncio.ensure_future(capture_outcome(engine.propose(each, timeout_ms=TIMEOUT_MS))) for each in commands
+        ]
 
 
 class Walk:
-    """Disturbs a cluster at random. Subclasses add to `disturbances`."""
+    """Injects random faults into a cluster. Subclasses add to `disturbances`."""
 
     def __init__(self, cluster: ProcessCluster, random: Random) -> None:
         self.cluster = cluster
@@ -124,7 +126,7 @@ class Walk:
         self.disturbances: list[Callable[[], None]] = [self._cut, self._kill, self._freeze]
 
     async def run(self) -> None:
-        """Disturb, and repair everything."""
+        """Inject a random sequence of faults, then repair the cluster."""
         chosen = self.random.sample(self.disturbances, self.random.randrange(2, len(self.disturbances)))
         for _ in range(STEPS):
             self.random.choice([*chosen, self.cluster.links.heal_all, self._start])()
@@ -132,15 +134,15 @@ class Walk:
         await self.repair()
 
     async def repair(self) -> None:
-        """End all disturbances."""
+        """Heal all links, and resume or restart every replica."""
         await self.cluster.heal()
         for process in self.cluster.replicas.values():
             process.thaw()
-        await asyncio.sleep(1)  # replicas that died in the middle of a write start again by themselves
+        await asyncio.sleep(1)  # replicas that crashed during a write restart automatically
         await self.cluster.start_all()
 
-    def some(self) -> str:
-        """Any replica."""
+    def pick_replica(self) -> str:
+        """Return the id of a random replica."""
         return self.random.choice(self.cluster.replica_ids)
 
     def _cut(self) -> None:
@@ -148,12 +150,12 @@ class Walk:
         self.cluster.links.cut(sender, receiver, one_way=self.random.random() < 0.5)
 
     def _kill(self) -> None:
-        name = self.some()
+        name = self.pick_replica()
         if name in self.cluster.engines:
             self.kill(name)
 
     def kill(self, name: str) -> None:
-        """End a replica."""
+        """Kill a replica."""
         self.cluster.kill_replica(name)
 
     def _start(self) -> None:
@@ -161,6 +163,6 @@ class Walk:
             self.cluster.start_replica(name)
 
     def _freeze(self) -> None:
-        process = self.cluster.replicas[self.some()]
+        process = self.cluster.replicas[self.pick_replica()]
         process.freeze()
         self.cluster.loop.call_later(self.random.choice([0.1, 1, 3]), process.thaw)

@@ -7,14 +7,14 @@ import json
 from attrs import define, field
 
 RAISE = b"raise "
-"""A command that starts with this makes `apply` raise (after it was remembered, so that positions can be compared)."""
+"""`apply` records a command with this prefix, then raises an exception."""
 
 
 @define
 class ListMachine:
-    """Its state is the list of (index, command); `apply` returns how many commands there are.
+    """A state machine whose state is a list of (index, command) pairs.
 
-    `calls` counts per index how often this object was asked to apply it: more than once breaks the contract.
+    `calls` counts how often each index was applied. More than once violates the engine contract.
     """
 
     entries: list[tuple[int, bytes]] = field(factory=list)
@@ -22,7 +22,7 @@ class ListMachine:
     restores: int = 0
 
     def apply(self, index: int, command: bytes) -> object:
-        """Remember `command`."""
+        """Record a command, and return the number of commands so far."""
         self.calls[index] = self.calls.get(index, 0) + 1
         self.entries.append((index, command))
         if command.startswith(RAISE):
@@ -30,21 +30,21 @@ class ListMachine:
         return len(self.entries)
 
     def snapshot(self) -> bytes:
-        """The list as JSON."""
+        """Return the entries as JSON."""
         return json.dumps([[index, command.hex()] for index, command in self.entries]).encode()
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the list. Raises ValueError for other bytes."""
+        """Replace the entries with those of a snapshot. Raises ValueError if it is malformed."""
         self.entries = [(index, bytes.fromhex(command)) for index, command in json.loads(snapshot)]
         self.restores += 1
 
     @property
     def commands(self) -> list[bytes]:
-        """Every remembered command in order."""
+        """The applied commands, in order."""
         return [command for _, command in self.entries]
 
     def assert_order(self) -> None:
-        """Fail unless indexes rise and every one was applied once."""
+        """Assert that indexes increase and that each was applied once."""
         indexes = [index for index, _ in self.entries]
-        assert indexes == sorted(set(indexes)), "positions must rise"
-        assert all(count == 1 for count in self.calls.values()), "a position was applied twice"
+        assert indexes == sorted(set(indexes)), f"indexes do not increase: {indexes}"
+        assert all(count == 1 for count in self.calls.values()), f"an index was applied twice: {self.calls}"

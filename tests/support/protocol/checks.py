@@ -17,7 +17,7 @@ LONGER_THAN_FAILURE_MS = 1000
 
 
 def check_grants(network: ProtocolNetwork) -> None:
-    """SingleActivation, and that whoever is gone for certain has its gate shut."""
+    """Check that no two hosts serve one slot, and that no host serves after its tombstone is removed."""
     if network.policy is not Policy.EXCLUSIVE:
         return
     serving: dict[Slot, Process] = {}
@@ -32,7 +32,7 @@ def check_grants(network: ProtocolNetwork) -> None:
                     continue
                 if protocol.incarnation in removed_tombstones:
                     text = (
-                        f"{protocol.incarnation} ({process.name}) has no tombstone any more, but serves {kind}/{slot}"
+                        f"{process.name} ({protocol.incarnation}) serves {kind}/{slot} after its tombstone was removed"
                     )
                     raise PropertyViolation("GoneImpliesLeaseExpired", text)
                 other = serving.setdefault((kind, slot), process)
@@ -42,51 +42,51 @@ def check_grants(network: ProtocolNetwork) -> None:
 
 
 def check_healed(network: ProtocolNetwork) -> None:
-    """No faults any more: within a bound of true time everybody has the newest table, and each slot has one server."""
+    """Stop all faults, and check that in bounded time every host has the newest table and each slot is served once."""
     for process in network.processes:
         process.paused = False
         for turn in list(process.turns):  # a retained actor moves only when its turn ends
             process.end_turn(turn)
-    reconnect_lonely(network)
+    reconnect_hosts(network)
     bound_ms = 3 * (network.settings.failure_timeout_ms + network.settings.wait_ms()) + 1000
-    if not _is_well_within(network, bound_ms):
-        for problem in _behind(network):
+    if not _converges_within(network, bound_ms):
+        for problem in _list_unconverged(network):
             raise PropertyViolation("Convergence", problem)
-        for problem in _unserved(network):
+        for problem in _list_unserved(network):
             raise PropertyViolation("EventuallyServed", problem)
-        for problem in _served_twice(network):
+        for problem in _list_served_twice(network):
             raise PropertyViolation("ExactlyOneAfterHeal", problem)
-    _check_nobody_goes(network)
+    _check_no_member_is_removed(network)
 
 
-def _is_well_within(network: ProtocolNetwork, bound_ms: int) -> bool:
+def _converges_within(network: ProtocolNetwork, bound_ms: int) -> bool:
     for _ in range(0, bound_ms, 100):
         network.advance(100, settle=True)
-        reconnect_lonely(network)
-        if not _unserved(network) and not _behind(network) and not _served_twice(network):
+        reconnect_hosts(network)
+        if not _list_unserved(network) and not _list_unconverged(network) and not _list_served_twice(network):
             return True
     return False
 
 
-def _check_nobody_goes(network: ProtocolNetwork) -> None:
-    """Whoever is well stays: somebody joins, and for longer than the failure timeout no member is given up."""
+def _check_no_member_is_removed(network: ProtocolNetwork) -> None:
+    """Add a host, and check that no healthy member is removed for longer than the failure timeout."""
     before = set(network.members)
     network.start("late", ("cart", "user"))
-    if not _is_well_within(network, LONGER_THAN_FAILURE_MS):
-        for problem in _served_twice(network):
+    if not _converges_within(network, LONGER_THAN_FAILURE_MS):
+        for problem in _list_served_twice(network):
             raise PropertyViolation("ExactlyOneAfterHeal", problem)
-        raise PropertyViolation("Convergence", "a host that joins has no table in time, or no slots")
+        raise PropertyViolation("Convergence", f"not converged {LONGER_THAN_FAILURE_MS} ms after a join")
     network.advance(LONGER_THAN_FAILURE_MS, settle=True)
     if before - network.members:
-        text = f"{sorted(before - network.members)} had not done anything wrong, but are members no more"
+        text = f"healthy members {sorted(before - network.members)} were removed"
         raise PropertyViolation("Convergence", text)
-    for problem in (*_behind(network), *_unserved(network)):
+    for problem in (*_list_unconverged(network), *_list_unserved(network)):
         raise PropertyViolation("Convergence", problem)
-    for problem in _served_twice(network):
+    for problem in _list_served_twice(network):
         raise PropertyViolation("ExactlyOneAfterHeal", problem)
 
 
-def reconnect_lonely(network: ProtocolNetwork) -> None:
+def reconnect_hosts(network: ProtocolNetwork) -> None:
     for process in network.processes:
         usable = any(
             path.process is process
@@ -95,30 +95,30 @@ def reconnect_lonely(network: ProtocolNetwork) -> None:
             and (not path.up or path.up[-1] is not None)
             for path in network.paths
         )
-        lonely = not usable or process.protocol._connection == 0
-        if not process.crashed and not process.stopped and lonely:
+        disconnected = not usable or process.protocol._connection == 0
+        if not process.crashed and not process.stopped and disconnected:
             network.connect(process)
 
 
-def _behind(network: ProtocolNetwork) -> list[str]:
+def _list_unconverged(network: ProtocolNetwork) -> list[str]:
     newest = network.namespace.version.wire
     found = [
-        f"{process.name} has version {process.version} of {newest}"
+        f"{process.name} has a stale table or incarnation (its version: {process.version}, newest: {newest})"
         for process in network.alive()
-        if process.version != newest or _is_shadowed(network, process)
+        if process.version != newest or _has_stale_incarnation(network, process)
     ]
-    # A walk may have lost a welcome: the host says nothing until its hello is repeated, and is not heard meanwhile.
-    found += [f"{process.name} is not welcomed" for process in network.alive() if not process.protocol._welcomed]
-    ghosts = network.members - {process.protocol.incarnation for process in network.alive()}
-    return found + [f"member {each} is nobody who lives" for each in sorted(ghosts)]
+    # If a walk dropped a welcome, the host sends no renewal until it has repeated its hello.
+    found += [f"{process.name} got no welcome" for process in network.alive() if not process.protocol._welcomed]
+    dead_members = network.members - {process.protocol.incarnation for process in network.alive()}
+    return found + [f"member {each} has no running process" for each in sorted(dead_members)]
 
 
-def _is_shadowed(network: ProtocolNetwork, process: Process) -> bool:
+def _has_stale_incarnation(network: ProtocolNetwork, process: Process) -> bool:
     member = network.namespace.members.get(process.name)
     return member is None or member.incarnation != process.protocol.incarnation
 
 
-def _unserved(network: ProtocolNetwork) -> list[str]:
+def _list_unserved(network: ProtocolNetwork) -> list[str]:
     by_incarnation = {process.protocol.incarnation: process for process in network.alive()}
     found = []
     for kind, table in network.namespace.tables.items():
@@ -127,13 +127,13 @@ def _unserved(network: ProtocolNetwork) -> list[str]:
             if owner == 0 and not any(kind in each.kinds for each in network.alive()):
                 continue
             if process is None:
-                found.append(f"{kind}/{slot} belongs to {owner}, who does not live")
+                found.append(f"{kind}/{slot} belongs to member {owner}, which has no running process")
             elif not _admits(network, process, (kind, slot)):
                 found.append(f"{kind}/{slot} is not served by {process.name}")
     return found
 
 
-def _served_twice(network: ProtocolNetwork) -> list[str]:
+def _list_served_twice(network: ProtocolNetwork) -> list[str]:
     found = []
     for kind, table in network.namespace.tables.items():
         for slot in range(len(table.owners)):

@@ -97,10 +97,10 @@ from tests.support.protocol.parts import (
 
 @define(eq=False)
 class ProtocolNetwork:
-    """Everything there is. `policy` and `settings` are those of its one namespace.
+    """A leader, its hosts and the messages between them, in one namespace.
 
-    `random` picks clocks, and the streams that relays move to a new leader immediately. Without it clocks agree, and
-    relays move all streams.
+    `random` picks the clocks, and the streams that relays move to a new leader immediately. Without it, all clocks
+    agree and relays move all streams.
     """
 
     random: Random | None = None
@@ -137,7 +137,7 @@ class ProtocolNetwork:
 
     @property
     def leader_epoch(self) -> LeaderEpoch:
-        """The current one."""
+        """The current leader's epoch."""
         return self.leader_epochs[-1]
 
     def _apply(self, command: Command) -> CommandResult:
@@ -164,9 +164,9 @@ class ProtocolNetwork:
         del self.leader_epochs[:-3]
 
     def start_epoch(self, *, follows: bool = False) -> None:
-        """Another leader. Relays move some connections over immediately; the others break some time.
+        """Change the leader. Relays move some connections immediately, and the others break later.
 
-        `follows`: the old one goes on following the log.
+        With `follows`, the deposed leader keeps applying the log.
         """
         old = self.leader_epoch
         self._apply(StartEpoch("r", str(self.state.epoch)))
@@ -180,14 +180,14 @@ class ProtocolNetwork:
                 self._move(path)
 
     def _move(self, path: Path) -> None:
-        """A relay attaches a connection to the newest leader, repeating its hello."""
+        """Attach a connection to the newest leader and repeat its hello, as a relay does."""
         assert path.hello is not None
         moved = self._path(path.process, path.connection)
         moved.hello = path.hello
         self._send(moved, moved.up, HelloReceived(moved.stream_id, evolve(path.hello, by_relay=True)))
 
     def commit(self, entry: Entry, *, lost: bool = False) -> None:
-        """An entry of the log commits, or never will."""
+        """Commit a pending entry, or fail it if `lost`."""
         self.entries.remove(entry)
         leader_epoch = entry.leader_epoch
         current = leader_epoch.number == self.state.epoch
@@ -204,21 +204,21 @@ class ProtocolNetwork:
             leader_epoch.inbox.append(ProposalDone(entry.number, result))
 
     def change(self, command: Command) -> CommandResult:
-        """Apply a command, and let the leaders know."""
+        """Apply a command, and notify the leaders that follow the log."""
         result = self._apply(command)
         for each in self.leader_epochs:
             if each.follows:
                 each.inbox.append(StateChanged(self.namespace, self.state.epoch))
         return result
 
-    def hear_log(self, leader_epoch: LeaderEpoch) -> None:
-        """A leader takes in the oldest event of the log that is on its way to it."""
-        self.tell_leader(leader_epoch, leader_epoch.inbox.popleft())
+    def deliver_log_event(self, leader_epoch: LeaderEpoch) -> None:
+        """Deliver the oldest pending log event to a leader."""
+        self.dispatch_to_leader(leader_epoch, leader_epoch.inbox.popleft())
 
     # ---- processes and connections
 
     def start(self, name: str, kinds: tuple[str, ...]) -> None:
-        """A new process. One of the same name may still run."""
+        """Start a host process. Another process with the same name may still be running."""
         process = Process(name, kinds, self._clock(), self._protocol(name, kinds))
         self.processes.append(process)
         self.connect(process)
@@ -229,12 +229,12 @@ class ProtocolNetwork:
         return HostProtocol(NAMESPACE, self.policy, record)
 
     def connect(self, process: Process, leader_epoch: LeaderEpoch | None = None) -> None:
-        """A new session, whatever became of the one before. `epoch`: that a relay still takes for the leader's."""
+        """Open a new session without closing the previous one. `leader_epoch` can route it to a deposed leader."""
         if process.crashed or process.stopped or process.paused:
             return
         process.connections += 1
         self._path(process, process.connections, leader_epoch)
-        self.tell_host(process, Connected(process.connections))
+        self.dispatch_to_host(process, Connected(process.connections))
 
     def _path(self, process: Process, connection: int, leader_epoch: LeaderEpoch | None = None) -> Path:
         self.streams += 1
@@ -243,7 +243,7 @@ class ProtocolNetwork:
         return path
 
     def break_path(self, path: Path) -> None:
-        """Both ends will notice, after what is on its way."""
+        """Break a connection. Each end notices after receiving the messages in flight."""
         if path in self.paths and (not path.up or path.up[-1] is not None):
             path.up.append(None)
             path.down.append(None)
@@ -258,21 +258,21 @@ class ProtocolNetwork:
     def deliver_up(self, path: Path) -> None:
         event = path.up.popleft()
         if event is None:
-            self.tell_leader(path.leader, StreamEnded(path.stream_id))
+            self.dispatch_to_leader(path.leader, StreamEnded(path.stream_id))
             if path in self.paths:
                 self.paths.remove(path)
         else:
-            self.tell_leader(path.leader, event)
+            self.dispatch_to_leader(path.leader, event)
 
     def deliver_down(self, path: Path) -> None:
         event = path.down.popleft()
         process = path.process
         if process.crashed:
             return
-        self.tell_host(process, Disconnected(path.connection) if event is None else event)
+        self.dispatch_to_host(process, Disconnected(path.connection) if event is None else event)
 
     def corrupt_down(self, path: Path) -> None:
-        """A table is damaged on its way."""
+        """Corrupt the next message to the host, if it is a table delta."""
         event = path.down[0] if path.down else None
         if isinstance(event, TableReceived) and event.delta.changes:
             path.down[0] = evolve(event, delta=evolve(event.delta, changes=event.delta.changes[1:]))
@@ -280,7 +280,7 @@ class ProtocolNetwork:
     # ---- time
 
     def advance(self, duration_ms: int, *, settle: bool = False) -> None:
-        """Let true time pass, with ticks for everybody who is due and not paused. `settle`: and everything flows."""
+        """Advance true time, and deliver due ticks except to paused hosts. With `settle`, also deliver all messages."""
         until_ms = self.true_ms + duration_ms
         while self.true_ms < until_ms:
             self.true_ms = self._next_ms(until_ms)
@@ -289,7 +289,7 @@ class ProtocolNetwork:
             for leader_epoch in self.leader_epochs:
                 due_ms = leader_epoch.protocol.next_deadline_ms()
                 if due_ms is not None and leader_epoch.clock.read(self.true_ms) >= due_ms:
-                    self.tell_leader(leader_epoch, Tick())
+                    self.dispatch_to_leader(leader_epoch, Tick())
             for process in self.processes:
                 self.tick(process)
             check_grants(self)
@@ -303,13 +303,15 @@ class ProtocolNetwork:
         due_ms = process.protocol.next_deadline_ms()
         now_ms = process.clock.read(self.true_ms)
         if due_ms is not None and now_ms >= due_ms:
-            self.tell_host(process, Tick())
+            self.dispatch_to_host(process, Tick())
             following = process.protocol.next_deadline_ms()
             if following is not None and following <= now_ms:
-                raise PropertyViolation("Convergence", f"host {process.name} wants ticks for ever at {now_ms}")
+                raise PropertyViolation(
+                    "Convergence", f"a tick at {now_ms} ms left {process.name}'s next deadline at {following} ms"
+                )
 
     def flow_all(self) -> None:
-        """Everything that is on its way arrives, everything that may drain drains."""
+        """Commit all entries, deliver all messages and drain idle slots, until nothing is pending."""
         for _ in range(200):
             busy = False
             for entry in list(self.entries):
@@ -317,7 +319,7 @@ class ProtocolNetwork:
                 busy = True
             for leader_epoch in self.leader_epochs:
                 while leader_epoch.inbox:
-                    self.hear_log(leader_epoch)
+                    self.deliver_log_event(leader_epoch)
                     busy = True
             for path in list(self.paths):
                 while path.up and path in self.paths:
@@ -330,14 +332,14 @@ class ProtocolNetwork:
                 busy = self.drain(process) or busy
             if not busy:
                 return
-        raise PropertyViolation("Convergence", "protocols keep each other busy for ever")
+        raise PropertyViolation("Convergence", "messages are still in flight after 200 rounds of delivery")
 
     # ---- turns
 
     def admit(
         self, process: Process, kind: str, slot: int, actor_id: str, *, stubborn: bool = False
     ) -> HeldGrant | NotAdmitted | None:
-        """A call comes. The protocol says whether it may start a turn. None: the process does nothing at all."""
+        """Start a turn if the protocol admits the call. Return its decision, or None for a paused or crashed host."""
         now_ms = process.clock.read(self.true_ms)
         if process.crashed or process.paused:
             return None
@@ -348,32 +350,36 @@ class ProtocolNetwork:
         assert view is not None
         table = view.tables[kind]
         if table.owners[slot] != process.protocol.incarnation or table.since[slot] != grant.since:
-            text = f"{process.name} admits to {kind}/{slot} at version {view.version}, which is not its own"
+            text = f"{process.name} admitted a call to {kind}/{slot} with a grant that is stale in table {view.version}"
             raise PropertyViolation("TurnsInsideGrants", text)
         process.turns.append(Turn(grant, now_ms, stubborn, actor_id))
         return grant
 
-    def effect(self, process: Process, turn: Turn) -> None:
-        """A turn wants to write to the store, which compares fences."""
+    def write_to_store(self, process: Process, turn: Turn) -> None:
+        """Let a turn write to a model store that checks fencing tokens, if its lease check passes."""
         now_ms = process.clock.read(self.true_ms)
         if process.crashed or not process.protocol.passes_lease_check(turn.grant, now_ms):
             return
         key = (turn.slot, turn.actor_id)
         if turn.cut_off:
-            raise PropertyViolation("TurnsInsideGrants", f"{process.name} writes to {key} under a right that ended")
+            raise PropertyViolation("TurnsInsideGrants", f"{process.name} wrote to {key} after its grant ended")
         if self.policy is Policy.EXCLUSIVE:
             if turn.grant.fence < self.stored.get(key, 0):
-                raise PropertyViolation("FenceMonotonic", f"{process.name} is refused at {key} though its gate is open")
+                raise PropertyViolation(
+                    "FenceMonotonic",
+                    f"the store rejected {process.name}'s token {turn.grant.fence} for {key} "
+                    f"(stored: {self.stored[key]}) although its lease check passed",
+                )
             self.stored[key] = turn.grant.fence
 
     def drain(self, process: Process) -> bool:
-        """The runtime reports busy actors, and slots in which nothing runs any more."""
+        """Report busy actors and drained slots, as the runtime does. Return whether there were any."""
         if process.paused or process.crashed:
             return False
         reports, process.reports = process.reports, []
         for grant in reports:
             actor_ids = {turn.actor_id for turn in process.turns if turn.grant is grant}
-            self.tell_host(process, TurnsLeft(grant, tuple(sorted(actor_ids))))
+            self.dispatch_to_host(process, TurnsLeft(grant, tuple(sorted(actor_ids))))
         busy = {turn.slot for turn in process.list_turns(process.draining, retained=False)}
         done = sorted(process.draining - busy)
         process.draining &= busy
@@ -382,19 +388,19 @@ class ProtocolNetwork:
 
     def _drained(self, process: Process, slots: list[Slot]) -> None:
         for kind, slot in slots:
-            self.tell_host(process, Drained(kind, (slot,)))
+            self.dispatch_to_host(process, Drained(kind, (slot,)))
 
-    # ---- carrying out effects
+    # ---- applying effects
 
-    def tell_leader(self, leader_epoch: LeaderEpoch, event: LeaderEvent) -> None:
-        """The leader takes in an event, and the network carries its effects out."""
+    def dispatch_to_leader(self, leader_epoch: LeaderEpoch, event: LeaderEvent) -> None:
+        """Pass an event to a leader, and apply the effects."""
         for effect in leader_epoch.protocol.handle(event, leader_epoch.clock.read(self.true_ms)):
             if isinstance(effect, SendReply) and not isinstance(event, QuorumConfirmed):
-                text = f"a leader answers a renewal at {type(event).__name__}, without a leadership check"
+                text = f"a leader renewed a lease on {type(event).__name__}, without a quorum check"
                 raise PropertyViolation("SingleActivation", text)
-            self._carry_out_leader(leader_epoch, effect)
+            self._apply_leader_effect(leader_epoch, effect)
 
-    def _carry_out_leader(self, leader_epoch: LeaderEpoch, effect: LeaderEffect) -> None:
+    def _apply_leader_effect(self, leader_epoch: LeaderEpoch, effect: LeaderEffect) -> None:
         match effect:
             case RequestQuorumCheck(check_id):
                 self.entries.append(Entry(leader_epoch, check_id, None))
@@ -420,7 +426,7 @@ class ProtocolNetwork:
             case SendGrants(_, grants):
                 self._send(path, path.down, GrantsReceived(path.connection, grants))
             case SendGone(_, gone):
-                self.is_true(gone, leader_epoch.protocol._streams[path.stream_id].host)
+                self.check_removal_notice(gone, leader_epoch.protocol._streams[path.stream_id].host)
                 self._send(path, path.down, GoneReceived(path.connection, gone))
             case CloseStream(_, status, text):
                 # Walks lose hellos and welcomes, which no stream does. A host that missed the welcome of a later leader
@@ -428,40 +434,44 @@ class ProtocolNetwork:
                 missed_hello = text.endswith(" before the hello")
                 missed_welcome = leader_epoch is not self.leader_epoch and " is above the newest, " in text
                 if status != "ABORTED" and not missed_hello and not missed_welcome:
-                    raise PropertyViolation("Convergence", f"{path.process.name} did nothing wrong: {status}: {text}")
+                    raise PropertyViolation(
+                        "Convergence", f"the leader disconnected healthy host {path.process.name}: {status}: {text}"
+                    )
                 self.break_path(path)
 
     def _send(self, path: Path, queue: deque[Any], event: LeaderEvent | HostEvent) -> None:
-        """A message gets on its way. `queue`: of the path, up to the leader or down to the host."""
+        """Queue a message. `queue` is `path.up` (to the leader) or `path.down` (to the host)."""
         queue.append(event)
 
-    def is_true(self, gone: Gone, host: HostRecord) -> None:
-        """Whichever leader says it to this host, deposed or not: the log has no such member."""
+    def check_removal_notice(self, gone: Gone, host: HostRecord) -> None:
+        """Check that no leader, even a deposed one, sends GONE to a current member."""
         member = self.namespace.members.get(host.name)
         is_member = member is not None and member.host.process == host.process
         if gone.incarnation in self.members or (gone.incarnation == NO_INCARNATION and is_member):
-            raise PropertyViolation("Convergence", f"the leader sends a member GONE: {gone.text}")
+            raise PropertyViolation("Convergence", f"the leader sent GONE to member {host.name}: {gone.text}")
 
-    def tell_host(self, process: Process, event: HostEvent) -> None:
-        """The host takes in an event, and the network carries its effects out."""
+    def dispatch_to_host(self, process: Process, event: HostEvent) -> None:
+        """Pass an event to a host, and apply the effects."""
         if process.stopped and not isinstance(event, Tick):
             return
         for effect in process.protocol.handle(event, process.clock.read(self.true_ms)):
-            self._carry_out_host(process, effect)
+            self._apply_host_effect(process, effect)
 
     def _check_table(self, process: Process) -> None:
-        """The host has installed a table: it must be newer than the one before, and the committed one."""
+        """Check that a newly installed table matches the committed one and is not older than its predecessor."""
         view = process.protocol.view
         assert view is not None
         if view.version < process.version:
-            text = f"{process.name} installs {view.version} after {process.version}"
+            text = f"{process.name} installed table {view.version} after table {process.version}"
             raise PropertyViolation("TableMonotonic", text)
         actual = make_view(view.version, view.slot_bits, view.hosts, view.tables).digest
         if not actual == view.digest == self.digests[view.version]:
-            raise PropertyViolation("TableAgreement", f"{process.name} has another table {view.version}")
+            raise PropertyViolation(
+                "TableAgreement", f"{process.name}'s table {view.version} differs from the committed one"
+            )
         process.version = view.version
 
-    def _carry_out_host(self, process: Process, effect: HostEffect) -> None:
+    def _apply_host_effect(self, process: Process, effect: HostEffect) -> None:
         match effect:
             case SendHello() | SendRenewal() | SendDeregistration() | SendTableRequest():
                 self._send_up(process, effect)
@@ -470,15 +480,15 @@ class ProtocolNetwork:
             case Granted(spans, again) if not again:
                 for span in spans:
                     for slot in slots_of(span):
-                        self._grant_begins(process, slot, span.fence)
+                        self._check_new_grant(process, slot, span.fence)
             case Stopped(returns=True):
-                self._reborn(process)
+                self._rejoin(process)
             case Stopped():
                 process.stopped = True
             case _:
-                self._tell_runtime(process, effect)
+                self._apply_runtime_effect(process, effect)
 
-    def _tell_runtime(self, process: Process, effect: HostEffect) -> None:
+    def _apply_runtime_effect(self, process: Process, effect: HostEffect) -> None:
         match effect:
             case StopAdmitting(spans):
                 process.draining.update(slots_of(*spans))
@@ -499,7 +509,7 @@ class ProtocolNetwork:
     def _send_up(
         self, process: Process, effect: SendHello | SendRenewal | SendDeregistration | SendTableRequest
     ) -> None:
-        """A host's message takes the newest path of its connection."""
+        """Send a host's message on the newest path of its connection."""
         paths = [each for each in self.paths if each.process is process and each.connection == effect.connection]
         if not paths or None in paths[-1].up:
             return
@@ -515,25 +525,28 @@ class ProtocolNetwork:
             case SendTableRequest(_, request):
                 self._send(path, path.up, TableRequested(path.stream_id, request))
 
-    def _reborn(self, process: Process) -> None:
+    def _rejoin(self, process: Process) -> None:
         process.protocol = self._protocol(process.name, process.kinds)
         process.version, process.draining = 0, set()
         self.rejoins += 1
         self.connect(process)
 
-    def _grant_begins(self, process: Process, key: Slot, fence: int) -> None:
+    def _check_new_grant(self, process: Process, key: Slot, fence: int) -> None:
         self.grants_seen += 1
         if self.policy is not Policy.EXCLUSIVE:
             return
         if fence <= self.highest_fence.get(key, 0):
-            text = f"{process.name} takes {key} under fence {fence}, after {self.highest_fence[key]}"
+            text = f"{process.name} was granted {key} with token {fence}, not above {self.highest_fence[key]}"
             raise PropertyViolation("FenceMonotonic", text)
         self.highest_fence[key] = fence
 
     def _cancel(self, process: Process, turn: Turn) -> None:
         ran_ms = process.clock.read(self.true_ms) - turn.admitted_ms
         if ran_ms <= self.settings.drain_ms:
-            raise PropertyViolation("DrainIsGiven", f"a turn of {process.name} is cancelled after {ran_ms} ms")
+            raise PropertyViolation(
+                "DrainIsGiven",
+                f"a turn of {process.name} was cancelled after only {ran_ms} of {self.settings.drain_ms} ms",
+            )
         if not turn.stubborn:
             process.end_turn(turn)
 

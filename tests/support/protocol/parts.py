@@ -37,7 +37,7 @@ def slots_of(*spans: SlotRun | HeldSpan | SlotSpan | FenceSpan) -> list[Slot]:
 
 @define
 class Clock:
-    """A monotonic clock in whole milliseconds with its own rate against true time (in millionths)."""
+    """A monotonic millisecond clock that drifts from true time by `rate_ppm` parts per million."""
 
     offset_ms: int
     rate_ppm: int
@@ -48,7 +48,7 @@ class Clock:
 
 @define(eq=False)
 class Turn:
-    """A running turn. `stubborn`: it does not end when it is cancelled."""
+    """A running turn. A `stubborn` turn ignores cancellation."""
 
     grant: HeldGrant
     admitted_ms: int
@@ -63,7 +63,7 @@ class Turn:
 
 @define(eq=False)
 class Path:
-    """From one connection of a process to one leader protocol."""
+    """The message queues between one connection of a host and one leader."""
 
     stream_id: int
     leader: LeaderEpoch
@@ -76,7 +76,7 @@ class Path:
 
 @define(eq=False)
 class Process:
-    """A host process: its protocol, its runtime of turns, and books of its own about its lease."""
+    """A host process, with its protocol, clock and running turns."""
 
     name: str
     kinds: tuple[str, ...]
@@ -93,7 +93,7 @@ class Process:
     stopped: bool = False
 
     def list_turns(self, slots: Collection[Slot], *, retained: bool) -> list[Turn]:
-        """Return the turns in these slots whose grant has not ended. `retained`: also those of retained actors."""
+        """Return the turns in these slots whose grant has not ended. `retained` includes retained actors."""
         turns = (turn for turn in self.turns if turn.slot in slots and not turn.cut_off)
         return [turn for turn in turns if retained or not self.protocol.retains(turn.grant)]
 
@@ -105,7 +105,7 @@ class Process:
 
 @define(eq=False)
 class LeaderEpoch:
-    """A leader epoch: the protocol, and what of the log is on its way to it."""
+    """One leader's protocol, and the log events that it has yet to receive."""
 
     number: int
     clock: Clock
@@ -116,7 +116,7 @@ class LeaderEpoch:
 
 @define
 class Entry:
-    """Something that an epoch put into the log. `command` None: a leadership check."""
+    """A leader's uncommitted proposal, or a quorum check if `command` is None."""
 
     leader_epoch: LeaderEpoch
     number: int

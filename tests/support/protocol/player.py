@@ -3,15 +3,15 @@
 Leader, hosts and replicated state are the real ones. Messages arrive instantly and in order, clocks agree, and times
 are the defaults of a new namespace. Each line of the output begins with the time in milliseconds.
 
-    given a,b cart              these hosts have started three seconds ago, and serve
-    start a cart,user           a process starts as host a, with these actor types; an earlier one of the name goes on
+    given a,b cart              these hosts started three seconds ago and are serving
+    start a cart,user           host a starts with these actor types; an earlier process named a keeps running
     turn a cart/3 ada           a call begins a turn of actor ada in slot 3; `end a ada` ends it
     leave a | drain a           host a stops gracefully | an operator drains it
     kill a                      the process dies
-    freeze a | thaw a           the process stands still | goes on
+    freeze a | thaw a           the process pauses | resumes
     cut a | connect a           its network fails | it opens a new stream
-    elect                       another replica leads; it relays open streams to itself
-    wait 500                    let so many milliseconds pass
+    elect                       another replica becomes the leader, and open streams are relayed to it
+    wait 500                    500 milliseconds pass
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from tests.support.protocol.parts import NAMESPACE, Path, Process, Slot, Turn, s
 
 
 class ProtocolPlayer(ProtocolNetwork):
-    """One namespace with policy `exclusive`."""
+    """Plays transcript commands in one namespace with the `exclusive` policy."""
 
     def __init__(self) -> None:
         self.output: list[str] = []
@@ -100,7 +100,7 @@ class ProtocolPlayer(ProtocolNetwork):
         process.end_turn(turn)
 
     def do_leave(self, label: str) -> None:
-        self.tell_host(self._process(label), LeaveRequested("the application stops"))
+        self.dispatch_to_host(self._process(label), LeaveRequested("the application stops"))
 
     def do_drain(self, name: str) -> None:
         self.change(CommitHostBatch(self.state.epoch, NAMESPACE, marks=(HostMark(name, draining=True),)))
@@ -142,9 +142,9 @@ class ProtocolPlayer(ProtocolNetwork):
 
     def _drained(self, process: Process, slots: list[Slot]) -> None:
         for run in merge_slot_runs(slots):
-            self.tell_host(process, Drained(run.actor_type, tuple(range(run.first, run.first + run.count))))
+            self.dispatch_to_host(process, Drained(run.actor_type, tuple(range(run.first, run.first + run.count))))
 
-    # -- what is written down
+    # -- output
 
     def _apply(self, command: Command) -> CommandResult:
         before = self.state.host_namespaces.get(NAMESPACE)
@@ -184,7 +184,7 @@ class ProtocolPlayer(ProtocolNetwork):
         if queue is path.down and path.connection != path.process.connections:
             return  # the host has a newer stream
         super()._send(path, queue, event)
-        label, text = self._label(path.process), _text(event)
+        label, text = self._label(path.process), _describe_message(event)
         if isinstance(event, HelloReceived) and event.hello.by_relay:
             self._write(f"the relay repeats the hello of {label}")
         elif text:
@@ -192,7 +192,7 @@ class ProtocolPlayer(ProtocolNetwork):
         elif isinstance(event, ReplyReceived):
             self._routine += 1
 
-    def _carry_out_host(self, process: Process, effect: HostEffect) -> None:
+    def _apply_host_effect(self, process: Process, effect: HostEffect) -> None:
         label = self._label(process)
         match effect:
             case Stopped(reason, returns=True, replaced=replaced):
@@ -211,7 +211,7 @@ class ProtocolPlayer(ProtocolNetwork):
                     for turn in process.list_turns(slots_of(*spans), retained=True):
                         self._write(f"{label} cuts off the turn of {turn.actor_id}, which can neither write nor answer")
                         process.turns.remove(turn)
-        super()._carry_out_host(process, effect)
+        super()._apply_host_effect(process, effect)
 
     def _cancel(self, process: Process, turn: Turn) -> None:
         self._write(f"{self._label(process)} cancels the turn of {turn.actor_id}")
@@ -221,7 +221,7 @@ class ProtocolPlayer(ProtocolNetwork):
         return next(each for each in self.processes if self._label(each) == label)
 
     def _label(self, process: Process) -> str:
-        """The host's name, with a prime for each earlier process of this name."""
+        """Return the host's name, with a prime (') for each earlier process of that name."""
         earlier = self.processes[: self.processes.index(process)]
         return process.name + "'" * sum(each.name == process.name for each in earlier)
 
@@ -229,13 +229,13 @@ class ProtocolPlayer(ProtocolNetwork):
         self.output.append(f"{self.true_ms:>6}  {text}")
 
 
-def _text(event: LeaderEvent | HostEvent) -> str:
-    """A message in words; empty if it is a renewal or an answer without news."""
+def _describe_message(event: LeaderEvent | HostEvent) -> str:
+    """Describe a message. Return an empty string for a routine renewal or reply."""
     match event:
         case HelloReceived(_, hello):
-            return _hello(hello)
+            return _describe_hello(hello)
         case RenewalReceived(_, renewal):
-            return _news(renewal)
+            return _describe_renewal(renewal)
         case DeregistrationReceived(_, deregistration):
             return f"deregistration from incarnation {deregistration.incarnation}"
         case TableRequested():
@@ -245,7 +245,7 @@ def _text(event: LeaderEvent | HostEvent) -> str:
         case TableReceived(_, delta):
             return f"table {Version.from_wire(delta.to_version).counter}"
         case ReplyReceived(_, reply):
-            return _reply(reply)
+            return _describe_reply(reply)
         case GrantsReceived(_, grants):
             return f"I grant {_held(grants.grants)}"
         case GoneReceived(_, gone):
@@ -253,13 +253,13 @@ def _text(event: LeaderEvent | HostEvent) -> str:
     return ""
 
 
-def _hello(hello: Hello) -> str:
+def _describe_hello(hello: Hello) -> str:
     known = f", I am incarnation {hello.incarnation}" if hello.incarnation else ""
     leaves = ", and I want to leave" if hello.host.leaving else ""
     return f"hello, I host {', '.join(hello.host.actor_types)}{known}{leaves}"
 
 
-def _reply(reply: RenewalReply) -> str:
+def _describe_reply(reply: RenewalReply) -> str:
     news = [f"I grant {_held(reply.grants)}"] if reply.grants else []
     news += [] if reply.holding_known else ["tell me all that you hold"]
     return "; ".join(["your lease is renewed", *news]) if news else ""
@@ -274,7 +274,7 @@ def _pending(namespace: HostNamespace) -> list[tuple[str, int]]:
 
 
 def _slots(slots: Iterable[tuple[str, int]]) -> str:
-    """As `cart 0-7 12`."""
+    """Format slots like `cart 0-7 12`."""
     return _runs(merge_slot_runs(slots))
 
 
@@ -287,7 +287,7 @@ def _runs(spans: Iterable[SlotRun | HeldSpan]) -> str:
 
 
 def _held(spans: Iterable[HeldSpan]) -> str:
-    """Slots by their fences, as `cart 0-7 (fence 1), cart 8 without ada (fence 2)`."""
+    """Format slots by fencing token, like `cart 0-7 (fence 1), cart 8 without ada (fence 2)`."""
     groups: dict[tuple[int, tuple[str, ...]], list[HeldSpan]] = {}
     for span in spans:
         groups.setdefault((span.fence, span.without), []).append(span)
@@ -297,8 +297,8 @@ def _held(spans: Iterable[HeldSpan]) -> str:
     )
 
 
-def _news(renewal: Renewal) -> str:
-    """Return what a renewal reports that the one before did not; empty if nothing."""
+def _describe_renewal(renewal: Renewal) -> str:
+    """Describe the changes that a renewal reports. Return an empty string if there are none."""
     news = [f"I hold {_held(renewal.taken)}"] if renewal.taken else []
     news += [f"I released {_runs(renewal.dropped)}"] if renewal.dropped else []
     for each in renewal.retained:

@@ -1,4 +1,4 @@
-"""Random walks over everything that may happen in a `ProtocolNetwork`."""
+"""Random walks over the events and faults of a `ProtocolNetwork`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _path(network: ProtocolNetwork, random: Random) -> Path | None:
 
 
 def start(network: ProtocolNetwork, random: Random) -> None:
-    """At most four processes; names may be taken."""
+    """Start a host unless four are running. Any process with the same name crashes first."""
     if len(network.alive()) < 4:
         taken = {process.name for process in network.alive()}
         free = [name for name in NAMES if name not in taken]
@@ -45,7 +45,7 @@ def crash(network: ProtocolNetwork, random: Random) -> None:
 def leave(network: ProtocolNetwork, random: Random) -> None:
     process = _process(network, random)
     if process is not None and not process.paused and len(network.alive()) > 1:
-        network.tell_host(process, LeaveRequested("stop"))
+        network.dispatch_to_host(process, LeaveRequested("stop"))
 
 
 def pause(network: ProtocolNetwork, random: Random) -> None:
@@ -77,7 +77,7 @@ def lose(network: ProtocolNetwork, random: Random) -> None:
 
 
 def lose_renewals(network: ProtocolNetwork, random: Random) -> None:
-    """Somebody joins, and a relay loses by which renewals another host says that it has released slots."""
+    """Start a host, and drop the renewals on one path, which may report released slots."""
     calm(network, random)
     start(network, random)
     path = _path(network, random)
@@ -94,7 +94,7 @@ def lose_renewals(network: ProtocolNetwork, random: Random) -> None:
 
 
 def stall(network: ProtocolNetwork, random: Random) -> None:
-    """A host hears an old answer late, says nothing that is heard, and freezes; the others go on."""
+    """Delay the replies to a host, drop its own messages, then pause it while the other hosts continue."""
     ready = [path for path in network.paths if path.down and not path.process.paused]
     if not ready:
         return
@@ -135,17 +135,17 @@ def commit(network: ProtocolNetwork, random: Random) -> None:
 def hear_log(network: ProtocolNetwork, random: Random) -> None:
     ready = [leader_epoch for leader_epoch in network.leader_epochs if leader_epoch.inbox]
     if ready:
-        network.hear_log(random.choice(ready))
+        network.deliver_log_event(random.choice(ready))
 
 
 def flow(network: ProtocolNetwork, random: Random) -> None:
-    """Much flows for a while, so that something is served at all."""
+    """Deliver a burst of messages, so that hosts get far enough to serve."""
     for _ in range(random.choice([5, 20, 60])):
         random.choice([up, up, down, down, commit, hear_log, hear_log])(network, random)
 
 
 def calm(network: ProtocolNetwork, random: Random) -> None:
-    """A good time for all but the paused."""
+    """Deliver messages and advance time without faults. Paused hosts stay paused."""
     for _ in range(random.choice([4, 10, 20])):
         for _ in range(12):
             random.choice([up, up, down, down, commit, commit, hear_log, hear_log])(network, random)
@@ -170,7 +170,7 @@ def admit(network: ProtocolNetwork, random: Random) -> None:
 def effect(network: ProtocolNetwork, random: Random) -> None:
     for process in network.alive():
         for turn in process.turns:
-            network.effect(process, turn)
+            network.write_to_store(process, turn)
 
 
 def end_turn(network: ProtocolNetwork, random: Random) -> None:
@@ -212,7 +212,7 @@ STEPS: dict[Step, int] = {
 
 
 def walk(network: ProtocolNetwork, seed: int, steps: int, *, stalls: int = 0) -> None:
-    """Take `steps` random steps, and check after each. `stalls`: how often `stall` is chosen, in proportion."""
+    """Take random steps, and check the grants after each. `stalls` is the weight of the `stall` step."""
     random = Random(seed)
     start(network, random)
     for step in random.choices([*STEPS, stall], [*STEPS.values(), stalls], k=steps):

@@ -78,7 +78,7 @@ class Group(Machine):
 
     @property
     def state(self) -> ReplicatedState:
-        """The newest state."""
+        """The state of the replica that has applied the most entries."""
         return max((each.state for each in self.replicas.values()), key=lambda state: state.applied_index)
 
     def events(self) -> Iterator[Event]:
@@ -101,13 +101,15 @@ class Group(Machine):
         for engine in self.engines.values():
             engine.regain_contact()
         await advance(500)
-        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], "not one leader"
+        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], (
+            f"{self.log.leader} is not the only leader"
+        )
         return self.replicas[self.log.leader or ""]
 
     async def end(self) -> None:
         await self.check_reuse()
         for replica in self.replicas.values():
-            async with asyncio.timeout(0.001):  # no stream makes it wait
+            async with asyncio.timeout(0.001):  # open streams must not delay the shutdown
                 await replica.stop()
         await self.voter.stop()
         for channel in self.channels:

@@ -116,7 +116,7 @@ class Machine:
     async def check_reuse(self) -> None:
         """Let the pending timers fire, then require that the code still works.
 
-        Half of the scripts skip the wait, because it would hide timers that nobody cancelled.
+        Half of the scripts skip the wait, because it would hide timers that were never cancelled.
         """
         if self._waits_for_timers:
             delays_s = [due_s - self.loop.time() for due_s, _ in self._timers()]
@@ -156,7 +156,7 @@ class Machine:
         self._raise_failures()
         assert asyncio.all_tasks() == {asyncio.current_task()}, "a task leaked"
         left = [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]
-        assert not left, "a timer leaked"
+        assert not left, f"timers leaked: {left}"
 
     async def _step(self, profile: int, kind: int, target: int, gap: int) -> None:
         due_s, self._almost_due_s = self._almost_due_s, None
@@ -256,7 +256,7 @@ def _no_exception_logged() -> Iterator[None]:
     finally:
         logger.removeHandler(handler)
     logged = [*(each for each in records if each.exc_info), *(each for each in lines if "exc_info" in each)]
-    assert not logged, "an exception was logged"
+    assert not logged, f"an exception was logged: {logged}"
 
 
 def play(machine: type[Machine], script: bytes) -> None:
@@ -279,7 +279,7 @@ def fixed_scripts(count: int) -> list[bytes]:
     return [Random(number).randbytes(SCRIPT_BYTES) for number in range(count)]
 
 
-def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
+def make_race_test(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
     """Return a test that plays fixed scripts, for repeatable coverage, and then generated ones.
 
     Hypothesis generates a fifth as many as `scripts`, or twenty times as many with the `nightly` profile.

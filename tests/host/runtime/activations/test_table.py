@@ -1,4 +1,4 @@
-"""Deactivation in slices, eviction at the activation limit, and the size of an idle actor."""
+"""Tests deactivation in slices (small batches), eviction at the activation limit, and an idle actor's size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from callboard.host.runtime.activations import sweeper
 from callboard.host.runtime.turns import executor
 from callboard.testing import ActorTestCluster
 from callboard.testing.virtual_time import advance, settle
-from tests.support.single_host import SETTINGS, LoneHost
+from tests.support.single_host import SETTINGS, SingleHost
 
 pytestmark = pytest.mark.virtual_time
 
@@ -55,21 +55,23 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sweeper, name, SLICE)
 
 
-async def fill(kind: type[Counter], actors: int = ACTORS) -> LoneHost:
-    host = LoneHost(kind, limits=RuntimeLimits(activations_max=actors))
+async def fill(kind: type[Counter], actors: int = ACTORS) -> SingleHost:
+    host = SingleHost(kind, limits=RuntimeLimits(activations_max=actors))
     host.give()
     for number in range(actors):
         await host.actor(kind, str(number)).add()
     return host
 
 
-def list_active(host: LoneHost) -> list[str]:
+def list_active(host: SingleHost) -> list[str]:
     return sorted(each.key.actor_id for each in host.runtime.table)
 
 
 @pytest.mark.parametrize("kind", [Counter, Hooked])
 @pytest.mark.parametrize("cause", ["moved", "lease", "idle", "leaving"])
-async def test_other_work_runs_between_slices(kind: type[Counter], cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mass_deactivation_yields_to_event_loop(
+    kind: type[Counter], cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host = await fill(kind)
     remove, bursts = host.runtime.table.remove, [0]
 
@@ -91,7 +93,7 @@ async def test_other_work_runs_between_slices(kind: type[Counter], cause: str, m
     assert len(Hooked.ended) == (ACTORS if kind is Hooked and cause in {"moved", "idle"} else 0)
 
 
-async def test_no_hook_is_skipped_when_slices_outlast_the_drain_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_mass_deactivation_skips_no_hook(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeper, "PAUSE_MS", SETTINGS.leave_ms)
     monkeypatch.setattr(Hooked, "hook_ms", 100)
     host = await fill(Hooked)
@@ -101,7 +103,7 @@ async def test_no_hook_is_skipped_when_slices_outlast_the_drain_time(monkeypatch
     assert not host.holds()
 
 
-async def test_a_host_that_keeps_releasing_slots_is_not_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_handoff_with_progress_does_not_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sweeper, "PAUSE_MS", 2000)
     monkeypatch.setattr(Hooked, "idle_timeout_ms", 600_000)
     async with ActorTestCluster([Hooked]) as cluster:
@@ -114,12 +116,12 @@ async def test_a_host_that_keeps_releasing_slots_is_not_overdue(monkeypatch: pyt
         monkeypatch.setattr(sweeper, "PAUSE_MS", 0)
 
 
-async def test_lease_loss_takes_effect_before_the_slices() -> None:
+async def test_lease_loss_stops_actors_before_deactivation() -> None:
     host = await fill(Counter)
     last = list(host.runtime.table)[-1]
     await host.actor(Counter, last.key.actor_id).add_in_background(10_000)
     (task,) = last.tasks
-    host.tell(Evicted("test"))
+    host.dispatch(Evicted("test"))
     assert task.cancelling()
     assert list_active(host)
     assert not any(host.runtime.table.get("Counter", name) for name in list_active(host))
@@ -136,7 +138,8 @@ async def test_a_full_host_evicts_the_least_recently_used_actor(kind: type[Count
     assert await host.actor(kind, "1").add() == 2
 
 
-async def test_eviction_spares_turns_and_tasks_and_commits_what_a_task_changed() -> None:
+async def test_eviction_skips_busy_actors() -> None:
+    """An actor with a running turn or task stays active. A later eviction commits the task's changes."""
     host = await fill(Counter, 2)
     turn = await host.begin(host.actor(Counter, "0").add(3000))
     await host.actor(Counter, "1").add_in_background(1000)
@@ -148,7 +151,7 @@ async def test_eviction_spares_turns_and_tasks_and_commits_what_a_task_changed()
     assert [await host.actor(Counter, "1").add(), await turn] == [3, 2]
 
 
-async def test_slow_hooks_cannot_grow_a_full_host_without_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_eviction_hooks_keep_activations_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Hooked, "hook_ms", 60_000)
     host = await fill(Hooked, 1)
     await host.actor(Hooked, "1").add()
@@ -157,7 +160,7 @@ async def test_slow_hooks_cannot_grow_a_full_host_without_bound(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("kind", [Counter, Hooked])
-async def test_deactivated_actors_are_freed_without_the_garbage_collector(kind: type[Counter]) -> None:
+async def test_deactivated_actors_are_freed_without_gc(kind: type[Counter]) -> None:
     gc.disable()
     try:
         host = await fill(kind, 10)
@@ -171,7 +174,7 @@ async def test_deactivated_actors_are_freed_without_the_garbage_collector(kind: 
 
 @pytest.mark.slow
 async def test_an_idle_actor_takes_at_most_3_kb() -> None:
-    host = LoneHost(Counter)
+    host = SingleHost(Counter)
     host.give()
     await host.actor(Counter).add()
     tracemalloc.start()

@@ -1,4 +1,4 @@
-"""Tests that calls to a restarted host that has no table yet are retried instead of failing."""
+"""Tests calls that reach a host before it has a placement table or a grant."""
 
 from __future__ import annotations
 
@@ -18,20 +18,17 @@ from harness.cluster.processes import wait_until
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.cart import Cart
 from tests.support.leaks import track_permits
-from tests.support.single_host import LoneHost
+from tests.support.single_host import SingleHost
 
 
 class Lamp(Actor):
-    """Does nothing."""
-
     @method
     async def glow(self) -> int:
-        """One."""
         return 1
 
 
-class OneTable:
-    """A caller's older table."""
+class FixedTable:
+    """A table source that always assigns every slot to the host at `address`."""
 
     last_error = ""
     incarnation = 0
@@ -41,7 +38,7 @@ class OneTable:
         self.view: TableView | None = make_view(1, 4, {1: entry}, {"Lamp": SlotTable((1,) * 16, (1,) * 16)})
 
     async def changed(self, timeout_s: float) -> None:
-        """It never changes."""
+        """Wait for the whole timeout, because the table never changes."""
         await asyncio.sleep(timeout_s)
 
 
@@ -50,15 +47,15 @@ async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> No
         listen="127.0.0.1:0", cluster="127.0.0.1:1", actors=[Lamp], name="h1", store=SqliteStore(tmp_path / "state.db")
     )
     await host._service.start()
-    client = Client("default", OneTable(host.address), settings=CallSettings(timeout_ms=60_000))
+    client = Client("default", FixedTable(host.address), settings=CallSettings(timeout_ms=60_000))
     call = asyncio.ensure_future(client.actor(Lamp, "l1").glow())
 
-    async def tried_again() -> bool:
-        assert not call.done(), "the call failed instead of being tried again"
+    async def has_retried() -> bool:
+        assert not call.done(), "the call failed instead of being retried"
         return client.stats.retried > 2
 
     try:
-        await wait_until(tried_again, what="some attempts")
+        await wait_until(has_retried, what="three retries")
     finally:
         call.cancel()
         await asyncio.gather(call, return_exceptions=True)
@@ -67,7 +64,7 @@ async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> No
 
 
 @pytest.mark.virtual_time
-async def test_early_calls_are_bounded_and_release_their_permits() -> None:
+async def test_early_call_queue_is_bounded() -> None:
     early = EarlyCalls(2)
     for _ in range(2):
         waiting = [asyncio.ensure_future(early.wait("A", 0, 1000)) for _ in range(3)]
@@ -80,8 +77,8 @@ async def test_early_calls_are_bounded_and_release_their_permits() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_early_calls_are_bounded_and_always_release_their_permits() -> None:
-    host = LoneHost(Cart, limits=RuntimeLimits(early_calls_max=2))
+async def test_early_calls_always_release_permits() -> None:
+    host = SingleHost(Cart, limits=RuntimeLimits(early_calls_max=2))
     host.give(granted=False)
     for end in ("cancel", "deadline", "grant"):
         calls = [await host.begin(host.actor(Cart, name, timeout_ms=500).add()) for name in "ab"]
@@ -105,4 +102,4 @@ async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
         inject_bug(BUGS["cancelled_early_calls_leak"]),
         pytest.raises(AssertionError, match="assert 2 == 0"),
     ):
-        await test_early_calls_are_bounded_and_always_release_their_permits()
+        await test_early_calls_always_release_permits()

@@ -1,4 +1,4 @@
-"""The times that an actor gets from its context."""
+"""Tests the timestamps that an actor gets from its context."""
 
 import sys
 from datetime import datetime

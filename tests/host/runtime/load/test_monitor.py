@@ -59,7 +59,7 @@ class HangingStore(MemoryStore):
 
 @pytest.mark.parametrize("is_local", [True, False])
 @pytest.mark.parametrize("queue", ["none", "mailbox", "admission"])
-async def test_caller_does_not_leak_into_turn(queue: str, is_local: bool) -> None:
+async def test_turn_does_not_inherit_caller_context(queue: str, is_local: bool) -> None:
     async with ActorTestCluster([Probe]) as cluster:
         client = cluster.hosts["host-1"].client if is_local else cluster.client
         probes = [client.actor(Probe, str(number)) for number in range(3)]
@@ -72,7 +72,7 @@ async def test_caller_does_not_leak_into_turn(queue: str, is_local: bool) -> Non
         assert USER.get() == "the caller"
 
 
-async def test_tasks_and_timers_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_creates_one_task_and_few_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     created: list[str] = []
 
     def count(name: str) -> None:
@@ -117,7 +117,7 @@ async def test_generator_exit_rolls_back() -> None:
         assert await probe.add() == 2
 
 
-async def test_wrapping_task_factory() -> None:
+async def test_turns_work_with_wrapping_task_factory() -> None:
     """Error reporters such as Sentry wrap the coroutine of each task."""
 
     def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
@@ -138,7 +138,7 @@ async def test_wrapping_task_factory() -> None:
 
 
 async def test_eager_task_factory_stays_visible(monkeypatch: pytest.MonkeyPatch) -> None:
-    """anyio's task groups fail if their tasks start eagerly, so it looks for this factory and bypasses it."""
+    """anyio's task groups fail if their tasks start eagerly, so anyio must be able to detect the eager factory."""
 
     def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
         return asyncio.Task(work, loop=loop, **options)
@@ -259,7 +259,7 @@ class Parent(Actor):
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_child_tasks_keep_the_lease(way: str) -> None:
+async def test_cpu_bound_child_tasks_do_not_expire_lease(way: str) -> None:
     async with ActorTestCluster([Parent]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         calls = (cluster.client.actor(Parent, str(number), timeout_ms=20_000).delegate(way) for number in range(160))

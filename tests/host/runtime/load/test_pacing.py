@@ -1,4 +1,4 @@
-"""Admission control for turns that compute after an `await`, when the host can no longer hold them back."""
+"""Tests admission control for turns that use the CPU after an `await`, when the host can no longer delay them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Counter(Actor):
 
 
 class Renderer(Actor):
-    """Waits and then computes, in the place that its id names."""
+    """Sleeps and then uses the CPU. The actor id selects the hook or method in which that happens."""
 
     async def on_activate(self) -> None:
         if self.context.actor_id.startswith("on_activate"):
@@ -74,7 +74,7 @@ class Renderer(Actor):
 
 
 WORKERS: list[type[Worker]] = [type(f"Worker{number}", (Worker,), {}) for number in range(4)]
-"""Each type has its own flows."""
+"""Separate actor types, so that the fair queue treats their calls as separate flows."""
 
 
 async def call(worker: Worker, name: str, steps: int, wait_s: float, work_ms: int) -> None:
@@ -95,7 +95,9 @@ async def call(worker: Worker, name: str, steps: int, wait_s: float, work_ms: in
         pytest.param(("stream", 20, 1, 20), 1, 10_000, id="streams"),
     ],
 )
-async def test_steady_load(shape: tuple[str, int, float, int], flows: int, timeout_ms: int, factor: float) -> None:
+async def test_steady_load_is_shed_only_above_capacity(
+    shape: tuple[str, int, float, int], flows: int, timeout_ms: int, factor: float
+) -> None:
     _, steps, _, work_ms = shape
     capacity, numbers, kinds = 1000 / (steps * work_ms), itertools.count(), itertools.cycle(WORKERS[:flows])
 
@@ -125,7 +127,7 @@ async def test_long_idle_turns_do_not_delay_a_burst(name: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["on_activate", "timer", "reminder", "after nested calls"])
-async def test_burst_of_known_work_keeps_the_lease(place: str) -> None:
+async def test_burst_of_known_cost_does_not_expire_lease(place: str) -> None:
     async with ActorTestCluster([Renderer, Worker]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         for size in (10, 11, 50):
@@ -149,7 +151,7 @@ async def test_occasional_long_turns_are_not_shed() -> None:
         assert load.rejected + load.unknown == 0
 
 
-async def test_paced_flow_delays_no_other() -> None:
+async def test_paced_method_does_not_delay_other_methods() -> None:
     async with ActorTestCluster([Worker]) as cluster:
         workers = [cluster.client.actor(Worker, str(number)) for number in range(30)]
         await asyncio.gather(*(each.work(1, 0.1, 100) for each in workers))

@@ -1,4 +1,4 @@
-"""Admission control on virtual time. Capacities are low, so that long overloads need few calls."""
+"""Tests admission control on virtual time. Capacities are low, so that long overloads need few calls."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ async def test_overload_is_shed(name: str, actors: int, factor: int, timeout_ms:
         (100, 5, "mixed timeouts"),
     ],
 )
-async def test_rejections_leave_between_long_turns(work_ms: int, actors: int, variant: str) -> None:
+async def test_rejections_are_sent_between_long_turns(work_ms: int, actors: int, variant: str) -> None:
     kind: type[Worker | BatchedWorker] = BatchedWorker if variant == "batched" else Worker
     async with ActorTestCluster([kind]) as cluster:
         host = cluster.hosts["host-1"]
@@ -244,14 +244,14 @@ async def test_one_long_turn_does_not_shed_a_burst() -> None:
         await asyncio.gather(actor.calculate(600), *(actor.calculate(1) for _ in range(50)))
 
 
-async def test_long_turns_do_not_lock_out_a_caller_with_a_short_timeout() -> None:
+async def test_long_turns_do_not_lock_out_short_timeouts() -> None:
     async with ActorTestCluster([Worker], latency_ms=(20, 20)) as cluster:
         for _ in range(3):
             await cluster.client.actor(Worker, "a").calculate(400)
         await cluster.client.actor(Worker, "a", timeout_ms=200).calculate(1)
 
 
-async def test_a_turn_that_computes_in_steps_does_not_starve_long_turns() -> None:
+async def test_yielding_turn_does_not_starve_long_turns() -> None:
     async with create_cluster() as cluster:
         client = cluster.hosts["host-1"].client
         actor = client.actor(Worker, "a", timeout_ms=1_000)
@@ -289,7 +289,7 @@ async def test_bursts_are_served(name: str, actors: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("round_trip_ms", "other_callers"), [(20, 0), (80, 3)])
-async def test_burst_of_late_writers(round_trip_ms: int, other_callers: int) -> None:
+async def test_burst_of_delayed_writes_is_served(round_trip_ms: int, other_callers: int) -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(round_trip_ms)) as cluster:
         actors = [cluster.client.actor(Worker, str(number)) for number in range(1000)]
         for actor in actors[:3]:
@@ -304,7 +304,7 @@ async def test_burst_of_late_writers(round_trip_ms: int, other_callers: int) -> 
         assert (await burst).count(None) == len(actors)
 
 
-async def test_a_slow_store_is_not_flooded_after_lone_commits() -> None:
+async def test_slow_store_is_not_flooded_after_single_commit() -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=WORK_MS)) as cluster:
         actors = [cluster.client.actor(Worker, str(number), timeout_ms=3_000) for number in range(100)]
         await actors[0].write()
@@ -324,7 +324,7 @@ async def test_a_flooded_store_is_not_flooded_again() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("factor", "seconds"), [(2, 20), (5, 40)])
-async def test_overload_by_late_writers(factor: int, seconds: int) -> None:
+async def test_overload_of_delayed_writes_keeps_goodput(factor: int, seconds: int) -> None:
     capacity = 20
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=1000 // capacity)) as cluster:
         client, numbers = cluster.client, itertools.count()
@@ -352,7 +352,7 @@ async def test_no_flow_starves(backlog: str, timeout_ms: int) -> None:
 
 
 async def test_flows_share_cpu_time() -> None:
-    """If they took turns call by call, the light flow would get only `CAPACITY` calls per second."""
+    """If the queue alternated between the two methods, the cheap one would get only `CAPACITY` calls per second."""
     async with ActorTestCluster([Worker]) as cluster:
         actors = [cluster.client.actor(Worker, str(number), timeout_ms=2_000) for number in range(100)]
         heavy, light = Phase(3 * CAPACITY, 4), Phase(10 * CAPACITY, 4)
@@ -364,8 +364,8 @@ async def test_flows_share_cpu_time() -> None:
 
 
 @pytest.mark.parametrize("neighbor", ["backlog", "locked row", "locked rows", "large replies"])
-async def test_neighbors_are_not_shed(neighbor: str) -> None:
-    """The noisy and the quiet calls are in the same flow."""
+async def test_noisy_neighbor_does_not_shed_other_actors(neighbor: str) -> None:
+    """The overloaded actors and the others use the same method, so fair queuing alone cannot separate their calls."""
     async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
         actor = partial(cluster.client.actor, Worker, timeout_ms=2_000)
         noisy: list[Callable[[], Awaitable[object]]]
@@ -402,14 +402,14 @@ async def test_lone_call_waits_until_its_deadline() -> None:
 
 @pytest.mark.parametrize("hosts", [1, 2])
 async def test_nested_calls_do_not_deadlock(hosts: int) -> None:
-    """The outer calls alone would fill the store's window."""
+    """The outer calls alone would reach the limit on concurrent writers, so the inner calls must not wait for it."""
     async with ActorTestCluster([Worker], hosts=hosts, store=SerialStore()) as cluster:
         await cluster.client.actor(Worker, "first").write()
         await asyncio.gather(*(cluster.client.actor(Worker, str(number)).descend(2) for number in range(20)))
 
 
 @pytest.mark.parametrize("latency_s", [0.45, 1, 1.5])
-async def test_distant_store_is_not_overloaded(latency_s: float) -> None:
+async def test_high_store_latency_sheds_nothing(latency_s: float) -> None:
     async with ActorTestCluster([Worker], store=(store := ParallelStore())) as cluster:
         asyncio.get_running_loop().call_later(1, setattr, store, "latency_s", latency_s)
         await offer_load([cluster.client.actor(Worker, str(n)).write for n in range(500)], load := Phase(15, 20))
@@ -524,7 +524,7 @@ async def test_write_backlog_spares_other_flows() -> None:
 
 
 @pytest.mark.parametrize(("prefix", "seconds"), [("locked", 0.0), ("sleeping", 60.0)])
-async def test_stuck_turns_do_not_keep_others_from_the_store(prefix: str, seconds: float) -> None:
+async def test_stuck_turns_do_not_block_store_access(prefix: str, seconds: float) -> None:
     async with create_cluster() as cluster:
         actors = [cluster.client.actor(Worker, f"{prefix}{number}") for number in range(70)]
         stuck = asyncio.gather(*(actor.write_later(seconds) for actor in actors), return_exceptions=True)
@@ -541,7 +541,7 @@ async def test_one_locked_row_does_not_shed_a_later_burst() -> None:
         await asyncio.gather(*(cluster.client.actor(Worker, str(number)).write_later(5) for number in range(100)))
 
 
-async def test_a_throttled_call_does_not_keep_a_failed_turn_from_rolling_back() -> None:
+async def test_throttled_call_does_not_prevent_rollback() -> None:
     async with create_cluster() as cluster:
         actor = cluster.client.actor(Worker, "a")
         await actor.write()
@@ -556,7 +556,7 @@ async def test_a_throttled_call_does_not_keep_a_failed_turn_from_rolling_back() 
         assert await actor.read() == 1
 
 
-async def test_an_idle_host_sheds_nothing_after_a_slow_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_activation_sheds_nothing_on_idle_host(monkeypatch: pytest.MonkeyPatch) -> None:
     async def on_activate(self: Worker) -> None:
         await asyncio.sleep(2)
         compute(WORK_MS)
@@ -575,7 +575,7 @@ async def test_slow_turns_do_not_lock_out_a_distant_caller() -> None:
             await cluster.client.actor(Worker, "a", timeout_ms=1_000).poll(0)
 
 
-async def test_a_method_that_rarely_writes_is_not_limited_by_the_store() -> None:
+async def test_read_mostly_method_is_not_throttled_by_store() -> None:
     async with create_cluster() as cluster:
         actors = [cluster.client.actor(Worker, str(number)) for number in range(300)]
         await actors[0].poll(0, writes=True)
@@ -584,7 +584,7 @@ async def test_a_method_that_rarely_writes_is_not_limited_by_the_store() -> None
         assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
-async def test_throttled_calls_follow_their_actors_or_are_cancelled() -> None:
+async def test_throttled_calls_can_be_redirected_or_cancelled() -> None:
     async with create_cluster() as cluster:
         await cluster.client.actor(Worker, "first").write()
         actors = [cluster.client.actor(Worker, str(number)) for number in range(50)]
@@ -612,7 +612,7 @@ async def test_calls_that_expire_in_the_stream_do_not_run() -> None:
         assert await actor.read() == 0
 
 
-async def test_a_local_caller_that_retries_immediately_does_not_block_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_local_retry_loop_does_not_block_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Worker, "mailbox_max", 0)
     async with create_cluster() as cluster:
         actor = cluster.hosts["host-1"].client.actor(Worker, "a")
@@ -626,7 +626,7 @@ async def test_a_local_caller_that_retries_immediately_does_not_block_the_host(m
         await running
 
 
-async def test_retries_stay_within_their_budget_and_still_succeed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retries_succeed_within_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "RETRIES_PER_S", 5)
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         await cluster.kill("host-1")
@@ -651,13 +651,13 @@ async def test_first_burst_keeps_the_lease(kind: type[Actor], name: str) -> None
         assert not cluster.hosts["host-1"].runtime.stats.deactivations
 
 
-async def test_cooperative_job_starves_nobody() -> None:
+async def test_cooperative_job_does_not_starve_other_calls() -> None:
     async with ActorTestCluster([Worker]) as cluster:
         job = cluster.client.actor(Worker, "job", timeout_ms=60_000).calculate_in_steps(1000, 20)
         await asyncio.gather(job, *(cluster.client.actor(Worker, str(n), timeout_ms=3000).read() for n in range(200)))
 
 
-async def test_row_that_is_always_locked_sheds_nobody() -> None:
+async def test_permanently_locked_row_sheds_no_other_calls() -> None:
     async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
         write = cluster.client.actor(Worker, "locked").write
         for _ in range(7):

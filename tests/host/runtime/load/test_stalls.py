@@ -1,4 +1,4 @@
-"""Garbage collection pauses are told apart from turns that block the event loop."""
+"""Tests that a stall of the event loop is attributed to its cause: garbage collection, a turn or other code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`owned` functions on virtual time: placement, handoff, failures and validation."""
+"""Tests `owned` functions on virtual time: placement, handoff, failures and validation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from callboard.testing.virtual_time import current_process
 from tests.support.owned_work import KEYS, Work, now_s
 
 
-async def test_keys_restart_without_a_caller_and_the_store_rejects_the_former_owner() -> None:
+async def test_keys_restart_after_crash_and_fence_old_owner() -> None:
     work = Work()
     function = owned("Work", keys=KEYS)(work.run)
     async with ActorTestCluster([function], hosts=3) as cluster:
@@ -48,7 +48,8 @@ async def test_keys_restart_without_a_caller_and_the_store_rejects_the_former_ow
 
 
 @pytest.mark.parametrize("grace_ms", [0, 4_000])
-async def test_moves_wait_for_grace_and_cleanup_and_never_back_off(grace_ms: int) -> None:
+async def test_move_waits_for_grace_period_and_cleanup(grace_ms: int) -> None:
+    """Repeated moves do not count as crashes, so the next owner starts without a backoff."""
     work = Work(cleanup_s=3)
     function = owned("Work", keys=["only"], grace_ms=grace_ms)(work.run)
     async with ActorTestCluster([function]) as cluster:
@@ -62,7 +63,7 @@ async def test_moves_wait_for_grace_and_cleanup_and_never_back_off(grace_ms: int
             assert start + grace_ms / 1000 + 3 <= end <= following < end + 1.5
 
 
-async def test_a_function_that_heeds_the_signal_moves_before_its_grace_period_ends() -> None:
+async def test_returning_early_ends_grace_period() -> None:
     starts = []
 
     @owned("Work", keys=["only"], grace_ms=60_000)
@@ -78,7 +79,7 @@ async def test_a_function_that_heeds_the_signal_moves_before_its_grace_period_en
         assert starts[-1] > asked_s
 
 
-async def test_lease_loss_cancels_without_grace_and_is_not_a_crash() -> None:
+async def test_lease_loss_cancels_without_grace_or_backoff() -> None:
     work = Work()
     async with ActorTestCluster([owned("Work", keys=["only"], grace_ms=60_000)(work.run)]) as cluster:
         for losses in range(1, 5):
@@ -105,7 +106,7 @@ class SlowStore(MemoryStore):
         return await super().load(key, fence)
 
 
-async def test_slow_store_is_not_a_crash() -> None:
+async def test_slow_store_causes_no_crash_backoff() -> None:
     work, store = Work(), SlowStore()
     store.delay_s = 3
     async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:
@@ -117,7 +118,7 @@ async def test_slow_store_is_not_a_crash() -> None:
             await cluster.rejoin("host-1")
 
 
-async def test_clearing_a_marker_is_bounded() -> None:
+async def test_clearing_crash_marker_times_out() -> None:
     work, store = Work(), SlowStore()
     function = owned("Work", keys=["only"], grace_ms=0)(work.run)
     async with ActorTestCluster([function], hosts=2, store=store) as cluster:
@@ -134,7 +135,7 @@ async def test_clearing_a_marker_is_bounded() -> None:
         assert store.waiting == 0
 
 
-async def test_late_clearing_spares_the_next_marker() -> None:
+async def test_delayed_clear_keeps_next_crash_marker() -> None:
     work, store, delays_s = Work(), SlowStore(), [5]
 
     @owned("Work", keys=["only"])
@@ -165,9 +166,10 @@ async def test_a_paused_owner_cleans_up_and_survives() -> None:
 
 
 @pytest.mark.parametrize(("how", "grace_ms"), [("move", 0), ("stop", 0), ("stop", 60_000)])
-async def test_ignoring_cancellation_exits_before_the_next_owner_starts(
+async def test_host_exits_if_function_ignores_cancellation(
     how: str, grace_ms: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The process must exit before the key's next owner starts."""
     hosts_at_start = []
 
     @owned("Work", keys=["only"], grace_ms=grace_ms)
@@ -223,7 +225,7 @@ async def test_the_activation_limit_does_not_shorten_a_backoff() -> None:
     assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2]
 
 
-async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.LogCaptureFixture) -> None:
+async def test_keys_follow_query_and_survive_its_failures(caplog: pytest.LogCaptureFixture) -> None:
     work = Work()
     listed: Any = ["a", "", 7, ["x"], "b"]
 
@@ -247,7 +249,7 @@ async def test_keys_follow_the_query_and_outlast_its_failures(caplog: pytest.Log
 
 
 @pytest.mark.slow
-async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover() -> None:
+async def test_crashing_key_backs_off_while_others_recover() -> None:
     work, kills = Work(), []
 
     @owned("Work", keys=[*KEYS, "poison"])
@@ -261,7 +263,7 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
 
     async with ActorTestCluster([function], hosts=6) as cluster:
         await cluster.advance(400_000)
-        assert len(kills) in {4, 5}  # from the third crash on, it waits between 150 and 300 s
+        assert len(kills) in {4, 5}  # from the third crash on, the key waits between 150 and 300 s
 
         def list_problems() -> list[str]:
             return [each for host in cluster.hosts.values() for each in host.report_load().problems]
@@ -271,7 +273,7 @@ async def test_a_key_that_kills_its_process_is_backed_off_and_the_others_recover
         assert "Work/poison" in list_problems()[0]
 
 
-async def test_a_stopping_host_runs_no_turns_while_functions_clean_up() -> None:
+async def test_stopping_host_starts_no_turns_during_cleanup() -> None:
     work, turns = Work(cleanup_s=2), []
 
     class Worker(Actor):
@@ -296,7 +298,7 @@ async def test_starts_are_paced() -> None:
     assert max(Counter(work.starts).values()) <= 50
 
 
-async def test_actor_state_under_the_same_name_is_never_overwritten(caplog: pytest.LogCaptureFixture) -> None:
+async def test_actor_state_with_same_name_is_not_overwritten(caplog: pytest.LogCaptureFixture) -> None:
     work, store, key = Work(), MemoryStore(), ActorKey("test", "Work", "only")
     await store.commit(Commit(key, b"state", expected_version=0, fence=0))
     async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:

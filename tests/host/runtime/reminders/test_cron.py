@@ -11,13 +11,13 @@ import pytest
 from callboard.host.runtime.reminders.cron import compute_next_time_ms
 
 
-def ms(text: str) -> int:
+def parse_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def times(schedule: str, after: str, count: int) -> list[str]:
-    """In UTC, each looked up from the one before, as hosts do."""
-    found, now_ms = [], ms(after)
+def list_due_times(schedule: str, after: str, count: int) -> list[str]:
+    """Return the next `count` due times in UTC. Each is computed from the previous one, as on a host."""
+    found, now_ms = [], parse_ms(after)
     for _ in range(count):
         now_ms = compute_next_time_ms(schedule, now_ms)
         found.append(f"{datetime.fromtimestamp(now_ms / 1000, UTC):%d %H:%M}")
@@ -28,15 +28,15 @@ def times(schedule: str, after: str, count: int) -> list[str]:
     ("schedule", "after", "expected"),
     [
         ("0 9 * * MON-FRI Europe/Berlin", "2026-03-27T12:00Z", ["30 07:00", "31 07:00"]),
-        ("30 2 * * * Europe/Berlin", "2026-03-28T12:00Z", ["29 01:00", "30 00:30"]),  # half past two is left out
-        ("30 2 * * * Europe/Berlin", "2026-10-24T12:00Z", ["25 00:30", "26 01:30"]),  # half past two comes twice
-        ("30 2 * * * Europe/Berlin", "2026-10-25T01:10Z", ["26 01:30"]),  # asked between both
+        ("30 2 * * * Europe/Berlin", "2026-03-28T12:00Z", ["29 01:00", "30 00:30"]),  # 02:30 is skipped
+        ("30 2 * * * Europe/Berlin", "2026-10-24T12:00Z", ["25 00:30", "26 01:30"]),  # 02:30 occurs twice
+        ("30 2 * * * Europe/Berlin", "2026-10-25T01:10Z", ["26 01:30"]),  # between the two occurrences
         ("0 * * * * Europe/Berlin", "2026-10-24T23:30Z", ["25 00:00", "25 01:00", "25 02:00"]),
         ("0 0 29 2 * UTC", "2026-01-01T00:00Z", ["29 00:00"]),
     ],
 )
 def test_schedules_follow_the_wall_clock(schedule: str, after: str, expected: list[str]) -> None:
-    assert times(schedule, after, len(expected)) == expected
+    assert list_due_times(schedule, after, len(expected)) == expected
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_invalid_schedules_are_reported(schedule: str, text: str) -> None:
         ("Europe/Berlin", "2024-10-26"),
     ],
 )
-def test_a_wildcard_schedule_comes_whenever_the_clock_matches(zone: str, day: str) -> None:
+def test_wildcard_schedule_fires_at_each_local_match(zone: str, day: str) -> None:
     start = round(datetime.fromisoformat(f"{day}T00:00Z").timestamp())
     clock = {1000 * at: datetime.fromtimestamp(at, ZoneInfo(zone)) for at in range(start, start + 10 * 86_400, 900)}
     for hour in (0, 1, 2, 3, 12, 23):

@@ -19,7 +19,7 @@ from callboard.host.common.limits import ReminderSettings, RuntimeLimits
 from callboard.host.runtime.reminders.cron import compute_next_time_ms
 from callboard.testing import ActorTestCluster, settle
 from callboard.testing.virtual_time import advance, get_virtual_loop
-from tests.support.single_host import NAMESPACE, LoneHost
+from tests.support.single_host import NAMESPACE, SingleHost
 
 pytestmark = pytest.mark.virtual_time
 
@@ -28,13 +28,13 @@ YEAR_MS = 365 * 24 * 60 * MINUTE_MS
 
 
 class Sleeper(Actor):
-    """Notes when it is woken."""
+    """Records each delivered reminder in `woken`."""
 
     idle_timeout_ms = MINUTE_MS
 
     woken: ClassVar[list[tuple[str, str, bytes]]] = []
     attempts: ClassVar[list[tuple[int, int]]] = []
-    """Time in milliseconds, and number, of each attempt."""
+    """The due time in milliseconds and the attempt number of each delivery attempt."""
     failures: ClassVar[int] = 0
 
     @method
@@ -93,7 +93,7 @@ class Sleeper(Actor):
 
 
 class Stuck(Actor):
-    """Its reminders wait for what never comes."""
+    """An actor whose activation or reminder handler blocks until `ended` is set."""
 
     waits_for: ClassVar[str]
     ended: ClassVar[asyncio.Event]
@@ -107,7 +107,7 @@ class Stuck(Actor):
 
 
 class Deaf(Actor):
-    """Has no on_reminder."""
+    """An actor without `on_reminder`."""
 
     @method
     async def remind(self) -> None:
@@ -115,24 +115,24 @@ class Deaf(Actor):
 
 
 class Hosts:
-    """Hosts on one store."""
+    """A group of hosts that share one store."""
 
     def __init__(self, store: MemoryStore) -> None:
         self.store = store
-        self.hosts: list[LoneHost] = []
+        self.hosts: list[SingleHost] = []
         Sleeper.woken, Sleeper.attempts, Sleeper.failures = [], [], 0
 
-    def add(self, **reminders: int) -> LoneHost:
-        """One more, with a fence above the others'. It gets its slots immediately."""
+    def add(self, **reminders: int) -> SingleHost:
+        """Add a host, and grant it all slots with a higher fencing token than any earlier host's."""
         limits = RuntimeLimits(reminders=ReminderSettings(**reminders))
         fence = max((host.fence for host in self.hosts), default=0)
-        host = LoneHost(Sleeper, Stuck, Deaf, store=self.store, limits=limits, fence=fence)
+        host = SingleHost(Sleeper, Stuck, Deaf, store=self.store, limits=limits, fence=fence)
         host.give()
         self.hosts.append(host)
         return host
 
-    async def kept(self) -> list[str]:
-        """Names of what the store holds."""
+    async def list_stored_names(self) -> list[str]:
+        """Return the names of the stored `Sleeper` reminders."""
         everything = ReminderQuery(NAMESPACE, "Sleeper", 0, 1 << 16, 1 << 60)
         return [reminder.name for reminder in await self.store.list_reminders(everything)]
 
@@ -156,7 +156,7 @@ def store() -> MemoryStore:
     return MemoryStore()
 
 
-async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Hosts) -> None:
+async def test_reminders_beyond_host_limits_stay_in_store(hosts: Hosts) -> None:
     Stuck.waits_for, Stuck.ended = "a web hook", asyncio.Event()
     for number in range(20):
         key = ActorKey(NAMESPACE, "Stuck", str(number))
@@ -170,7 +170,7 @@ async def test_reminders_beyond_the_bounds_of_a_host_wait_in_the_store(hosts: Ho
     assert await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Stuck", 0, 1 << 16, 1 << 60)) == ()
 
 
-async def test_a_rejected_reminder_leaves_nothing_in_the_host(hosts: Hosts) -> None:
+async def test_rejected_reminder_is_not_queued(hosts: Hosts) -> None:
     host = hosts.add()
     with pytest.raises(ActorFailedError, match="StoreError"):
         await host.actor(Sleeper).remind("x" * 10_000, 1000)
@@ -187,7 +187,7 @@ async def test_missed_runs_are_delivered_once(hosts: Hosts) -> None:
     await advance(499)
     assert len(Sleeper.woken) == 1
     await advance(1)
-    assert len(Sleeper.woken) == 2, "and then in its old rhythm"
+    assert len(Sleeper.woken) == 2, "the reminder did not return to its original schedule"
 
 
 async def test_failures_are_retried(hosts: Hosts) -> None:
@@ -197,18 +197,18 @@ async def test_failures_are_retried(hosts: Hosts) -> None:
     await advance(1000 + 1000 + 2000 + 4000)
     assert Sleeper.failures == 0
     assert Sleeper.woken == []
-    assert await hosts.kept() == ["wake"]
+    assert await hosts.list_stored_names() == ["wake"]
     await advance(4000)
     assert len(Sleeper.woken) == 1
-    assert await hosts.kept() == []
+    assert await hosts.list_stored_names() == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
-async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
+async def test_reminder_that_crashes_host_is_backed_off(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whatever is killed may be the cause, or not: so the pause grows, and operators hear of it after three times."""
+    """The reminder may not be the cause, so it is retried with growing delays, and reported after the third crash."""
     Stuck.waits_for, Stuck.ended = waits_for, asyncio.Event()
     key = ActorKey(NAMESPACE, "Stuck", "a")
     await hosts.store.save_reminder(Reminder(key, "wake", now_ms(), None, b"", "t"), fence=0)
@@ -232,14 +232,14 @@ async def test_a_reminder_that_always_crashes_its_host_is_backed_off(
     assert host.runtime.describe_problems() == []
 
 
-async def test_the_seeded_bug_of_uncounted_lost_attempts_is_detected(
+async def test_uncounted_crashed_attempts_are_detected(
     hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The seeded bug: the store does not learn that an attempt has begun."""
+    """The backoff test must fail if the start of a delivery attempt is not recorded in the store."""
     save = hosts.store.save_reminder
     monkeypatch.setattr(hosts.store, "save_reminder", lambda each, **how: save(evolve(each, unfinished=0), **how))
     with pytest.raises(AssertionError, match=r"\(1, 0\) == \(0, 0\)"):
-        await test_a_reminder_that_always_crashes_its_host_is_backed_off("a web hook", hosts, caplog)
+        await test_reminder_that_crashes_host_is_backed_off("a web hook", hosts, caplog)
 
 
 async def test_delivery_attempts_are_counted_across_hosts(hosts: Hosts) -> None:
@@ -248,15 +248,15 @@ async def test_delivery_attempts_are_counted_across_hosts(hosts: Hosts) -> None:
     await host.actor(Sleeper).remind("wake", 1000, MINUTE_MS)
     await advance(5000)
     (kept,) = await hosts.store.list_reminders(ReminderQuery(NAMESPACE, "Sleeper"))
-    assert (kept.attempts, kept.unfinished) == (3, 0), "a handler that raises has not ended its host"
+    assert (kept.attempts, kept.unfinished) == (3, 0), "a handler's exception must not count as a crash"
     host.take_away()
     hosts.add()
     await advance(MINUTE_MS)
     assert Sleeper.attempts == [*((due_ms, number) for number in range(1, 6)), (due_ms + MINUTE_MS, 1)]
 
 
-class Slow(MemoryStore):
-    """Takes a second for each access to a reminder, fails to load some once, and to delete each at first."""
+class SlowFlakyStore(MemoryStore):
+    """Takes a second per reminder load or commit. Fails each actor's first commit, and some actors' second load."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -285,18 +285,18 @@ class Slow(MemoryStore):
         return await super().commit(commit)
 
 
-@pytest.mark.parametrize("store", [Slow()])
-async def test_a_slow_store_sets_the_pace_and_causes_no_repeats(
-    hosts: Hosts, store: Slow, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("store", [SlowFlakyStore()])
+async def test_slow_store_throttles_delivery_without_duplicates(
+    hosts: Hosts, store: SlowFlakyStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number in range(60):
         key, name = ActorKey(NAMESPACE, "Sleeper", str(number)), "last" if number % 2 else "r"
         await store.save_reminder(Reminder(key, name, 0, None, b"", "t"), fence=0)
     hosts.add(accesses_max=5)
     await advance(2 * MINUTE_MS)
-    assert (len(Sleeper.woken), await hosts.kept()) == (60, [])
-    assert store.waiting_max <= 10, "deliveries that activate their actors go on at the store afterwards"
-    assert 1 <= len(caplog.records) <= 2, "a line a minute"
+    assert (len(Sleeper.woken), await hosts.list_stored_names()) == (60, [])
+    assert store.waiting_max <= 10, "expected at most 5 accesses for deliveries, plus 5 for their turns"
+    assert 1 <= len(caplog.records) <= 2, "expected one warning per minute"
     assert all("reminders are late" in each.getMessage() for each in caplog.records)
 
 
@@ -310,13 +310,13 @@ async def remind_in_each_way(sleeper: Sleeper, when: str) -> None:
 def set_clock(monkeypatch: pytest.MonkeyPatch, ahead_ms: int) -> None:
     monkeypatch.undo()
     clock = type(get_virtual_loop("a reminder"))
-    grant = clock.wall_ms
-    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) + ahead_ms)
+    real_wall_ms = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: real_wall_ms(self) + ahead_ms)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [0, 3 * MINUTE_MS, -3 * MINUTE_MS, YEAR_MS, -YEAR_MS])
-async def test_a_clock_that_is_wrong_for_a_minute_changes_nothing(
+async def test_brief_clock_jump_does_not_affect_reminders(
     hosts: Hosts, ahead_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sleeper = hosts.add().actor(Sleeper)
@@ -354,9 +354,7 @@ async def test_due_times_from_a_wrong_clock_are_recomputed(
 
 
 @pytest.mark.slow
-async def test_a_host_that_starts_with_its_clock_behind_spoils_no_reminder(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reminder_is_on_time_if_host_clock_starts_behind(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     first = hosts.add()
     await first.actor(Sleeper).remind("wake", 10 * MINUTE_MS, 10 * MINUTE_MS)
     first.take_away()
@@ -372,7 +370,7 @@ async def test_a_host_that_starts_with_its_clock_behind_spoils_no_reminder(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["a web hook", "its activation"])
-async def test_handlers_that_hang_stop_no_others(
+async def test_hanging_handlers_do_not_block_other_reminders(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
 ) -> None:
     host = hosts.add(deliveries_max=10)
@@ -390,12 +388,12 @@ async def test_handlers_that_hang_stop_no_others(
     assert len(named) == 3
     assert all("Stuck/" in text and "slow reminder handlers" in text for text in named)
     await advance(10 * MINUTE_MS)
-    assert host.runtime.reminders.delivery.count_running() == (0, 30), "none is delivered again while its handler runs"
+    assert host.runtime.reminders.delivery.count_running() == (0, 30), "a running reminder was delivered again"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mishap", ["none", "it raises", "its host dies", "another `remind` fails"])
-async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts, mishap: str) -> None:
+async def test_rescheduling_in_handler_loses_no_run(hosts: Hosts, mishap: str) -> None:
     await hosts.store.save_reminder(Reminder(ActorKey(NAMESPACE, "Sleeper", "a"), "again", 0, None, b"", "t"), fence=0)
     first, Sleeper.failures = hosts.add(), int(mishap == "it raises")
     await advance(500)
@@ -408,11 +406,11 @@ async def test_a_handler_that_reschedules_its_reminder_loses_no_run(hosts: Hosts
     await advance(MINUTE_MS)
     assert Sleeper.woken == [("a", "again", b"")]
     await advance(10 * MINUTE_MS)
-    assert (Sleeper.woken[1:], await hosts.kept()) == ([("a", "again", b"next")], [])
+    assert (Sleeper.woken[1:], await hosts.list_stored_names()) == ([("a", "again", b"next")], [])
 
 
 @pytest.mark.slow
-async def test_a_failing_handler_does_not_undo_the_reminder_that_a_background_task_has_set(hosts: Hosts) -> None:
+async def test_failed_handler_keeps_reminder_set_by_task(hosts: Hosts) -> None:
     sleeper, Sleeper.failures = hosts.add().actor(Sleeper), 1
     await sleeper.remind("again", 1000)
     await sleeper.remind_later("again", b"of the task")
@@ -420,8 +418,8 @@ async def test_a_failing_handler_does_not_undo_the_reminder_that_a_background_ta
     assert (Sleeper.failures, Sleeper.woken) == (0, [("a", "again", b"of the task")])
 
 
-class Locked(MemoryStore):
-    """Transactions of the application, which stay open, lock the rows of the actors that were woken by "locks"."""
+class LockedRowStore(MemoryStore):
+    """Simulates an open application transaction on the row of each actor that received the reminder "locks"."""
 
     async def load_reminder(self, key: ActorKey, name: str, *, fence: int) -> Reminder | None:
         if (key.actor_id, "locks", b"") in Sleeper.woken:
@@ -434,8 +432,8 @@ class Locked(MemoryStore):
         return await super().commit(commit)
 
 
-@pytest.mark.parametrize("store", [Locked()])
-async def test_transactions_that_stay_open_stop_no_other_reminders(hosts: Hosts) -> None:
+@pytest.mark.parametrize("store", [LockedRowStore()])
+async def test_open_transactions_do_not_block_other_reminders(hosts: Hosts) -> None:
     for number, name in enumerate([*["locks"] * 10, "other"]):
         key, due_ms = ActorKey(NAMESPACE, "Sleeper", str(number)), now_ms() + 1000 * number
         await hosts.store.save_reminder(Reminder(key, name, due_ms, None, b"", "t"), fence=0)
@@ -445,7 +443,7 @@ async def test_transactions_that_stay_open_stop_no_other_reminders(hosts: Hosts)
 
 
 async def test_old_owners_deliver_nothing(hosts: Hosts) -> None:
-    """An owner that still believes in its right is stopped by its fence before it wakes the actor."""
+    """A former owner may still hold its grant. The store rejects its stale fencing token before the handler runs."""
     old = hosts.add()
     await old.actor(Sleeper).remind("wake", 5000)
     new = hosts.add()
@@ -454,12 +452,12 @@ async def test_old_owners_deliver_nothing(hosts: Hosts) -> None:
     await advance(6000)
     assert Sleeper.woken == []
     assert old.runtime.stats.stale_rejected > 0
-    assert await hosts.kept() == ["wake"]
+    assert await hosts.list_stored_names() == ["wake"]
     await old.runtime.close()
 
 
-class LosesReplies(MemoryStore):
-    """The connection ends when a reminder has been written, or before a reminder is deleted."""
+class DisconnectingStore(MemoryStore):
+    """Loses the connection just after writing a reminder, or just before deleting one."""
 
     loses = True
 
@@ -471,8 +469,8 @@ class LosesReplies(MemoryStore):
         raise StoreUnavailableError("no answer")
 
 
-@pytest.mark.parametrize("store", [LosesReplies()])
-async def test_a_reminder_is_on_time_after_a_write_with_unknown_outcome(hosts: Hosts, store: LosesReplies) -> None:
+@pytest.mark.parametrize("store", [DisconnectingStore()])
+async def test_reminder_is_on_time_after_unknown_commit_outcome(hosts: Hosts, store: DisconnectingStore) -> None:
     host = hosts.add()
     for call in (host.actor(Sleeper).remind("wake", 500), host.actor(Sleeper).cancel("wake")):
         with pytest.raises(ActorFailedError, match="no answer"):
@@ -482,7 +480,7 @@ async def test_a_reminder_is_on_time_after_a_write_with_unknown_outcome(hosts: H
     assert [name for _, name, _ in Sleeper.woken] == ["wake"]
 
 
-async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_it_waits(hosts: Hosts) -> None:
+async def test_only_running_deliveries_count_against_limit(hosts: Hosts) -> None:
     host = hosts.add()
     await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
     work = await host.begin(host.actor(Sleeper).work(2000))
@@ -493,9 +491,9 @@ async def test_a_delivery_counts_against_the_limit_while_it_runs_but_not_while_i
     assert host.runtime.reminders.delivery.count_running() == (1, 0)
 
 
-async def test_a_busy_actor_is_not_a_failure_and_delays_no_other(hosts: Hosts) -> None:
+async def test_busy_actor_does_not_delay_other_reminders(hosts: Hosts) -> None:
     host = hosts.add(deliveries_max=2)
-    minutes = 3  # longer than an idle activation lives
+    minutes = 3  # longer than the idle timeout
     works = [
         await host.begin(host.actor(Sleeper, f"busy-{number}", timeout_ms=60 * MINUTE_MS).work(minutes * MINUTE_MS))
         for number in range(5)
@@ -521,7 +519,7 @@ async def test_schedules_recur(hosts: Hosts) -> None:
         assert len(Sleeper.woken) == count
 
 
-async def test_reminders_are_listed_and_cancelled_from_outside(hosts: Hosts) -> None:
+async def test_reminders_can_be_listed_and_cancelled_via_store(hosts: Hosts) -> None:
     host = hosts.add()
     for actor_id in ("a", "b"):
         for name in ("one", "two"):
@@ -535,7 +533,7 @@ async def test_reminders_are_listed_and_cancelled_from_outside(hosts: Hosts) -> 
     assert sorted((actor_id, name) for actor_id, name, _ in Sleeper.woken) == [("a", "two"), ("b", "two")]
 
 
-async def test_a_store_that_does_not_answer_delays_reminders_and_is_logged_once(
+async def test_store_outage_delays_reminders_and_is_logged_once(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = hosts.add()
@@ -579,7 +577,7 @@ async def test_invalid_reminders_are_reported(hosts: Hosts) -> None:
             await host.actor(Sleeper).plan("r", schedule)
 
 
-async def test_repeatedly_granted_slots_do_not_delay_scanning_others(hosts: Hosts) -> None:
+async def test_repeated_grants_do_not_delay_scan_of_other_slots(hosts: Hosts) -> None:
     host = hosts.add()
     await host.actor(Sleeper).remind("far", 5 * MINUTE_MS)
     for _ in range(11):
@@ -588,21 +586,19 @@ async def test_repeatedly_granted_slots_do_not_delay_scanning_others(hosts: Host
     assert Sleeper.woken == [("a", "far", b"")]
 
 
-async def test_a_queued_reminder_survives_a_small_backward_clock_step(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_queued_reminder_survives_backward_clock_step(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     host = hosts.add(deliveries_max=1)
     await host.actor(Sleeper, "a").remind("again", 1000)  # its handler takes a second
     await host.actor(Sleeper, "b").remind("waits", 1500)
     await advance(1600)
     clock = type(host.clock)
-    grant = clock.wall_ms
-    monkeypatch.setattr(clock, "wall_ms", lambda self: grant(self) - 1000)
+    real_wall_ms = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda self: real_wall_ms(self) - 1000)
     await advance(2000)
     assert ("b", "waits", b"") in Sleeper.woken
 
 
-async def test_former_times_of_a_reminder_do_not_pile_up(hosts: Hosts) -> None:
+async def test_rescheduling_does_not_grow_queue(hosts: Hosts) -> None:
     host = hosts.add()
     await host.actor(Sleeper).remind("first", 1000)
     for number in range(50):
@@ -640,7 +636,7 @@ async def test_reminders_that_on_activate_sets_are_delivered(times: dict[str, An
     assert (woken["first"], woken["second"]) == (runs, runs)
 
 
-async def test_on_activate_can_change_a_reminder_without_losing_the_due_run() -> None:
+async def test_changing_reminder_in_on_activate_keeps_due_run() -> None:
     payloads, woken = iter([b"old", b"new"]), []
 
     class Feed(Actor):
@@ -660,7 +656,7 @@ async def test_on_activate_can_change_a_reminder_without_losing_the_due_run() ->
     assert woken == [b"new", b"new"]
 
 
-async def test_setting_the_same_schedule_again_keeps_an_overdue_run() -> None:
+async def test_setting_same_schedule_keeps_overdue_run() -> None:
     woken = []
 
     class Report(Actor):
@@ -699,7 +695,7 @@ async def test_consecutive_runs_have_different_due_times() -> None:
     assert len(set(dues)) == 3
 
 
-async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
+async def test_reminder_does_not_activate_deleted_actor() -> None:
     activations: list[object] = []
 
     class Feed(Actor):
@@ -720,8 +716,8 @@ async def test_the_reminder_of_a_deleted_actor_does_not_activate_it() -> None:
     assert len(activations) == 1
 
 
-class RepliesLate(MemoryStore):
-    """Takes 20 ms to answer the accesses by which a host prepares a delivery."""
+class SlowDeliveryStore(MemoryStore):
+    """Takes 20 ms to respond to each access that prepares a delivery."""
 
     async def load_reminder(self, *arguments: Any, **named: Any) -> Reminder | None:
         return await asyncio.sleep(0.02, await super().load_reminder(*arguments, **named))
@@ -735,10 +731,10 @@ class RepliesLate(MemoryStore):
 @pytest.mark.parametrize("name", ["r", "another"])
 @pytest.mark.parametrize("replaces", [False, True])
 @pytest.mark.parametrize("is_active", [False, True])
-async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_reminder(
+async def test_no_delivery_after_interleaved_cancel_or_replace(
     hosts: Hosts, name: str, replaces: bool, is_active: bool
 ) -> None:
-    hosts.store = RepliesLate()
+    hosts.store = SlowDeliveryStore()
     await hosts.store.open()
     host, due_ms = hosts.add(), 1000 if is_active else 2 * MINUTE_MS
     for late_ms in range(-5, 70, 10):
@@ -754,7 +750,7 @@ async def test_no_delivery_begins_after_an_interleaving_method_has_ended_the_rem
     assert {attempt for _, attempt in Sleeper.attempts} == {1}
 
 
-class AcknowledgesLate(MemoryStore):
+class SlowCommitStore(MemoryStore):
     """Takes 20 ms to acknowledge that an actor has set a reminder with the payload "slow"."""
 
     async def save_reminder(self, reminder: Reminder, **named: Any) -> bool:
@@ -766,7 +762,7 @@ class AcknowledgesLate(MemoryStore):
 
 
 class Replanned(Actor):
-    """Sets its reminder beside the handler, which takes a second."""
+    """An actor whose methods can change its reminder while the one-second handler is running."""
 
     async def on_activate(self) -> None:
         self.came: list[tuple[bytes, int]] = []
@@ -794,29 +790,29 @@ class Replanned(Actor):
 
 @pytest.fixture
 async def replanned() -> Replanned:
-    store = AcknowledgesLate()
+    store = SlowCommitStore()
     await store.open()
-    host = LoneHost(Replanned, store=store)
+    host = SingleHost(Replanned, store=store)
     host.give()
     return host.actor(Replanned)
 
 
 @pytest.mark.parametrize("at_ms", [975, 985, 995, 1005, 1500, 2010, 2500])
-async def test_a_reminder_keeps_its_times_whenever_it_replaces_another(replanned: Replanned, at_ms: int) -> None:
+async def test_replacement_reminder_keeps_its_schedule(replanned: Replanned, at_ms: int) -> None:
     await asyncio.gather(replanned.plan(1000, 30_000), asyncio.sleep(at_ms / 1000))
     await replanned.plan(0, 5000, b"slow")
     await advance(12_000)
     assert [attempt for payload, attempt in await replanned.report() if payload] == [1, 1, 1]
 
 
-async def test_the_stored_one_of_two_concurrently_set_reminders_is_on_time(replanned: Replanned) -> None:
+async def test_last_of_two_concurrent_reminders_is_on_time(replanned: Replanned) -> None:
     await replanned.report()
     await asyncio.gather(replanned.plan(30_000, None, b"slow"), replanned.plan(1000, None, b"last"))
     await advance(2000)
     assert await replanned.report() == [(b"last", 1)]
 
 
-async def test_a_deletion_just_before_a_delivery_is_not_a_failure(
+async def test_deletion_just_before_delivery_logs_no_error(
     replanned: Replanned, caplog: pytest.LogCaptureFixture
 ) -> None:
     await asyncio.gather(replanned.plan(1000), asyncio.sleep(1.004))
@@ -826,7 +822,7 @@ async def test_a_deletion_just_before_a_delivery_is_not_a_failure(
 
 
 @pytest.mark.slow
-async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_random_store_delays_leave_no_reminder_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     random, store = Random(1), MemoryStore()
 
     async def delayed(access: Any, *arguments: Any, **named: Any) -> Any:
@@ -842,7 +838,7 @@ async def test_no_order_of_writes_and_answers_leaves_a_reminder_overdue(monkeypa
         monkeypatch.setattr(store, name, partial(delayed, getattr(store, name)))
     await store.open()
     limits = RuntimeLimits(reminders=ReminderSettings(accesses_max=1000, deliveries_max=1000))
-    host = LoneHost(Replanned, store=store, limits=limits)
+    host = SingleHost(Replanned, store=store, limits=limits)
     host.give()
     await asyncio.gather(*(change(host.actor(Replanned, str(number // 4))) for number in range(1200)))
     await advance(16_000)

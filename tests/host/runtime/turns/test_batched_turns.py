@@ -1,4 +1,4 @@
-"""Tests `batch_turns` with deadlines, moves, timers and tasks. `test_atomic_turns` compares it with the model."""
+"""Tests `batch_turns` with deadlines, moves, timers and tasks. test_atomic_turns.py compares it with the model."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Log(Actor):
 
 
 class SlowStore(MemoryStore):
-    """Each commit takes a second, except for those that `fails` and `hangs` name by their number."""
+    """Takes a second per commit. Commit number `fails` raises, and commit number `hangs` takes an hour."""
 
     commits = fails = hangs = 0
 

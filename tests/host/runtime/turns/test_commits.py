@@ -1,4 +1,4 @@
-"""Rare paths of a commit, on which a mistake would lose state or a reminder."""
+"""Tests rare paths of a commit, on which a mistake would lose state or a reminder."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Alarm(Actor):
 
 
 class DelayingStore(MemoryStore):
-    """Times out on the first commit, and keeps it. If `races`, it arrives just ahead of the second."""
+    """Times out on the first commit. If `races` is set, applies that commit just before the second one."""
 
     def __init__(self, *, races: bool) -> None:
         super().__init__()
@@ -100,7 +100,7 @@ async def test_reminder_fires_after_failed_cancellation() -> None:
         assert await alarm.read() == ["ring"]
 
 
-async def test_overlapping_commit_keeps_rescheduling() -> None:
+async def test_overlapping_commit_keeps_rescheduled_reminder() -> None:
     async with ActorTestCluster([Alarm]) as cluster:
         alarm = cluster.client.actor(Alarm, "a")
         await alarm.schedule("snooze")

@@ -67,7 +67,7 @@ async def test_task_cannot_delete() -> None:
     assert "only in a turn" in errors[0]
 
 
-async def test_acknowledged_change_survives_an_overlapping_deletion() -> None:
+async def test_acknowledged_change_survives_concurrent_delete() -> None:
     async with ActorTestCluster([Cart]) as cluster:
         for times in product((0.1, 0.3, 0.5), (0, 0.3)):
             cart = cluster.client.actor(Cart, str(times))
@@ -81,7 +81,7 @@ async def test_overlapping_read_succeeds() -> None:
         await asyncio.gather(cart.get(1), cart.check_out())
 
 
-async def test_acknowledged_reminder_survives_an_overlapping_deletion() -> None:
+async def test_acknowledged_reminder_survives_concurrent_delete() -> None:
     async with ActorTestCluster([Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
         failed, error = await asyncio.gather(cart.remind(), cart.delete_if_empty(0.2, 0.2), return_exceptions=True)

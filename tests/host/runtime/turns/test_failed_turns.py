@@ -151,7 +151,7 @@ async def test_a_thread_cannot_overwrite_a_later_turn(cluster: ActorTestCluster,
     assert isinstance(outcome, RuntimeError)
 
 
-async def test_a_callback_from_outside_can_call_the_actor(cluster: ActorTestCluster) -> None:
+async def test_external_callback_can_call_actor(cluster: ActorTestCluster) -> None:
     actors = list[Booking]()
     await play(cluster, actors.append)
     with pytest.raises(RuntimeError, match="call a method"):
@@ -189,7 +189,7 @@ async def test_a_thread_may_use_the_state_during_its_turn(cluster: ActorTestClus
     assert await read(cluster) == ["booked"]
 
 
-async def test_work_of_on_activate_survives_a_failure_of_the_first_call(
+async def test_on_activate_work_survives_failed_first_call(
     cluster: ActorTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work(actor: Booking) -> None:
@@ -224,7 +224,7 @@ async def test_a_background_task_ends_with_its_activation(cluster: ActorTestClus
     assert Booking.log == ["connected", "closed", *["deactivated"] * (end not in {"lease loss", "failed turn"})]
 
 
-async def test_background_tasks_are_bounded_and_their_failures_logged(
+async def test_background_tasks_are_bounded_and_failures_logged(
     cluster: ActorTestCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def crash() -> None:
@@ -237,7 +237,7 @@ async def test_background_tasks_are_bounded_and_their_failures_logged(
         await play(cluster, lambda actor: [actor.context.start_task(asyncio.sleep(1)) for _ in range(1001)])
 
 
-async def test_a_long_turn_learns_that_its_actor_should_move(cluster: ActorTestCluster) -> None:
+async def test_long_turn_is_notified_of_move(cluster: ActorTestCluster) -> None:
     async def work(actor: Booking) -> None:
         actor.events.append(str(actor.context.leaving))
         await actor.context.wait_until_leaving()
@@ -259,7 +259,7 @@ async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluste
         await cluster.advance(10_000)
         assert Booking.log.count("connected") == deploys + 1
         (stored,) = await cluster.store.list_reminders(ReminderQuery("test", "Booking"))
-        assert stored.unfinished == 1, "only the running attempt"
+        assert stored.unfinished == 1, "only the running attempt may count as unfinished"
         owner = cluster.owner(Booking, "a")
         await cluster.add_host()
         await cluster.stop(owner)
@@ -267,7 +267,7 @@ async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluste
 
 
 class Feed(Actor):
-    """Goes on in the background, also when its activation has ended."""
+    """An actor with a plain asyncio task that keeps running after deactivation."""
 
     count = persistent(int)
 
@@ -299,7 +299,7 @@ async def test_tasks_of_an_ended_activation_write_nothing() -> None:
 
 @dataclass
 class Offer:
-    """A state whose validator refuses later what it has accepted, as one that reads the clock does."""
+    """A state whose validator can reject a value that it accepted earlier, like a validator that reads the clock."""
 
     price: int = 0
     rejected: ClassVar[int | None] = None
@@ -320,7 +320,7 @@ class Seller(Actor):
         return self.offer.price
 
 
-async def test_changes_that_cannot_be_undone_end_with_the_activation(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_rollback_deactivates_actor(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ActorTestCluster([Seller], hosts=1) as cluster:
         seller = cluster.client.actor(Seller, "a")
         await seller.add(5)

@@ -40,7 +40,7 @@ class Replies(Actor):
 
 
 class Deregistration(Actor):
-    """Calls itself in its last turn."""
+    """An actor that calls itself in `on_deactivate`."""
 
     errors: ClassVar[list[str]] = []
 
@@ -73,7 +73,7 @@ async def test_a_deactivation_deadlock_fails_immediately() -> None:
     assert len(Deregistration.errors) == 2
 
 
-async def test_each_turn_begins_with_the_context_variables_of_its_activation() -> None:
+async def test_turn_starts_with_activation_context_variables() -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         for name in ("acme", "acme", "other", "acme"):
             assert await cluster.hosts["host-1"].client.actor(Mail, name).whose() == f"{name} de"
@@ -94,7 +94,7 @@ async def test_a_reminder_does_not_mistake_deactivation_for_a_move() -> None:
 
 
 class SlowStore(MemoryStore):
-    """Serves 20 accesses a second, in the order in which they came."""
+    """Serves 20 accesses per second, in order of arrival."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,11 +122,9 @@ class Tally(Actor):
 @pytest.mark.virtual_time
 @pytest.mark.slow
 @pytest.mark.parametrize("loads_max", [10, 300])
-async def test_a_burst_of_activations_completes_as_many_calls_as_the_store_allows(
-    loads_max: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_activation_burst_uses_store_capacity(loads_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "LOADS_MAX", loads_max)
     async with ActorTestCluster(actors=[Tally], hosts=1, store=SlowStore()) as cluster:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
         assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) >= 75
-        await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load is ahead of it
+        await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load delays this call

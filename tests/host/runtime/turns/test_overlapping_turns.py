@@ -1,4 +1,4 @@
-"""Interleaved calls neither deadlock with the end of their activation nor keep an unsavable state alive."""
+"""Tests that interleaving calls neither deadlock with deactivation nor keep an unsavable state in memory."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Tally(Actor):
 
 @pytest.mark.parametrize("hops", [0, 1])
 @pytest.mark.parametrize("period_ms", [350, 700])
-async def test_interleaved_calls_reach_their_own_actor_and_do_not_prevent_its_move(period_ms: int, hops: int) -> None:
+async def test_interleaved_self_calls_do_not_block_move(period_ms: int, hops: int) -> None:
     async with ActorTestCluster([Tally], hosts=2) as cluster:
         tally, calls = cluster.client.actor(Tally, "a"), list[asyncio.Task[int]]()
         for number in range(30):
@@ -61,7 +61,7 @@ async def test_interleaved_calls_reach_their_own_actor_and_do_not_prevent_its_mo
 
 @pytest.mark.parametrize("deletes", [False, True])
 @pytest.mark.parametrize("delay_s", [0, 2], ids=["arrives later", "queued"])
-async def test_a_call_to_the_own_ending_activation_runs_or_is_rejected(*, deletes: bool, delay_s: float) -> None:
+async def test_self_call_during_deactivation_does_not_deadlock(*, deletes: bool, delay_s: float) -> None:
     async with ActorTestCluster([Tally]) as cluster:
         tally = cluster.client.actor(Tally, "a")
         call = asyncio.ensure_future(tally.add_later())
@@ -76,7 +76,7 @@ async def test_a_call_to_the_own_ending_activation_runs_or_is_rejected(*, delete
 
 
 @pytest.mark.parametrize("oversized", [False, True])
-async def test_an_unsavable_value_fails_only_the_calls_that_were_running(*, oversized: bool) -> None:
+async def test_unsavable_value_fails_only_running_calls(*, oversized: bool) -> None:
     async with ActorTestCluster([Tally]) as cluster:
         tally, polls = cluster.client.actor(Tally, "a"), list[asyncio.Task[list[str]]]()
         await tally.add()

@@ -1,4 +1,4 @@
-"""Tests the limits on saves that are ahead of their callers."""
+"""Tests the limits on unconfirmed saves: commits with an unknown outcome, and changes behind unread stream results."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Tickets(Actor):
 
 
 @pytest.mark.virtual_time
-async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive() -> None:
+async def test_host_tracks_only_newest_unresolved_commits() -> None:
     async with ActorTestCluster([Tickets], hosts=1, limits=RuntimeLimits(activations_max=2)) as cluster:
         for name in "abc":
             tickets = cluster.client.actor(Tickets, name)
@@ -47,7 +47,7 @@ async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive()
                 await settle()
         assert [await cluster.client.actor(Tickets, name).take(0) for name in "abcabc"] == [1] * 6
         stored = [await cluster.store.load(ActorKey("test", "Tickets", name), 0) for name in "abc"]
-        assert [each.version for each in stored] == [1, 2, 2], "remembered actors write once, although they only read"
+        assert [each.version for each in stored] == [1, 2, 2], "only tracked actors must write once on their next read"
 
 
 @pytest.mark.virtual_time
@@ -62,7 +62,7 @@ async def test_a_stream_saves_only_one_change_ahead_of_its_reader() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_the_end_of_a_stream_saves_no_further_change_ahead_of_its_reader() -> None:
+async def test_stream_does_not_commit_past_unread_results() -> None:
     async with ActorTestCluster([Tickets], hosts=1) as cluster:
         tickets = cluster.client.actor(Tickets, "a")
         stream = tickets.up_to(2)
@@ -74,7 +74,7 @@ async def test_the_end_of_a_stream_saves_no_further_change_ahead_of_its_reader()
 
 
 @pytest.mark.virtual_time
-async def test_a_stream_that_clears_what_it_yielded_loses_nothing_when_its_reader_leaves() -> None:
+async def test_abandoned_stream_keeps_unread_messages() -> None:
     class Inbox(Actor):
         messages = persistent(list[int])
 

@@ -19,18 +19,18 @@ class Tally(Actor):
         return self.count
 
 
-async def test_a_store_that_is_down_is_logged_once_and_no_actor_is_blamed(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def down(*_: object, **__: object) -> None:
+async def test_store_outage_is_logged_once(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log attributes the failed turns to the store, not to the actors."""
+
+    async def raise_unavailable(*_: object, **__: object) -> None:
         raise StoreUnavailableError("no database")
 
     async with ActorTestCluster(actors=[Tally], hosts=1) as cluster:
         reader, writer, new = (cluster.client.actor(Tally, name) for name in ("reader", "writer", "new"))
         await asyncio.gather(reader.add(1), writer.add(1))
         with monkeypatch.context() as patched:
-            patched.setattr(cluster.store, "load", down)
-            patched.setattr(cluster.store, "commit", down)
+            patched.setattr(cluster.store, "load", raise_unavailable)
+            patched.setattr(cluster.store, "commit", raise_unavailable)
             for number in (1, 0, 0):  # after a failed save no method begins until the outcome is known
                 with pytest.raises(ActorFailedError, match="StoreUnavailableError: no database") as failed:
                     await writer.add(number)
