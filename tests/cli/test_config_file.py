@@ -100,3 +100,8 @@ def test_config_check_validates_etcd_certificate(tmp_path: Path) -> None:
     CertificateAuthority().write(tmp_path, valid=-DAY / 2)
     result = CliRunner().invoke(main, ["config", "check", str(config)])
     assert (result.exit_code, "for etcd expired" in " ".join(result.output.split())) == (1, True)
+
+
+def test_a_config_file_cannot_include_another(tmp_path: Path) -> None:
+    (tmp_path / "given").write_text('config = "other"')
+    assert "has no flag --config" in CliRunner().invoke(main, ["config", "check", str(tmp_path / "given")]).output

@@ -18,6 +18,7 @@ import sys
 from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import click
 import pytest
@@ -25,6 +26,7 @@ from attrs import evolve
 from click.testing import CliRunner
 from structlog.testing import capture_logs
 
+from callboard.cli import dev_server
 from callboard.cli.files import write_durably
 from callboard.cli.main import main
 from callboard.cli.printing import format_timestamp, print_reply
@@ -461,3 +463,26 @@ def test_very_long_lease_needs_confirmation() -> None:
     result = CliRunner().invoke(main, ["namespace", "set", "carts", "--lease=30m"])
     assert result.exit_code == 2
     assert "--lease 30m0s cannot be shortened again" in result.stderr
+
+
+@pytest.mark.parametrize("command", [["config", "check"], ["replica", "accept", "--data-dir=."]])
+@pytest.mark.parametrize(("content", "words"), [(None, "cannot read"), (b"\xff\xfe\x00", "is not ")])
+def test_a_missing_or_binary_file_gives_a_one_line_error(
+    command: list[str], content: bytes | None, words: str, tmp_path: Path
+) -> None:
+    if content is not None:
+        (tmp_path / "given").write_bytes(content)
+    result = CliRunner().invoke(main, [*command, str(tmp_path / "given")], catch_exceptions=False)
+    assert result.exit_code == 2
+    assert str(tmp_path / "given") in result.output
+    assert words in result.output or "does not exist" in result.output
+
+
+async def test_only_a_refused_connection_proves_that_a_host_is_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        monkeypatch.setattr(asyncio, "wait_for", lambda work, _: work)  # no time limit on a busy machine
+        assert not await dev_server.is_listening(address)
+    monkeypatch.setattr(asyncio, "open_connection", AsyncMock(side_effect=TimeoutError))
+    assert await dev_server.is_listening(address)

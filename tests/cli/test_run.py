@@ -17,6 +17,7 @@ import pytest
 from attrs import evolve
 
 from callboard.cli import dependent
+from callboard.cli.dependent import wrap_command
 from callboard.core.hosts.messages import Hello
 from callboard.core.state.slot_records import HostRecord
 from callboard.core.state.versions import Policy
@@ -173,3 +174,8 @@ def test_a_command_that_cannot_run_is_reported() -> None:
     _, errors = running.communicate(timeout=DEADLINE_S)
     assert running.returncode == 127
     assert errors == "callboard: cannot run no-such-program: No such file or directory\n"
+
+
+def test_child_does_not_inherit_ignored_signals() -> None:
+    ran = subprocess.run(wrap_command("sh", "-c", "kill -PIPE $$; exit 0"), check=False)
+    assert ran.returncode == -signal.SIGPIPE

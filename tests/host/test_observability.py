@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import aiohttp
 import pytest
@@ -194,3 +195,58 @@ async def test_a_health_report_covers_about_a_minute_of_turns() -> None:
         await host.actor(Cart).add(1)
         host.report_load()
     assert RECENT_MS - 2 * SAMPLE_MS <= host._health.report().turns * renewal_ms <= RECENT_MS
+
+
+async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    class Busy(Actor):
+        @method
+        async def crunch(self, duration_ms: int) -> str:
+            await asyncio.sleep(0)
+            compute(duration_ms)
+            await asyncio.sleep(0)
+            return "done"
+
+    async with ActorTestCluster(actors=[Busy]) as cluster:
+        assert await cluster.client.actor(Busy, "a").crunch(499) == "done"
+        assert caplog.records == []
+        assert await cluster.client.actor(Busy, "b").crunch(500) == "done"
+        text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
+        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=500"]
+
+
+def find_log_entries(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
+    return [caplog.handler.format(record) for record in caplog.records if text in record.getMessage()]
+
+
+async def test_actor_exception_is_logged_once_with_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    class Fails(Actor):
+        @method
+        async def fail(self) -> None:
+            raise KeyError("no such thing")
+
+        @method
+        async def fail_later(self) -> None:
+            self.context.start_timer("t", self.fail, due_ms=10)
+
+        @method
+        async def forget_the_function(self) -> None:
+            self.context.start_timer("t", "fail", due_ms=10)  # type: ignore[arg-type]
+
+    async with ActorTestCluster(actors=[Fails]) as cluster:
+        calls: list[Callable[[], Any]] = [cluster.client.actor(Fails, f"a{n}").fail for n in range(70)]
+        for call in calls:
+            with pytest.raises(ActorFailedError, match="KeyError: 'no such thing'"):
+                await call()
+        entries = find_log_entries(caplog, "an actor raised")
+        assert len(entries) == 60
+        assert "test/Fails/a0.fail" in entries[0]
+        assert 'raise KeyError("no such thing")\n' in entries[0], "the log entry has no readable traceback"
+        await cluster.advance(60_000)
+        assert len(find_log_entries(caplog, "left_out=10")) == 1
+        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is not callable"):
+            await cluster.client.actor(Fails, "a").forget_the_function()
+        caplog.clear()
+        await cluster.client.actor(Fails, "a").fail_later()
+        await cluster.advance(10)
+        (entry,) = caplog.records
+        assert "test/Fails/a.timer 't'" in entry.getMessage()

@@ -7,6 +7,7 @@ import logging
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from attrs import evolve
@@ -81,3 +82,10 @@ def test_host_uses_fallback_log_format_until_configured() -> None:
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     ).stderr.splitlines()
     assert (first[:2], first[23:], second) == ("20", "Z WARNING a", "WARNING:callboard.host.common.logs:b")
+
+
+def test_a_replica_counts_each_rejection_of_a_caller_once() -> None:
+    rejected = RejectedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
+    for _ in range(3):
+        rejected.record("a", "expired")
+    assert [each.count for each in rejected.list_recent()] == [3]

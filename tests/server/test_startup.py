@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import ClientError, ClientSession
@@ -14,9 +15,9 @@ from attrs import evolve
 from structlog.testing import capture_logs
 
 from callboard.consensus.etcd_engine.settings import EtcdSettings
-from callboard.consensus.interface import Peer
+from callboard.consensus.interface import EngineStatus, Leadership, Peer
 from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
-from callboard.server import startup
+from callboard.server import health, startup
 from callboard.server.dapr.sentry import SentryIdentity
 from callboard.server.settings import ServerSettings
 from callboard.server.startup import start_when_possible
@@ -121,3 +122,23 @@ async def test_replica_waiting_for_etcd_is_live_and_stoppable(tmp_path: Path, po
 async def is_live(port: int) -> bool:
     """Return whether the liveness probe succeeds."""
     return await probe(port, "/healthz") == (200, "ok\n")
+
+
+@pytest.mark.parametrize(
+    ("connected", "text"),
+    [
+        ((), "2 of 3 replicas must be running; no link to b, c"),
+        (("b",), "an election, or a link to the leader; no link to c"),
+        (("b", "c"), "an election"),
+    ],
+)
+def test_leaderless_replica_explains_wait(connected: tuple[str, ...], text: str) -> None:
+    settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))
+    status = EngineStatus("", "a", Leadership(None, 1, is_local=False), 0, 0, durable=True, peers_connected=connected)
+    assert health.explain_missing_leader(settings, status) == text
+
+
+def test_sentry_does_not_replace_peer_link_certificate() -> None:
+    own, certified = Mock(), Mock()
+    settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).with_certificates(certified)
+    assert (settings.tls, settings.engine.tls) == (certified, own)

@@ -444,8 +444,8 @@ class MembershipMachine(SideBySide):
             super().teardown()
         finally:
             deleted_namespaces.NAMES_KEPT = self.names_kept
-        for name, limit in self.limits.items():
-            setattr(membership, name, limit)
+            for name, limit in self.limits.items():
+                setattr(membership, name, limit)
 
 
 TestMembership = MembershipMachine.TestCase

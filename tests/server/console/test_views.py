@@ -2,40 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from contextlib import nullcontext
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
 from attrs import evolve
-from structlog.testing import capture_logs
 
-from callboard.consensus.interface import EngineStatus, Leadership, Peer
-from callboard.consensus.memory import MemorySettings
-from callboard.consensus.pysyncobj_engine.settings import PysyncobjSettings
 from callboard.core.hosts.views import LeaseState, PendingHandoff
-from callboard.core.state.commands import UNPROTECTED, CommitHostBatch, OpenSession, Removal, Request, encode_request
-from callboard.core.state.records import CommandResult, ResultCode
+from callboard.core.state.commands import CommitHostBatch, Removal
 from callboard.core.state.slot_records import Cause, HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
-from callboard.server import health
 from callboard.server.console import view
 from callboard.server.console.service import VIEW_MS
 from callboard.server.console.web import ConsoleWeb
-from callboard.server.failing_work import FailingWork
 from callboard.server.hosts import views
-from callboard.server.hosts.driver import LeaderRunner
 from callboard.server.hosts.history import list_recent_losses
-from callboard.server.logs import BatchedLog
-from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.replica import Replica
 from callboard.server.requests import decode_message
-from callboard.server.settings import ServerSettings
-from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.testing.virtual_time import advance
 from callboard.transport import StatusError
 from tests.support.races.group import Group
@@ -131,43 +118,6 @@ async def test_a_rejected_request_reports_its_own_error() -> None:
         )
 
 
-@pytest.mark.parametrize(
-    ("connected", "text"),
-    [
-        ((), "2 of 3 replicas must be running; no link to b, c"),
-        (("b",), "an election, or a link to the leader; no link to c"),
-        (("b", "c"), "an election"),
-    ],
-)
-def test_leaderless_replica_explains_wait(connected: tuple[str, ...], text: str) -> None:
-    settings = ServerSettings(replica_id="a", engine=PysyncobjSettings(peers=tuple(Peer(n, n, 1) for n in "abc")))
-    status = EngineStatus("", "a", Leadership(None, 1, is_local=False), 0, 0, durable=True, peers_connected=connected)
-    assert health.explain_missing_leader(settings, status) == text
-
-
-async def test_failures_are_throttled_and_events_aggregated() -> None:
-    failing, logger = FailingWork(), Mock()
-    gathered = BatchedLog(logger)
-    with capture_logs():
-        for _ in range(3):
-            for work in ("one", "two"):
-                failing.record_failure(work, "too large", passing=False)
-                gathered.info("closed", host=work)
-            await asyncio.sleep(0.3)
-        await asyncio.sleep(0.2)
-    logger.info.assert_called_once_with("closed", times=6, host="two")
-    assert len(failing._throttles) == 2
-
-
-def test_failing_state_observer_is_isolated() -> None:
-    state_machine, observer = ReplicatedStateMachine(), Mock()
-    state_machine.observe(Mock(side_effect=KeyError))
-    state_machine.observe(observer)
-    with capture_logs() as lines:
-        assert state_machine.apply(1, encode_request(Request(OpenSession(), UNPROTECTED))).succeeded
-    assert (observer.call_count, [each["log_level"] for each in lines]) == (1, ["error"])
-
-
 def test_operator_removal_is_not_counted_as_loss() -> None:
     assert list_recent_losses(admin_pb2.HostDepartures(departures=[admin_pb2.Departure(cause=Cause.REMOVED)])) == []
 
@@ -176,37 +126,3 @@ def test_operator_removal_is_not_counted_as_loss() -> None:
 def test_local_only_console_rejects_remote_clients(only_here: bool) -> None:
     with pytest.raises(web.HTTPForbidden) if only_here else nullcontext():
         ConsoleWeb._check_host(Mock(_only_here=only_here, _tls=True), Mock(remote="192.0.2.1"))
-
-
-@pytest.mark.parametrize("outcome", [KeyError("a bug"), CommandResult(ResultCode.STALE_EPOCH, detail="over")])
-async def test_stale_or_crashed_proposal_ends_epoch_once(outcome: object) -> None:
-    runner = Mock(_epoch=Mock(proposer=Mock(propose=AsyncMock(side_effect=[outcome]))))
-    with capture_logs():
-        await LeaderRunner._propose(runner, 1, OpenSession())
-    assert (runner._epoch.on_deposed.call_count, runner._dispatch.call_count) == (1, 0)
-
-
-def test_a_replica_counts_each_rejection_of_a_caller_once() -> None:
-    rejected = RejectedCallers(Mock(wall_ms=lambda: 0), Mock(), None)
-    for _ in range(3):
-        rejected.record("a", "expired")
-    assert [each.count for each in rejected.list_recent()] == [3]
-
-
-def test_sentry_does_not_replace_peer_link_certificate() -> None:
-    own, certified = Mock(), Mock()
-    settings = ServerSettings(sentry=Mock(), engine=PysyncobjSettings(tls=own)).with_certificates(certified)
-    assert (settings.tls, settings.engine.tls) == (certified, own)
-
-
-async def test_volatile_engine_raises_generation_only_once() -> None:
-    settings = ServerSettings(healthz_port=None, metrics_enabled=False, engine=MemorySettings())
-    replica = Replica(settings, Group().system("r1"))
-    await replica.start()
-    await replica.wait_for_leader_epoch()
-    generation = replica.state.generation
-    await advance(5000)
-    replica.epochs._on_deposed("an election")
-    await replica.wait_for_leader_epoch()
-    assert replica.state.generation == generation > 0
-    await replica.stop()

@@ -1,0 +1,42 @@
+"""Tests how `callboard resize` identifies the two groups of replicas."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from callboard.cli import query, resize
+from callboard.protos.generated import admin_pb2
+
+
+@pytest.mark.parametrize(
+    ("first", "reason"),
+    [
+        (query.UnknownError("no quorum"), "no quorum"),
+        (admin_pb2.StatusReply(), "it has no leader yet"),
+        (admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited="a restore goes on"), "a restore goes on"),
+    ],
+)
+def test_resize_stops_waiting_for_retired_group(
+    first: object, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended = admin_pb2.StatusReply(leader="r1", epoch=1, admission=admin_pb2.ADMISSION_MOVED)
+    monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
+    monkeypatch.setattr(time, "sleep", Mock())
+    with pytest.raises(query.RejectedError, match="the group at a:1 was retired"):
+        resize._wait_for_successor({"timeout_ms": 1000, "addresses": ("a:1",)})
+    assert capsys.readouterr().out == f"Waiting for the new group at a:1: {reason}\n"
+
+
+def test_resize_rejects_addresses_of_two_groups(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
+        return admin_pb2.StatusReply(successor_name="another" if options["addresses"] == ("c:1",) else "new")
+
+    monkeypatch.setattr(resize, "call_cluster", ask)
+    result = CliRunner().invoke(resize.resize, [str(tmp_path / "last"), "--yes", "--to=a:1,b:1,c:1"])
+    assert "--to names replicas of two groups, one of them at c:1" in " ".join(result.output.split())
