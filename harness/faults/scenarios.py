@@ -318,7 +318,7 @@ CONTROLS = (
     control(
         "minority_acknowledges_removals", ("minority_unavailable",), 7, on("network", "partition", "leader", 0.5, 6)
     ),
-    control("only_the_newest_watch_is_told", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
+    control("only_newest_watch_is_updated", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
     evolve(control("hosts_miss_slot_moves", ("placement_converges",), 1), finding="a weight change"),
     control("routers_keep_their_first_table", ("placement_converges",), DEFAULT.duration_s, *DEFAULT.faults),
     evolve(
@@ -333,8 +333,8 @@ CONTROLS = (
         policy=Policy.BARRIER,
         hosts=4,
     ),
-    evolve(control("a_task_is_lost", ("logs",), 2), finding="seeded: nobody takes this"),
-    evolve(control("always_the_turn", ("turn_based",), 3), long_turns=0.7),
+    evolve(control("task_exception_is_not_retrieved", ("logs",), 2), finding="seeded: nobody takes this"),
+    evolve(control("calls_skip_the_turn_lock", ("turn_based",), 3), long_turns=0.7),
     evolve(
         control("lease_check_ignores_expiry", ("lease_check",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
         long_turns=0,
@@ -344,23 +344,23 @@ CONTROLS = (
         control("elections_need_every_replica", ("failover",), 21, on("replicas", "kill", "leader", 0.5, 20)),
         finding="without replica",
     ),
-    control("fences_do_not_rise", ("grants",), 2, on("hosts", "kill", "h1", 0.2, 1.5)),
-    control("gone_is_not_heard", ("recovery",), 9, on("hosts", "pause", "h1", 0.5, 8)),
-    control("hosts_end_when_removed", ("processes",), 5, on("hosts", "host_removed", "h1", 0.5, 3)),
+    control("moved_slot_keeps_its_token", ("grants",), 2, on("hosts", "kill", "h1", 0.2, 1.5)),
+    control("host_ignores_removal_notice", ("recovery",), 9, on("hosts", "pause", "h1", 0.5, 8)),
+    control("hosts_exit_when_removed", ("processes",), 5, on("hosts", "host_removed", "h1", 0.5, 3)),
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
-    control("leases_have_no_end", ("grants",), 12, on("network", "partition", "h1", 0.5, 11)),
+    control("leases_never_expire", ("grants",), 12, on("network", "partition", "h1", 0.5, 11)),
     evolve(
         control("new_leader_does_not_wait", ("single_activation",), REMOVED.duration_s, *REMOVED.faults),
         times=REMOVED.times,
     ),
     control("new_leaders_reject_changes", ("recovery",), 1),
     control(
-        "reads_ask_no_quorum",
+        "admin_reads_skip_quorum",
         ("linearizability_mark",),
         7,
         on("network", "partition", "follower", 0.5, 6, style="refuse", **{"from": "replicas"}),
     ),
-    control("replicas_deal_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
+    control("replicas_assign_slots_differently", ("replicas", "tables"), 7, on("hosts", "kill", "h1", 0.5, 6)),
     control("restarted_replicas_forget_replies", ("replicas",), 9, on("replicas", "kill", "leader", 0.5, 2)),
     evolve(
         control("group_commit_replies_when_queued", ("saves",), 6, on("network", "store_outage", "all", 1, 4)),
@@ -379,7 +379,10 @@ CONTROLS = (
         )
         for kind in ("batches", "turns")
     ),
-    evolve(control("the_silent_stay", ("failover",), 10, on("hosts", "pause", "h1", 1, 9)), finding="no other host"),
+    evolve(
+        control("silent_hosts_are_not_evicted", ("failover",), 10, on("hosts", "pause", "h1", 1, 9)),
+        finding="no other host",
+    ),
     evolve(
         control(
             "unknown_outcomes_retried",
@@ -390,7 +393,7 @@ CONTROLS = (
         long_turns=0.7,
     ),
     control("stores_compare_only_versions", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
-    control("writes_pass_under_any_fence", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
+    control("writes_ignore_fencing_token", ("fence_monotonic",), 10, on("hosts", "pause", "h1,h2", 1, 8)),
     Schedule(
         "clock-rate-beyond-the-bound",
         42,

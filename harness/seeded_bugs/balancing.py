@@ -30,7 +30,7 @@ def swaps_skip_the_handoff(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("SwapsKeepShares", needs=Scope.CLUSTER)
-def swaps_give_nothing_back(patched: pytest.MonkeyPatch) -> None:
+def swap_moves_only_one_slot(patched: pytest.MonkeyPatch) -> None:
     """The taker gets a slot and keeps its own."""
     exchange = slot_assignment.exchange
 

@@ -233,7 +233,7 @@ def acknowledgement_without_version(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("BarrierOrder")
-def heartbeat_before_the_write(patched: pytest.MonkeyPatch) -> None:
+def heartbeat_acks_unsent_orders(patched: pytest.MonkeyPatch) -> None:
     """A heartbeat acknowledges orders that have not left the process."""
 
     def heartbeat(stream: StreamProgress) -> None:

@@ -38,7 +38,7 @@ def unknown_outcomes_retried(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug(needs=Scope.CLUSTER)
-def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
+def retries_do_not_back_off(patched: pytest.MonkeyPatch) -> None:
     """A client retries every 20 ms without backoff, which shows only in the number of retries."""
     original = Client.__init__
 
@@ -50,13 +50,13 @@ def pauses_do_not_grow(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Convergence", origin="callboard: a web worker rejected half of its users", needs=Scope.CLUSTER)
-def hosts_that_are_out_keep_their_table(patched: pytest.MonkeyPatch) -> None:
+def removed_hosts_keep_their_table(patched: pytest.MonkeyPatch) -> None:
     """A removed host's client keeps routing by its last table."""
     patched.setattr(Membership, "_is_member", lambda self: True)
 
 
 @bug("TableMonotonic", origin="etcd #15271: a watcher travels back in time")
-def watch_goes_back(patched: pytest.MonkeyPatch) -> None:
+def router_accepts_older_table(patched: pytest.MonkeyPatch) -> None:
     """A router accepts an older table from a lagging replica."""
 
     def install(self: TableWatch, delta: TableDelta) -> None:
@@ -81,7 +81,7 @@ def routers_keep_their_first_table(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug()
-def callers_compare_addresses(patched: pytest.MonkeyPatch) -> None:
+def tls_verifies_address_only(patched: pytest.MonkeyPatch) -> None:
     """Clients verify a certificate against the server's address instead of its identity."""
     patched.setattr(tunnels, "check", lambda _identity, _expected: None)
 

@@ -19,13 +19,13 @@ bug = Registrar(BUGS)
 
 
 @bug("Convergence")
-def frozen_replicas_are_not_left(patched: pytest.MonkeyPatch) -> None:
+def host_stays_on_frozen_replica(patched: pytest.MonkeyPatch) -> None:
     """A host waits forever for an unresponsive replica whose stream stays open."""
     patched.setattr(Connection, "_reply_deadline_ms", lambda _self, _stream: NEVER_MS)
 
 
 @bug("Convergence", origin="callboard c050f9a: a stalled host left a replica that had answered")
-def stalls_count_as_silence(patched: pytest.MonkeyPatch) -> None:
+def host_stall_times_out_replica(patched: pytest.MonkeyPatch) -> None:
     """A stalled host times out its replica, although the reply is waiting to be read."""
     patched.setattr(connection, "was_stalled", lambda _due_ms, _now_ms: False)
 
@@ -50,7 +50,7 @@ def waiting_streams_are_not_woken(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Convergence", needs=Scope.CLUSTER)
-def stalls_excuse_dead_hosts(patched: pytest.MonkeyPatch) -> None:
+def stalls_reset_failure_timeout(patched: pytest.MonkeyPatch) -> None:
     """Each stall of the leader restarts the failure timeout of a dead host."""
     patched.setattr(Liveness, "_find_silent_despite_stalls", lambda _self: [])
 

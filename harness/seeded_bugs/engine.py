@@ -120,7 +120,7 @@ def journal_not_synced(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("ElectionSafety", *LOST)
-def replies_leave_before_the_sync(patched: pytest.MonkeyPatch) -> None:
+def replies_are_sent_before_sync(patched: pytest.MonkeyPatch) -> None:
     """Acknowledgements and votes are sent before the sync."""
 
     def transmit(self: Any, peer_id: str, message: codec.Message, *, durable_first: bool) -> bool:
@@ -131,7 +131,7 @@ def replies_leave_before_the_sync(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug(*LOST)
-def followers_cut_first(patched: pytest.MonkeyPatch) -> None:
+def retransmission_truncates_log(patched: pytest.MonkeyPatch) -> None:
     """V1: a retransmission makes a follower truncate acknowledged entries."""
     original = GuardedRaft._on_append
 
@@ -153,7 +153,7 @@ def followers_cut_first(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug(*LOST)
-def commit_index_is_believed(patched: pytest.MonkeyPatch) -> None:
+def unverified_tail_is_committed(patched: pytest.MonkeyPatch) -> None:
     """V2: a snapshot chunk commits the follower's unverified log tail."""
     original = GuardedRaft._on_chunk
 
@@ -214,7 +214,7 @@ def leaders_rewrite_their_log(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("LogMatching", "ReplicaAgreement")
-def entries_change_on_the_way(patched: pytest.MonkeyPatch) -> None:
+def followers_corrupt_entries(patched: pytest.MonkeyPatch) -> None:
     """A follower stores a different command than the leader sent."""
     original = Journal.add
 
@@ -312,7 +312,7 @@ def remote_reads_skip_the_barrier(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("EngineFailed")
-def exceptions_of_commands_pass(patched: pytest.MonkeyPatch) -> None:
+def command_error_crashes_engine(patched: pytest.MonkeyPatch) -> None:
     """V7: an exception in a command crashes the engine."""
     patched.setattr(core, "apply_safely", lambda state_machine, index, command: state_machine.apply(index, command))
 
@@ -325,7 +325,7 @@ def conflicts_go_back_one_entry_at_a_time(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Convergence")
-def chunks_are_not_answered(patched: pytest.MonkeyPatch) -> None:
+def rejected_chunks_get_no_reply(patched: pytest.MonkeyPatch) -> None:
     """V9: a follower rejects a snapshot chunk without replying."""
     original = GuardedRaft._reply
 
@@ -337,7 +337,7 @@ def chunks_are_not_answered(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Convergence")
-def nobody_is_asked_before_an_election(patched: pytest.MonkeyPatch) -> None:
+def elections_skip_pre_vote(patched: pytest.MonkeyPatch) -> None:
     """V10: without pre-vote, a returning replica deposes the leader."""
 
     def campaign(self: Any) -> None:

@@ -39,7 +39,7 @@ def pool_stays_on_former_primary(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("FenceMonotonic")
-def forgotten_name_leaves_no_floor(patched: pytest.MonkeyPatch) -> None:
+def deleted_namespace_reuses_tokens(patched: pytest.MonkeyPatch) -> None:
     """A deleted namespace is forgotten without raising the shared minimum fencing token."""
 
     def record_deletion(state: ReplicatedState, name: str, mark: HighWaterMark) -> ReplicatedState:

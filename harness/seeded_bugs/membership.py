@@ -22,13 +22,13 @@ bug = Registrar(BUGS)
 
 
 @bug("ApplyOnce", origin="Akka.NET #3455: a replayed allocation is applied twice")
-def replies_are_forgotten(patch: pytest.MonkeyPatch) -> None:
+def replies_are_not_cached(patch: pytest.MonkeyPatch) -> None:
     """A retried command is applied twice."""
     patch.setattr(membership, "_check_duplicate", lambda _state, _identity: None)
 
 
 @bug("ApplyOnce")
-def forgotten_requests_run_again(patch: pytest.MonkeyPatch) -> None:
+def evicted_requests_run_again(patch: pytest.MonkeyPatch) -> None:
     """A retry whose cached reply was evicted is treated as a new request."""
     original = membership._check_duplicate
 
@@ -40,7 +40,7 @@ def forgotten_requests_run_again(patch: pytest.MonkeyPatch) -> None:
 
 
 @bug("ApplyOnce")
-def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
+def expired_sessions_reopen(patch: pytest.MonkeyPatch) -> None:
     """A command reopens its expired session instead of being rejected."""
     original = membership.apply
 
@@ -54,13 +54,13 @@ def expired_sessions_come_back(patch: pytest.MonkeyPatch) -> None:
 
 
 @bug("ApplyOnce")
-def operators_are_forgotten(patch: pytest.MonkeyPatch) -> None:
+def operator_retry_applies_twice(patch: pytest.MonkeyPatch) -> None:
     """An operator request that is retried on a new leader is applied twice."""
     patch.setattr(membership, "find_operator_result", lambda _state, _request_id: None)
 
 
 @bug("ApplyOnce")
-def any_request_of_an_id_is_the_first(patch: pytest.MonkeyPatch) -> None:
+def reused_id_gets_cached_reply(patch: pytest.MonkeyPatch) -> None:
     """A different request that reuses an id gets the earlier reply without being executed."""
     original = membership._execute_deduplicated
 
@@ -134,7 +134,7 @@ def removal_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
 
 
 @bug("LinearizableMembership")
-def incarnations_start_again(patch: pytest.MonkeyPatch) -> None:
+def incarnation_is_issued_twice(patch: pytest.MonkeyPatch) -> None:
     """An incarnation is issued twice."""
     original = sidecar_membership.commit_batch
 
@@ -145,7 +145,7 @@ def incarnations_start_again(patch: pytest.MonkeyPatch) -> None:
 
 
 @bug("LinearizableMembership")
-def restored_epochs_start_again(patch: pytest.MonkeyPatch) -> None:
+def restore_reuses_epochs(patch: pytest.MonkeyPatch) -> None:
     """Epoch numbers are reused after a restore."""
     original = membership._begin_restore
 
@@ -157,7 +157,7 @@ def restored_epochs_start_again(patch: pytest.MonkeyPatch) -> None:
 
 
 @bug("LinearizableMembership")
-def groups_continue_after_their_end(patch: pytest.MonkeyPatch) -> None:
+def old_group_accepts_changes(patch: pytest.MonkeyPatch) -> None:
     """A replica group accepts membership changes after the cluster has moved to another group."""
     patch.setattr(membership, "reject_during_move", lambda _state, _command: None)
 

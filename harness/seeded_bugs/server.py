@@ -36,7 +36,7 @@ bug = Registrar(BUGS)
 
 
 @bug("Convergence")
-def only_the_newest_watch_is_told(patched: pytest.MonkeyPatch) -> None:
+def only_newest_watch_is_updated(patched: pytest.MonkeyPatch) -> None:
     """A replica sends updates only to a namespace's newest watch."""
     opened, original = Watches.open, Watch.changes
     newest: dict[str, Watch] = {}
@@ -62,7 +62,7 @@ def relays_wait_longer_for_each_leader(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("GoneImpliesLeaseExpired")
-def leaders_serve_after_the_end_of_their_group(patched: pytest.MonkeyPatch) -> None:
+def old_group_renews_leases(patched: pytest.MonkeyPatch) -> None:
     """A group of replicas renews leases although the cluster has moved into another one."""
     original = epoch.restore_awaited
 
@@ -90,13 +90,13 @@ def new_leaders_reject_changes(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("DefiniteOrUnknown")
-def unknown_changes_are_said_not_to_be_made(patched: pytest.MonkeyPatch) -> None:
+def unknown_change_reported_as_not_executed(patched: pytest.MonkeyPatch) -> None:
     """An admin change with an unknown outcome is reported as not executed."""
     patched.setattr(changes, "NotApplied", ProposalError)
 
 
 @bug("LinearizableMembership", origin="etcd #20418: a paused leader serves stale reads")
-def reads_ask_no_quorum(patched: pytest.MonkeyPatch) -> None:
+def admin_reads_skip_quorum(patched: pytest.MonkeyPatch) -> None:
     """A replica serves linearizable admin reads from local state."""
 
     async def confirm(_service: AdminService, _linearizable: bool) -> None:
@@ -139,7 +139,7 @@ def lookups_count_slots_wrongly(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("NoUnexpectedErrors")
-def a_replica_stops_without_its_watch(patched: pytest.MonkeyPatch) -> None:
+def stopped_replica_leaks_task(patched: pytest.MonkeyPatch) -> None:
     """A stopped replica leaks a task."""
     original = Replica.stop
 
@@ -165,7 +165,7 @@ def only_the_first_leader_starts_an_epoch(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("ApplyOnce")
-def retries_have_no_number(patched: pytest.MonkeyPatch) -> None:
+def retries_omit_request_id(patched: pytest.MonkeyPatch) -> None:
     """A command of unknown outcome is retried without its deduplication id."""
     original = Proposer._propose_with_retries
 
@@ -196,6 +196,6 @@ def an_earlier_entry_confirms_the_leader(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug()
-def services_admit_everybody(patched: pytest.MonkeyPatch) -> None:
+def services_accept_any_identity(patched: pytest.MonkeyPatch) -> None:
     """Services accept any certificate signed by the CA, whatever its identity."""
     patched.setattr(Service, "admit", lambda _service, _peer: None)

@@ -49,13 +49,13 @@ def leaves_reshuffle(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("Balance")
-def joins_get_only_what_is_free(patched: pytest.MonkeyPatch) -> None:
+def new_hosts_get_only_free_slots(patched: pytest.MonkeyPatch) -> None:
     """A new host takes no slots from existing hosts."""
     _assign_with(patched, joined=False)
 
 
 @bug("OwnerAgreement", origin="Akka.NET #6973: members are ordered differently at a handover")
-def ties_go_to_the_younger(patched: pytest.MonkeyPatch) -> None:
+def tie_break_is_reversed(patched: pytest.MonkeyPatch) -> None:
     """Hosts that are equally loaded are ordered the wrong way round."""
     original = slot_assignment._assign_free_slots
 
@@ -76,7 +76,7 @@ def restarts_reshuffle(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("MinimalMovement", "OwnerAgreement")
-def who_is_removed_has_no_successor(patched: pytest.MonkeyPatch) -> None:
+def rejoin_in_one_batch_loses_slots(patched: pytest.MonkeyPatch) -> None:
     """A host whose removal and return are in one batch does not get its slots back."""
     commit, assign_slots = slot_membership.commit_batch, slot_assignment.assign
     removed: set[int] = set()
@@ -107,7 +107,7 @@ def draining_hosts_keep_everything(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("TableAgreement", "SingleActivation")
-def since_is_not_touched(patched: pytest.MonkeyPatch) -> None:
+def moved_slot_keeps_its_version(patched: pytest.MonkeyPatch) -> None:
     """A slot's `since` version is not updated when its owner changes."""
     original = slot_assignment._build_table
 
@@ -147,7 +147,7 @@ def any_store_may_join(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("OneStore")
-def stores_of_the_removed_count(patched: pytest.MonkeyPatch) -> None:
+def store_check_counts_removed_hosts(patched: pytest.MonkeyPatch) -> None:
     """A batch is rejected for a store mismatch with a member that it removes."""
     original = slot_membership.commit_batch
 
@@ -186,13 +186,13 @@ def shares_are_rounded_down(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("OwnerAgreement", "GenerationExact", "Balance")
-def cordoned_hosts_receive(patched: pytest.MonkeyPatch) -> None:
+def cordoned_hosts_get_slots(patched: pytest.MonkeyPatch) -> None:
     """Cordoned hosts receive new slots."""
     patched.setattr(Candidate, "receives", property(lambda self: not self.draining))
 
 
 @bug("ReplicaAgreement", needs=Scope.CLUSTER)
-def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
+def replicas_assign_slots_differently(patched: pytest.MonkeyPatch) -> None:
     """Each replica assigns free slots in a different order."""
     calls = count(hash("callboard"))  # another number in each process
     original = slot_assignment._assign_free_slots
@@ -208,7 +208,7 @@ def replicas_deal_differently(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("MinimalMovement")
-def since_of_every_slot_rises(patched: pytest.MonkeyPatch) -> None:
+def unmoved_slots_count_as_moved(patched: pytest.MonkeyPatch) -> None:
     """Slots that stay count as moved when others move."""
 
     def table(before: SlotTable, owners: list[int], version: int) -> SlotTable:
@@ -249,7 +249,7 @@ def _patch_pending(
 
 
 @bug("OwnerAgreement", "SingleActivation")
-def pending_is_replaced(patched: pytest.MonkeyPatch) -> None:
+def slot_waits_only_for_last_owner(patched: pytest.MonkeyPatch) -> None:
     """A slot that moves again waits for its last owner only, and not for those before."""
     _patch_pending(patched, lambda before, slot, givers: (before.owners[slot],) if before.owners[slot] else ())
 
@@ -261,13 +261,13 @@ def the_last_owner_is_not_waited_for(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("FenceMonotonic", "OwnerAgreement")
-def fences_do_not_rise(patched: pytest.MonkeyPatch) -> None:
+def moved_slot_keeps_its_token(patched: pytest.MonkeyPatch) -> None:
     """A slot keeps its fencing token when its owner changes."""
     patched.setattr(slot_membership, "_next_fence", lambda namespace: max(1, namespace.fence))
 
 
 @bug("OwnerAgreement", "FenceMonotonic")
-def fences_rise_for_whoever_asks(patched: pytest.MonkeyPatch) -> None:
+def stale_request_raises_tokens(patched: pytest.MonkeyPatch) -> None:
     """An outdated request to raise fencing tokens is still applied."""
     original = slot_membership.raise_fences
 
@@ -281,7 +281,7 @@ def fences_rise_for_whoever_asks(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("TableMonotonic", "TableAgreement", "SingleActivation")
-def incarnations_used_again(patched: pytest.MonkeyPatch) -> None:
+def restart_keeps_incarnation(patched: pytest.MonkeyPatch) -> None:
     """A restarted host keeps the incarnation number of its dead process."""
     original = slot_membership.commit_batch
 
@@ -299,7 +299,7 @@ def incarnations_used_again(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("LinearizableMembership", "SingleActivation")
-def the_removed_are_forgotten(patched: pytest.MonkeyPatch) -> None:
+def removal_leaves_no_tombstone(patched: pytest.MonkeyPatch) -> None:
     """A removed host gets no tombstone, so its lease is not waited for."""
     patched.setattr(slot_membership, "_add_tombstones", lambda namespace, removed, reason: namespace.tombstones)
 
@@ -321,7 +321,7 @@ def confirmations_of_other_versions_count(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("OwnerAgreement", "SingleActivation")
-def members_taken_for_tombstones(patched: pytest.MonkeyPatch) -> None:
+def members_treated_as_tombstones(patched: pytest.MonkeyPatch) -> None:
     """A host counts as gone although it is still a member."""
     original = slot_membership.remove_tombstones
 
@@ -337,13 +337,13 @@ def members_taken_for_tombstones(patched: pytest.MonkeyPatch) -> None:
 
 
 @bug("ReplicaAgreement")
-def snapshots_forget_who_is_waited_for(patched: pytest.MonkeyPatch) -> None:
+def snapshots_omit_pending_releases(patched: pytest.MonkeyPatch) -> None:
     """Snapshots omit pending releases, so all slots appear released."""
     original = snapshot._to_stored_table
     patched.setattr(snapshot, "_to_stored_table", lambda table, grants: evolve(original(table, grants), pending={}))
 
 
 @bug("FenceMonotonic", "OwnerAgreement")
-def fences_fall(patched: pytest.MonkeyPatch) -> None:
+def fencing_tokens_decrease(patched: pytest.MonkeyPatch) -> None:
     """A slot's fencing token decreases when its owner changes."""
     patched.setattr(slot_membership, "_next_fence", lambda namespace: (1 << 31) - namespace.version.wire)

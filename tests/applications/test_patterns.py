@@ -78,7 +78,7 @@ class Mailer(Actor):
         return self.settings
 
 
-async def test_a_patch_keeps_the_other_fields() -> None:
+async def test_partial_update_keeps_the_other_fields() -> None:
     async with ActorTestCluster(actors=[Mailer]) as cluster:
         mailer, secret = cluster.client.actor(Mailer, "shop"), SecretStr("secret")
         await mailer.patch(Settings(port=587, login=Login(user="ann")))

@@ -69,14 +69,14 @@ def test_config_errors_name_file_key_and_value(tmp_path: Path, line: str, text: 
     assert "Usage: callboard serve" not in result.stderr
 
 
-def test_a_flag_that_was_appended_below_a_table_is_reported(tmp_path: Path) -> None:
+def test_top_level_key_inside_a_toml_table_is_reported(tmp_path: Path) -> None:
     result = check(tmp_path, VALID_CONFIG + "await-restore = true")
     assert result.exit_code == 2
     assert "r1.toml: move await-restore above the line [initial-cluster]" in result.stderr
 
 
 @pytest.mark.parametrize("line", ['metrics-listen-address = "127.0.0.2"', "enable-metrics = false"])
-def test_equal_ports_are_allowed_without_conflict(tmp_path: Path, line: str) -> None:
+def test_same_port_is_allowed_if_listeners_do_not_conflict(tmp_path: Path, line: str) -> None:
     result = check(tmp_path, f"metrics-port = 8080\n{line}\n{VALID_CONFIG}")
     assert result.exit_code == 0, result.output
 

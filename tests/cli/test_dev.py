@@ -109,7 +109,7 @@ async def test_a_new_application_runs_on_the_development_server(tmp_path: Path) 
 
 
 @pytest.mark.slow
-async def test_router_outlives_a_restart_of_dev(tmp_path: Path) -> None:
+async def test_router_survives_a_dev_server_restart(tmp_path: Path) -> None:
     lease = PortLease(1)
     address = f"127.0.0.1:{lease.ports[0]}"
     async with Router(cluster=address) as router:
@@ -121,7 +121,7 @@ async def test_router_outlives_a_restart_of_dev(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs a checkout")
-def test_the_version_of_a_checkout_has_its_commit() -> None:
+def test_version_of_a_git_checkout_includes_the_commit() -> None:
     reply = CliRunner().invoke(main, ["--version"]).output
     assert re.fullmatch(rf"callboard {re.escape(__version__)}\+[0-9a-f]{{8,}}\n", reply)
 
@@ -165,7 +165,7 @@ def test_the_readmes_actor_keeps_its_state_between_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If `dev` hid only the TLS variables, a host would listen on the network in plaintext."""
+    """`callboard dev` must unset the listen address along with the TLS variables, or a host would be exposed."""
     monkeypatch.setenv("CALLBOARD_TLS_KEY_FILE", "production.key")
     monkeypatch.setenv("CALLBOARD_LISTEN", "0.0.0.0:7301")
     (directory := tmp_path / "shop").mkdir()
@@ -177,11 +177,11 @@ def test_dev_hides_production_settings(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
-def test_a_program_and_its_server_share_a_terminal(tmp_path: Path) -> None:
-    """Actor state also survives when the program is killed, either alone or together with the server."""
+def test_dev_runs_a_program_and_stops_cleanly_on_ctrl_c(tmp_path: Path) -> None:
     callboard, shop = (sys.executable, "-m", "callboard.cli.main"), new_application(tmp_path / "shop")
     (shop / "counts.py").write_text(COUNTS)
     command = (*callboard, "dev", "--port=0", "--console-port=0", "--", sys.executable, "-u", "counts.py")
+    # Actor state must survive when the program is killed, either alone or together with the server.
     assert run_to_completion(shop, *command).returncode == -signal.SIGKILL
     killed = run_to_completion(shop, *command)
     assert killed.returncode == 128 + signal.SIGKILL
@@ -222,10 +222,7 @@ run(main())
 
 @pytest.mark.slow
 def test_new_host_does_not_wait_for_previous_lease(tmp_path: Path) -> None:
-    """A new host serves immediately, although the leases of `callboard dev` last two minutes.
-
-    The previous host either belonged to an application with another store, or was killed at the same address.
-    """
+    """A new host must serve immediately, although the leases of `callboard dev` last two minutes."""
     one, two = new_application(tmp_path / "one"), new_application(tmp_path / "two")
     for shop in (one, two):
         (shop / "adds.py").write_text(ADDS)
@@ -235,6 +232,7 @@ def test_new_host_does_not_wait_for_previous_lease(tmp_path: Path) -> None:
     ) as server:
         address = wait_for_output(server, r"hosts and routers +(\S+)")[1]
         adds = [sys.executable, "adds.py", f"127.0.0.1:{lease.ports[0]}", address]
+        # The previous host either used another store, or was killed at the same address.
         for shop, count in ((one, 1), (two, 1), (one, 2), (one, 3), (one, 4), (one, 5)):
             host = run_to_completion(shop, *adds)
             assert host.stdout == f"alice has {count}\n", host.stderr
@@ -251,7 +249,6 @@ def has_ended(host: Host, streams: int) -> bool:
 
 
 async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
-    """A leader rejects a deregistration on a connection that is older than the host's last one."""
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with run_replica(settings) as replica:
         leader = await replica.wait_for_leader_epoch()
@@ -264,13 +261,14 @@ async def test_a_dead_host_is_deregistered_after_many_reconnects() -> None:
                 await until(lambda: leader.leader_runners["default"].leases()[0].connected, "the host is back")
             await host.kill()
             await until(lambda: not leader.leader_runners["default"].leases()[0].connected, "its stream has ended")
+        # A leader rejects a deregistration on a connection that is older than the host's last one.
         await deregister_all(replica, f"127.0.0.1:{replica.grpc_port}", {})
         assert not replica.state.host_namespaces["default"].members
         await relay.close()
 
 
 async def test_dead_host_check_tolerates_empty_namespace() -> None:
-    """The check must tolerate a namespace that was just created, or whose only host was just removed."""
+    """`callboard dev` must not crash when it looks for dead hosts in a namespace that has no hosts."""
     observed = list[str]()
 
     def observe(before: ReplicatedState, after: ReplicatedState) -> None:
@@ -288,7 +286,7 @@ async def test_dead_host_check_tolerates_empty_namespace() -> None:
 
 
 async def test_a_paused_host_is_not_considered_dead() -> None:
-    """`callboard dev` deregisters hosts whose addresses refuse connections."""
+    """A paused host's port still accepts connections, so `callboard dev` must not deregister the host."""
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # accepts nothing
         address = f"127.0.0.1:{frozen.getsockname()[1]}"
         assert await is_listening(address)
@@ -296,7 +294,7 @@ async def test_a_paused_host_is_not_considered_dead() -> None:
 
 
 async def test_dev_does_not_wait_for_busy_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another process may take a port after `callboard dev` has found it free."""
+    """If a port is taken, `callboard dev` must pick another one or fail immediately, instead of retrying."""
     monkeypatch.setattr("callboard.server.startup.RETRY_S", 0)
     settings = evolve(memory_settings(), host_service=HostServiceSettings(for_development=True))
     with socket.create_server(("127.0.0.1", 0)) as other:

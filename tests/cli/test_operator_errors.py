@@ -141,7 +141,7 @@ async def test_outcome_is_unknown_unless_all_replicas_reject() -> None:
 
 
 async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> None:
-    """A timeout would interrupt the restore, and leave a cluster that rejects all hosts."""
+    """A restore must outlast `--timeout`, because an interrupted restore leaves a cluster that rejects all hosts."""
 
     async def restore_slowly(call: ServerCall) -> Status:
         while await call.read() is not None:
@@ -159,7 +159,7 @@ async def test_a_restore_has_a_longer_timeout_than_a_query(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("linked", [False, True])
 @pytest.mark.parametrize("mode", [None, 0o640])
-def test_a_written_file_keeps_its_links_and_its_mode(mode: int | None, linked: bool, tmp_path: Path) -> None:
+def test_writing_a_file_preserves_symlink_and_permissions(mode: int | None, linked: bool, tmp_path: Path) -> None:
     file, link = tmp_path / "file", tmp_path / "link"
     link.symlink_to(file)
     if mode is not None:
@@ -196,7 +196,7 @@ def test_usage_errors_are_reported_before_any_request(arguments: Sequence[str], 
 
 
 @pytest.mark.parametrize("version", [4, 1_798_236_482 << 32 | 4], ids=["new", "restored"])
-def test_the_types_in_json_do_not_depend_on_the_values(version: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_types_do_not_depend_on_values(version: int, capsys: pytest.CaptureFixture[str]) -> None:
     reply = admin_pb2.StatusReply(namespaces=[admin_pb2.NamespaceStatus(name="7", version=version)])
     print_reply(reply, "json", print)
     (printed,) = json.loads(capsys.readouterr().out)["namespaces"]
@@ -406,8 +406,7 @@ async def test_backups_report_time_and_content_and_are_never_empty(tmp_path: Pat
             )
 
 
-async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> None:
-    """Each command that writes a file is tried with an earlier backup, and with a file of another kind."""
+async def test_commands_do_not_overwrite_existing_files(tmp_path: Path) -> None:
     file = tmp_path / "precious"
     async with (
         run_replica(LONG_TIMEOUT_SETTINGS) as replica,
@@ -421,6 +420,7 @@ async def test_no_command_destroys_the_file_that_it_is_given(tmp_path: Path) -> 
         }
         modules = (REPOSITORY / "impl/callboard/cli").glob("*.py")
         assert {each.stem for each in modules if "write_durably(" in each.read_text()} == {"files", *commands}
+        # Each command that writes a file is tried with an earlier backup, and with a file of another kind.
         for command, content in product(commands.values(), (encode_state(replica.state), b"a journal")):
             file.write_bytes(content)
             result = await callboard(replica, *command, str(file))

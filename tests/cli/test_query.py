@@ -19,7 +19,9 @@ from callboard.protos.generated import admin_pb2
         (replace_replica, lambda: replace_replica._await_quorum(("a:1",), {"timeout_ms": 1000}, time.monotonic())),
     ],
 )
-def test_a_command_retries_until_the_group_responds(module: Any, wait: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resize_and_replace_retry_until_the_cluster_responds(
+    module: Any, wait: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ask = Mock(side_effect=[query.UnknownError("no quorum")] * 2 + [admin_pb2.StatusReply(successor_name="group")])
     monkeypatch.setattr(module, "call_cluster", ask)
     monkeypatch.setattr(time, "sleep", Mock())

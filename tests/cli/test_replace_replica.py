@@ -36,8 +36,8 @@ async def run_replica_command(*arguments: str, code: int = 0) -> str:
 
 
 @pytest.mark.slow
-async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
-    """tests/consensus/pysyncobj_engine/test_replace.py checks that the replacement then counts toward a quorum."""
+async def test_replica_commands_replace_a_lost_disk(tmp_path: Path) -> None:
+    # tests/consensus/pysyncobj_engine/test_replace.py checks that the replacement then counts toward a quorum.
     async with run_replica_group(tmp_path, CertificateAuthority()):
         pass
     first, second, lost = (f"--data-dir={tmp_path / name / 'data'}" for name in ("r1", "r2", "r3"))
@@ -60,7 +60,9 @@ async def test_a_lost_disk_is_replaced_by_commands(tmp_path: Path) -> None:
         ("5", "", "ticket.x", "replica create --data-dir data ticket"),
     ],
 )
-def test_replacement_advice_needs_all_other_replicas(lost: str, down: str, directory: str, command: str) -> None:
+def test_replacement_is_advised_only_if_all_other_replicas_are_up(
+    lost: str, down: str, directory: str, command: str
+) -> None:
     reports = []
     for own in sorted(set("12345") - set(down)):
         reply = admin_pb2.StatusReply(replica_id=f"r{own}", commit_index=0 if own in lost else 9)
@@ -113,7 +115,7 @@ def test_doctor_excludes_non_voter_from_quorum() -> None:
     assert "--data-dir r3" not in summarize(DiagnosticReport(reports[2:], "no quorum"))
 
 
-def test_doctor_recognizes_stale_ticket() -> None:
+def test_doctor_reports_outdated_replacement_ticket() -> None:
     reports = []
     for own, linked in (("r1", ["r2"]), ("r2", ["r1"]), ("r3", [])):
         reply = admin_pb2.StatusReply(replica_id=own, peers_connected=linked)

@@ -22,7 +22,7 @@ from callboard.protos.generated import admin_pb2
         (admin_pb2.StatusReply(leader="r1", epoch=1, restore_awaited="a restore goes on"), "a restore goes on"),
     ],
 )
-def test_resize_stops_waiting_for_retired_group(
+def test_resize_fails_if_the_target_replicas_were_retired(
     first: object, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended = admin_pb2.StatusReply(leader="r1", epoch=1, admission=admin_pb2.ADMISSION_MOVED)
@@ -33,7 +33,7 @@ def test_resize_stops_waiting_for_retired_group(
     assert capsys.readouterr().out == f"Waiting for the new group at a:1: {reason}\n"
 
 
-def test_resize_rejects_addresses_of_two_groups(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_resize_rejects_addresses_from_two_replica_groups(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def ask(_: object, options: dict[str, Any]) -> admin_pb2.StatusReply:
         return admin_pb2.StatusReply(successor_name="another" if options["addresses"] == ("c:1",) else "new")
 

@@ -39,16 +39,15 @@ def run(*command: str) -> subprocess.Popen[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("command_survives", [False, True])
 async def test_killed_host_fails_over_before_lease_expiry(tmp_path: Path, *, command_survives: bool) -> None:
-    """The lease lasts ten minutes, so the test would time out without deregistration.
-
-    With `command_survives`, the wrapped command outlives the host, like a web server whose worker is killed.
-    """
+    """`callboard run` must report a killed host, so that its actors move without waiting for the lease to expire."""
     lease = PortLease(1)
+    # The lease lasts ten minutes, so the test would time out without deregistration.
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with run_replica(settings) as replica:
         cluster = f"127.0.0.1:{replica.grpc_port}"
         victim = demo_host("dies", lease.ports[0], cluster, tmp_path, has_parent=True)
         if command_survives:
+            # The wrapped command outlives the host, like a web server whose worker is killed.
             victim.command[len(RUN) : len(RUN)] = ["sh", "-c", '"$@"; sleep 900', "sh"]
         store = SqliteStore(tmp_path / "state.db")
         async with make_host(replica, "stays", Counter, Echo, store=store, namespace=NAMESPACE) as other:
@@ -88,9 +87,9 @@ SURVIVORS = (
 
 @pytest.mark.slow
 def test_deregistration_waits_for_all_host_processes() -> None:
-    """A listening socket stands in for the replica, to observe when `callboard run` connects."""
     record = HostRecord("h", "127.0.0.1:1", ("Cart",), process="p", store_id="s")
     hello = convert.encode_hello(Hello("shop", Policy.EXCLUSIVE, record, incarnation=1)).SerializeToString()
+    # A listening socket stands in for the replica, to observe when `callboard run` connects.
     replicas = [socket.create_server(("127.0.0.1", 0)) for _ in SURVIVORS]
     hosts = []
     for replica, survivor in zip(replicas, SURVIVORS, strict=True):
@@ -114,7 +113,7 @@ def test_deregistration_waits_for_all_host_processes() -> None:
 
 @pytest.mark.slow
 def test_orphans_are_killed_before_exit() -> None:
-    """One orphan runs in its own session, so killing the process group would miss it."""
+    """`callboard run` must kill every process that its command leaves behind, even outside its process group."""
     running = run("sh", "-c", "sh -c 'setsid sleep 900 & echo $!; sleep 901 & echo $!'; exit 3")
     output, errors = running.communicate(timeout=DEADLINE_S)
     assert running.returncode == 3
@@ -126,8 +125,8 @@ def test_orphans_are_killed_before_exit() -> None:
 
 
 @pytest.mark.slow
-def test_processes_that_exit_on_their_own_are_not_reported() -> None:
-    """Web servers with workers leave such a process behind: the resource tracker of `multiprocessing`."""
+def test_orphans_that_exit_promptly_are_not_reported() -> None:
+    """`callboard run` must not warn about short-lived helpers, such as the resource tracker of `multiprocessing`."""
     script = "from callboard.cli import main, run; run.EXIT_GRACE_S = 60; main.main()"
     command = [sys.executable, "-c", script, "run", "--", "sh", "-c", "sleep 0.5 & exit 3"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -135,7 +134,7 @@ def test_processes_that_exit_on_their_own_are_not_reported() -> None:
 
 
 @pytest.mark.slow
-def test_the_command_gets_signals_and_its_status_is_returned() -> None:
+def test_run_forwards_signals_and_returns_the_exit_status() -> None:
     running = run("sh", "-c", "trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done")
     assert running.stdout is not None
     assert running.stdout.readline() == "ready\n"
@@ -154,7 +153,7 @@ def test_the_command_exits_even_if_callboard_run_is_killed() -> None:
 
 
 async def test_a_host_does_not_start_after_callboard_run_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A web server that is still starting may defer the signal sent at its parent's death, so the host must check."""
+    """A starting host must check that `callboard run` is alive, because a web server may defer the signal to exit."""
     monkeypatch.setenv(supervisor.VARIABLE, f"{1 << 22}:nobody")  # above all process ids of Linux
     supervisor.connect.cache_clear()
     with pytest.raises(HostStoppedError, match="was killed"):

@@ -58,14 +58,14 @@ UPSTREAM_DEFAULTS: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("flag", sorted(UPSTREAM_DEFAULTS))
-def test_upstream_flags_keep_their_defaults(flag: str) -> None:
+def test_dapr_placement_flags_keep_their_defaults(flag: str) -> None:
     options = {name: option for option in serve_module.serve.params for name in option.opts}
     option = options[f"--{flag}"]
     assert option.default == UPSTREAM_DEFAULTS[flag]
 
 
 @pytest.mark.parametrize("dash", ["-", "--"])
-def test_every_upstream_flag_is_accepted_with_one_dash_or_two(
+def test_dapr_placement_flags_are_accepted_with_one_dash_or_two(
     dash: str, started: list[ServerSettings], tmp_path: Path
 ) -> None:
     given = {**UPSTREAM_DEFAULTS, "listen-address": "127.0.0.1", "healthz-listen-address": "127.0.0.1"}
@@ -77,7 +77,7 @@ def test_every_upstream_flag_is_accepted_with_one_dash_or_two(
     assert started[0].engine.name == "pysyncobj"
 
 
-def test_space_separated_values_and_bare_booleans(started: list[ServerSettings]) -> None:
+def test_space_separated_values_and_bare_booleans_are_parsed(started: list[ServerSettings]) -> None:
     result = invoke("-port", "6000", "-metadata-enabled", "--disseminate-timeout", "1m30s", "-log-as-json")
     assert result.exit_code == 0, result.output
     settings = started[0]
@@ -134,7 +134,7 @@ def test_dapr_chart_arguments_enable_sentry(started: list[ServerSettings]) -> No
     assert certified.engine.tls == certified.tls
 
 
-def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSettings]) -> None:
+def test_storage_is_durable_unless_memory_is_requested(started: list[ServerSettings]) -> None:
     assert invoke("--id=a", "--initial-cluster=a=127.0.0.1:1").exit_code == 0
     assert invoke("--inmem-store-enabled=true").exit_code == 0
     assert invoke("--inmem-store-enabled=false").exit_code == 0
@@ -154,13 +154,15 @@ def test_durable_by_default_and_memory_only_when_asked(started: list[ServerSetti
         (("--engine=etcd", "--etcd-endpoints=[::1]:1", "--listen-address=0.0.0.0"), "10.0.0.1:50005"),
     ],
 )
-def test_advertised_address_selection(arguments: tuple[str, ...], address: str, started: list[ServerSettings]) -> None:
+def test_advertised_address_is_derived_from_flags(
+    arguments: tuple[str, ...], address: str, started: list[ServerSettings]
+) -> None:
     result = invoke("--id=a", "--initial-cluster=a=10.0.0.1:8201", *arguments)
     assert result.exit_code == 0, result.output
     assert resolve_own_address(started[0], 50005) == address
 
 
-def test_dial_addresses_are_independent_of_identities(started: list[ServerSettings]) -> None:
+def test_raft_dial_flag_overrides_a_peer_address(started: list[ServerSettings]) -> None:
     cluster = "a=10.0.0.1:8201,b=10.0.0.2:8201,c=[::1]:8201"
     result = invoke(
         "--id=a",
@@ -230,7 +232,7 @@ def test_wrong_flags_are_rejected_with_flag_and_value(
         ("--tls-enabled --tls-ca-file ca.pem --sentry-address a:1 --await-restore", "drop --await-restore"),
     ],
 )
-def test_misleading_flags_prevent_startup(flags: str, text: str, started: list[ServerSettings]) -> None:
+def test_repeated_or_conflicting_flags_prevent_startup(flags: str, text: str, started: list[ServerSettings]) -> None:
     assert text in invoke(*flags.split()).stderr
     assert not started
 

@@ -36,9 +36,9 @@ async def read_startup_error(server: ServerProcess, *flags: str) -> str:
 
 @pytest.mark.slow
 async def test_a_second_signal_stops_immediately(server: ServerProcess) -> None:
-    """The process is suspended while both signals are sent, so it handles them back to back."""
     server.start()
     await wait_until(server.ready, what="the replica is ready")
+    # The process is suspended while both signals are sent, so it handles them back to back.
     await server.suspend()
     server.terminate(signal.SIGINT)
     server.terminate(signal.SIGTERM)

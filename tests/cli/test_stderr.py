@@ -79,7 +79,7 @@ async def piped(tmp_path: Path) -> AsyncIterator[tuple[ServerProcess, int]]:
 
 
 @pytest.mark.slow
-async def test_a_replica_starts_and_stops_with_a_full_pipe(piped: tuple[ServerProcess, int]) -> None:
+async def test_replica_starts_and_stops_while_stderr_is_blocked(piped: tuple[ServerProcess, int]) -> None:
     server, pipe = piped
     os.write(pipe, bytes(fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)))
     server.start()
@@ -116,7 +116,7 @@ def test_each_line_is_written_or_counted_as_dropped() -> None:
 
 
 @pytest.mark.slow
-async def test_a_replica_with_a_full_pipe_serves_and_reports_it(piped: tuple[ServerProcess, int]) -> None:
+async def test_replica_keeps_serving_and_reports_blocked_stderr(piped: tuple[ServerProcess, int]) -> None:
     server, pipe = piped
     os.write(pipe, bytes(fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)))
     server.start()
@@ -132,7 +132,7 @@ async def test_a_replica_with_a_full_pipe_serves_and_reports_it(piped: tuple[Ser
 
 
 @pytest.mark.slow
-def test_dev_run_and_their_host_work_with_a_full_pipe(tmp_path: Path) -> None:
+def test_dev_and_run_commands_work_while_stderr_is_blocked(tmp_path: Path) -> None:
     callboard = [sys.executable, "-m", "callboard.cli.main"]
     dev = [*callboard, "dev", "--port=0", "--console-port=0", f"--data-dir={tmp_path}", "--"]
     command = [*dev, *callboard, "run", "--", sys.executable, "-c", HOST]
@@ -154,7 +154,7 @@ def test_hung_log_file_does_not_block_caller(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.catches("log_is_not_queued", in_subprocess=True)
-def test_unqueued_logging_is_detected(tmp_path: Path) -> None:
+def test_blocking_log_write_is_detected(tmp_path: Path) -> None:
     prelude = "import pytest, harness.seeded_bugs as s; s.BUGS['log_is_not_queued'].prepare(pytest.MonkeyPatch())"
     assert log_to_hung_file(tmp_path / "log", prelude) == 1
     assert "the caller wrote to the file itself" in (tmp_path / "log").read_text()

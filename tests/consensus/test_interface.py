@@ -19,7 +19,7 @@ def test_failing_observer_is_logged_and_isolated(caplog: pytest.LogCaptureFixtur
     assert (observer.call_count, len(caplog.records)) == (1, 1)
 
 
-def test_flagged_settings_fields_become_engine_flags() -> None:
+def test_settings_with_flag_metadata_become_command_line_flags() -> None:
     @frozen
     class Settings(EngineSettings):
         size: int = field(default=0, metadata=flag("--size", "A size."))

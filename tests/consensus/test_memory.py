@@ -55,7 +55,7 @@ class TestMemory(EngineConformance):
 @pytest.mark.parametrize(
     ("broken", "what"), [(StaleReadEngine, "a read missed"), (FixedIndexEngine, "a command got index")]
 )
-async def test_clients_detect_ordering_violations(broken: type[MemoryEngine], what: str) -> None:
+async def test_conformance_suite_detects_stale_reads_and_wrong_indexes(broken: type[MemoryEngine], what: str) -> None:
     cluster = SingleReplicaCluster(["m1"])
     cluster.engine_class = broken
     await cluster.start_all()
@@ -77,6 +77,8 @@ async def test_clients_detect_ordering_violations(broken: type[MemoryEngine], wh
         ([b"x", b"z"], OutcomeUnknown("lost")),
     ],
 )
-def test_false_outcomes_are_caught(log: list[bytes], end: ApplyResult | NotApplied | OutcomeUnknown) -> None:
+def test_proposal_outcome_that_contradicts_the_log_is_detected(
+    log: list[bytes], end: ApplyResult | NotApplied | OutcomeUnknown
+) -> None:
     with pytest.raises(AssertionError):
         conformance.assert_outcomes(log, [b"x"], [end], others=[b"y"])

@@ -68,7 +68,7 @@ names = st.sampled_from(["a", "Counter", "n" * 255, LONGEST])
     ids=lambda each: each if isinstance(each, str) else type(each).__name__,
 )
 @given(data=st.data())
-def test_entry_budget_fills_entry_without_overflow(
+def test_command_takes_as_many_items_as_fit_one_log_entry(
     command: Any, filled: str, items: st.SearchStrategy[Any], data: st.DataObject
 ) -> None:
     some = data.draw(st.lists(items, min_size=1, max_size=5))
@@ -107,11 +107,11 @@ def measure_largest_entries(kind: Any) -> list[int]:
 
 
 @pytest.mark.parametrize("kind", get_args(Command), ids=lambda kind: kind.__name__)
-def test_every_command_fits_an_entry(kind: type) -> None:
+def test_every_command_fits_one_log_entry(kind: type) -> None:
     assert max(measure_largest_entries(kind)) <= ENTRY_BYTES
 
 
-def test_largest_host_record_fits_entry() -> None:
+def test_largest_host_record_fits_one_log_entry() -> None:
     ownership = StoreOwnership(LONGEST, FENCE_MAX, LEASE_MS_MAX)
     full = python_host(
         name=LONGEST, address=LONGEST, process=LONGEST, store_id=LONGEST, store_floor=ownership, leaving=True
@@ -160,7 +160,7 @@ def test_fencing_token_commands_fit_entry_after_restore() -> None:
 
 
 @pytest.mark.catches("sizes_are_estimated")
-def test_seeded_bug_sizes_are_estimated() -> None:
+def test_underestimated_command_size_is_detected() -> None:
     with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="the limit is 49152"):
         request_alternate_slots(kinds=4)
     with inject_bug(BUGS["sizes_are_estimated"]):

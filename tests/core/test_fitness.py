@@ -32,7 +32,9 @@ def fitness() -> Fitness:
         (Observation(), [30, 60]),
     ],
 )
-def test_slow_leader_recovers_with_backoff(fitness: Fitness, seen: Observation, waits_s: list[float]) -> None:
+def test_slow_leader_becomes_eligible_again_after_a_backoff(
+    fitness: Fitness, seen: Observation, waits_s: list[float]
+) -> None:
     for wait_s in waits_s:
         fitness.set_role(is_leader=True)
         fitness.commits.record_commit(1)
@@ -49,7 +51,7 @@ def test_single_pause_keeps_leader_eligible(fitness: Fitness) -> None:
     assert fitness.is_eligible
 
 
-def test_lag_makes_only_followers_ineligible(fitness: Fitness) -> None:
+def test_event_loop_lag_makes_only_followers_ineligible_to_lead(fitness: Fitness) -> None:
     assert run_until(fitness, Observation(), is_eligible=False, lag_s=0.1) == 1
     fitness.set_role(is_leader=True)
     assert run_until(fitness, Observation(), is_eligible=False, lag_s=0.1) == math.inf

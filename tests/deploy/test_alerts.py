@@ -118,7 +118,7 @@ async def test_no_alert_fires_in_rolling_restarts_and_a_resize() -> None:
 
 
 @pytest.mark.slow
-async def test_no_hosts_alert_fires_only_after_hosts_leave() -> None:
+async def test_alert_for_missing_hosts_fires_only_after_hosts_leave() -> None:
     async with three_replicas() as cluster:
         served = scrape_cluster(cluster)
         for name in list(cluster.hosts):
@@ -159,7 +159,7 @@ async def test_unserved_actor_type_is_reported() -> None:
 
 
 @pytest.mark.slow
-async def test_unhealthy_host_alerts() -> None:
+async def test_alerts_fire_for_unhealthy_hosts() -> None:
     async with three_replicas() as cluster:
         scrapes: dict[str, list[Scrape]] = {"raises": [], "blocks": []}
         for kind, found in scrapes.items():
@@ -211,7 +211,7 @@ async def test_unhealthy_host_alerts() -> None:
 
 
 @pytest.mark.slow
-async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_flaps_stuck_handoffs_and_mixed_versions_fire_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_replicas(handoff=LONG_TIMEOUTS) as cluster:
         scrapes = [scrape_cluster(cluster)]
         for leader in ("replica-2", "replica-1", "replica-2", "replica-1"):
@@ -232,7 +232,7 @@ async def test_leader_handoff_and_version_alerts(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-async def test_alerts_of_slow_disks_and_failing_work() -> None:
+async def test_slow_disks_blocked_logs_and_repeated_failures_fire_alerts() -> None:
     async with three_replicas() as cluster:
         healthy = scrape_cluster(cluster)
         for _ in range(2):
@@ -287,7 +287,7 @@ async def test_old_backup_alert_survives_restarts() -> None:
 
 
 @pytest.mark.parametrize("stays", ["h1", "h2"])
-async def test_unowned_slots_are_reported_with_cordoned_host(stays: str) -> None:
+async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -> None:
     async with run_replica() as replica, AsyncExitStack() as staying, AsyncExitStack() as leaving:
         hosts, store = {}, MemoryStore()
         for name in ("h1", "h2"):

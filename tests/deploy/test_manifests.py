@@ -47,7 +47,7 @@ def test_units_protect_sockets_from_tmp_cleanup() -> None:
         assert re.search(r"^RuntimeDirectory=%N$.*^Environment=TMPDIR=%t/%N$", text, re.MULTILINE | re.DOTALL), text
 
 
-def test_postgresql_driver_can_access_home() -> None:
+def test_host_unit_gives_postgresql_driver_an_accessible_home() -> None:
     assert "\nProtectHome=tmpfs\n" in (DEPLOY / "systemd" / "callboard-host@.service").read_text()
 
 
@@ -65,10 +65,7 @@ def test_kubernetes_schemas_accept_the_manifests() -> None:
 
 
 def test_readiness_failure_does_not_disrupt_pods() -> None:
-    """/readyz can fail on all replicas or hosts simultaneously, even though they are still useful.
-
-    Kubernetes must not react by restarting them, evicting them or removing them from their service.
-    """
+    """Kubernetes must not restart, evict or stop routing to pods when /readyz fails, as it can fail on all of them."""
     found = load_manifests()
     (replica,) = found["StatefulSet", "callboard-a"]["spec"]["template"]["spec"]["containers"]
     (host,) = found["Deployment", "shop"]["spec"]["template"]["spec"]["containers"]
@@ -171,7 +168,7 @@ async def start_replicas(
 
 @pytest.mark.slow
 @pytest.mark.process
-async def test_the_replicas_of_compose_become_ready(started: tuple[list[int], list[Process]], tmp_path: Path) -> None:
+async def test_docker_compose_replicas_become_ready(started: tuple[list[int], list[Process]], tmp_path: Path) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     await start_replicas(
         {name: (it["command"], it["environment"], {}) for name, it in services.items()}, started, tmp_path

@@ -33,7 +33,7 @@ NAME = re.compile(r"(?<![\w*])(?:[a-z]+_\w*[a-z0-9]|[A-Z]\w*[a-z]\w*)(?![\w*])")
 """Matches words that look like identifiers, because they contain an underscore or start with a capital letter."""
 
 
-def test_a_section_is_replaced_and_the_rest_kept(tmp_path: Path) -> None:
+def test_write_section_replaces_only_the_marked_section(tmp_path: Path) -> None:
     document = tmp_path / "README.md"
     document.write_text("a\n<!-- one -->\nold\n<!-- end -->\nb\n<!-- two -->\nkept\n<!-- end -->\n")
     write_section(
@@ -78,7 +78,7 @@ def test_developer_documents_have_no_dangling_references() -> None:
 
 
 def test_mentioned_make_targets_exist() -> None:
-    """The search also covers the guide, CI workflows, comments and messages."""
+    """Every `make` target that a document, CI workflow, comment or message mentions must exist."""
     command = re.compile(r"(?:`|\$ |run: |^#? {3,}|^(?=make \S+(?:$|  | [A-Z]+=)))(make [a-z-]+)", re.MULTILINE)
     files = [path for directory in (*DIRECTORIES, ".github") for path in (REPOSITORY / directory).rglob("*")]
     named = {
@@ -122,10 +122,10 @@ def names_tests(cell: str) -> bool:
     )
 
 
-def test_each_limit_names_the_tests_that_reach_it() -> None:
-    """The tests are in an HTML comment after the value, so that the site does not show them."""
+def test_each_documented_limit_names_its_tests() -> None:
     bounds = read_rows("spec/guide/limits.md", "Limit | Value")
     assert len(bounds) > 50
+    # The tests are in an HTML comment after the value, so that the site does not show them.
     assert [what for what, value in bounds if not names_tests(value.partition("<!--")[2])] == []
 
 

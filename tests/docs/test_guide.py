@@ -244,7 +244,7 @@ async def test_site_works_offline_and_on_phones(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_guide_awaits_test_cluster_coroutines() -> None:
-    """A reader who copies `cluster.isolate(host)` gets a test that passes without any fault."""
+    """The guide must show `await` before calls like `cluster.isolate(host)`, or copied code would inject no fault."""
     called = {name for page in PAGES for name in re.findall(r"`cluster\.(\w+)\(", page.read_text())}
     members = inspect.getmembers(callboard.testing.ActorTestCluster, inspect.iscoroutinefunction)
     assert not called & {name for name, _ in members}

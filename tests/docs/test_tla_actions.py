@@ -70,7 +70,7 @@ def find_problems(sources: Mapping[str, str]) -> Iterator[str]:
     yield from (f"{action} is missing, or lacks @code: {function}" for action, function in to_spec - to_code)
 
 
-def test_links_resolve_both_ways() -> None:
+def test_links_between_tla_actions_and_code_resolve_both_ways() -> None:
     assert list(find_problems(read_sources())) == []
 
 

@@ -62,7 +62,7 @@ def find_drift(table: str) -> Iterator[str]:
     yield from (f"{name} is not a message of the code" for name in mapped if name not in messages)
 
 
-def test_every_message_is_mapped() -> None:
+def test_every_protocol_message_is_listed_in_the_tla_mapping() -> None:
     problems = list(find_drift(TABLE))
     assert not problems, "\n".join(["update the specification and tla/Messages.md:", *problems])
 
@@ -78,5 +78,5 @@ def test_every_message_is_mapped() -> None:
         ("`Watches!Open`", "None:", "`host.WatchRequest` needs an action, or 'None:' and a reason"),
     ],
 )
-def test_drift_is_detected(old: str, new: str, problem: str) -> None:
+def test_mismatch_between_message_mapping_and_code_is_detected(old: str, new: str, problem: str) -> None:
     assert problem in find_drift(TABLE.replace(old, new))

@@ -105,6 +105,6 @@ async def call_through_join_and_crash(binary: Path, directory: Path) -> None:
     assert process.returncode == 0
 
 
-async def test_go_router(tmp_path: Path) -> None:
+async def test_go_router_calls_actors_through_host_joins_and_leader_crash(tmp_path: Path) -> None:
     binary = await asyncio.to_thread(build_and_test, tmp_path / "source")
     await call_through_join_and_crash(binary, tmp_path)

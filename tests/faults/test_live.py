@@ -35,7 +35,7 @@ def require_unused(directory: Path) -> Path:
 
 @pytest.mark.live
 @pytest.mark.timeout(0)  # a run has a deadline of its own, which grows with its schedule
-async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
+async def test_schedule_causes_no_violation(schedule: Schedule, campaign: Path, pytestconfig: pytest.Config) -> None:
     if is_out_of_time(schedule, campaign, pytestconfig.option):
         pytest.skip("the campaign's time is over")
     report = await run(require_unused(campaign / schedule.name), schedule, print)
@@ -47,15 +47,15 @@ async def test_schedule(schedule: Schedule, campaign: Path, pytestconfig: pytest
 
 @pytest.mark.control
 @pytest.mark.parametrize("control", CONTROLS, ids=lambda control: control.name)
-async def test_control_is_caught(control: Schedule, campaign: Path) -> None:
+async def test_checkers_detect_a_deliberate_violation(control: Schedule, campaign: Path) -> None:
     reports = await find(control, require_unused(campaign / "controls" / control.name), print)
     assert reports[-1].passed, reports[-1].problems
 
 
 @pytest.mark.control
 @pytest.mark.parametrize("control", [each for each in CONTROLS if each.bug], ids=lambda control: control.name)
-async def test_control_passes_without_its_bug(control: Schedule, campaign: Path) -> None:
-    """A schedule that exposes a seeded bug is also a good test of the unmodified code."""
+async def test_schedule_for_a_seeded_bug_passes_without_the_bug(control: Schedule, campaign: Path) -> None:
+    # A schedule that exposes a seeded bug is also a good test of the unmodified code.
     schedule = without_bug(control)
     report = await run(require_unused(campaign / schedule.name), schedule, print)
     if not report.passed:

@@ -21,7 +21,7 @@ FAULTS = (
 
 
 @pytest.mark.process
-async def test_a_run_with_four_faults(tmp_path: Path) -> None:
+async def test_run_with_four_faults_passes_the_checkers(tmp_path: Path) -> None:
     report = await run(tmp_path, Schedule("smoke", 1, 9, FAULTS, require=HEADLINE), lambda _: None)
     assert report.problems == []
     optional = {"failover", "porcupine"}  # these need a long fault and Go; `problems` covers their failures

@@ -36,14 +36,14 @@ def measure_takeover(first_host: list[Note]) -> Result:
     return measure(FAULT, samples, agreement[0] if agreement else None, "")
 
 
-def test_duplicate_owner_needs_known_counterexample() -> None:
+def test_duplicate_owners_fail_unless_a_counterexample_predicts_them() -> None:
     result = measure_takeover(serve("h1", FEW, 0, 14))
     assert (result.duplicated_ids, result.duplicated_s, result.unserved_s, result.converged_s) == (5, 4, 0, 1)
     assert result.problem == "5 actor ids had two owners"
     assert not evolve(result, counterexample="known").problem
 
 
-def test_a_host_that_stops_in_time_leaves_its_ids_unserved() -> None:
+def test_gap_between_owners_is_measured_as_downtime_not_duplication() -> None:
     result = measure_takeover([*serve("h1", FEW, 0, 3), *serve("h1", FEW, 10, 14)])
     assert (result.duplicated_ids, result.duplicated_s, result.unserved_s, result.converged_s) == (0, 0, 3, 2)
     assert not result.problem
@@ -54,7 +54,7 @@ def test_a_host_that_stops_in_time_leaves_its_ids_unserved() -> None:
     [[], serve("h1", FEW, 10, 11), serve("h1", FEW, 10, 14, "other"), serve("h1", FEW[1:], 10, 14)],
     ids=["stays away", "falls silent again", "names other owners", "omits an id"],
 )
-def test_a_lack_of_convergence_is_a_problem(later: list[Note]) -> None:
+def test_failure_to_converge_is_reported(later: list[Note]) -> None:
     result = measure_takeover([*serve("h1", FEW, 0, 3), *later])
     assert result.problem == "placement did not converge"
     assert "unserved" in draw_chart([result])
@@ -63,12 +63,12 @@ def test_a_lack_of_convergence_is_a_problem(later: list[Note]) -> None:
 @pytest.mark.parametrize(
     ("successor", "at_s", "counts"), [("h2", 5, True), ("h4", 5, True), ("h1", 5, False), ("h2", 9, False)]
 )
-def test_a_fault_counts_only_if_ids_move_before_the_heal(successor: str, at_s: int, counts: bool) -> None:
+def test_takeover_is_counted_only_if_actors_move_during_the_fault(successor: str, at_s: int, counts: bool) -> None:
     samples = [*serve("h1", FEW, 0, 3), *serve("h2", REST, 0, 3), *serve(successor, FEW, at_s, 14)]
     assert has_takeover(FAULT, samples) == counts
 
 
-def test_each_allowed_anomaly_has_a_tour() -> None:
+def test_each_allowed_anomaly_has_an_explained_counterexample() -> None:
     assert {name for each in list_targets(Path("placement")) for name in each.counterexamples.values()} <= TOURS.keys()
 
 

@@ -28,7 +28,7 @@ REJECTED = {"kind": "refused", "actor": "a", "fence": 1}
 TRACES = (turn("h1", 1, 0, 9), turn("h2", 2, 40, 49), REJECTED)
 
 
-def test_a_sound_run_is_accepted() -> None:
+def test_correct_demo_run_passes_its_checks() -> None:
     stats, failures = check_tour(CALLS, TOKENS, TRACES)
     assert failures == []
     assert stats == {
@@ -54,7 +54,7 @@ def test_a_sound_run_is_accepted() -> None:
         (TOKENS, TRACES[:2], "rejected no write"),
     ],
 )
-def test_each_fault_is_detected(
+def test_demo_checks_detect_each_kind_of_violation(
     tokens: Mapping[str, Sequence[str]], traces: Sequence[Mapping[str, Any]], words: str
 ) -> None:
     _, failures = check_tour(CALLS, tokens, traces)

@@ -34,7 +34,7 @@ def test_short_outage_passes() -> None:
         ([], "unserved for 30.0 s"),
     ],
 )
-def test_violation_is_caught(outcomes: list[tuple[float, int | str]], problem: str) -> None:
+def test_lost_write_or_long_outage_is_detected(outcomes: list[tuple[float, int | str]], problem: str) -> None:
     with pytest.raises(CheckError, match=problem):
         parse(*outcomes).check(0, 30)
 

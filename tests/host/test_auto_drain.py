@@ -128,7 +128,9 @@ async def test_partition_between_two_hosts_causes_no_drain(hosts: int) -> None:
 
 
 @pytest.mark.parametrize(("hosts", "faulty", "drained"), [(1, 1, 0), (2, 2, 0), (6, 3, 2), (6, 6, 0)])
-async def test_drains_are_limited(without_store: set[str], hosts: int, faulty: int, drained: int) -> None:
+async def test_number_of_automatically_drained_hosts_is_limited(
+    without_store: set[str], hosts: int, faulty: int, drained: int
+) -> None:
     async with ActorTestCluster([Worker], hosts=hosts) as cluster:
         without_store.update(list(cluster.hosts)[:faulty])
         await cluster.advance(12_000)
@@ -181,8 +183,9 @@ async def test_owned_function_gets_cleanup_time_on_drain(without_store: set[str]
 
 
 @pytest.mark.slow
-async def test_readmission_backs_off_across_elections(without_store: set[str]) -> None:
-    """Readmission also keeps an operator's cordon in place."""
+async def test_readmission_delay_grows_with_each_drain_despite_leader_changes(without_store: set[str]) -> None:
+    """A host that is drained again must wait twice as long to be readmitted, even under a new leader."""
+    # The last assertion checks that readmission keeps an operator's cordon in place.
     async with ActorTestCluster([Worker], hosts=2, replicas=3) as cluster:
         for leader, wait_ms in (("replica-2", 15_000), ("replica-3", 30_000)):
             without_store.add("host-1")
@@ -199,7 +202,7 @@ async def test_readmission_backs_off_across_elections(without_store: set[str]) -
             assert set(get_namespace(cluster).tables["Worker"].owners) == {cluster.hosts["host-2"].incarnation}
 
 
-async def test_disabling_auto_drain_readmits_but_reports_fault(without_store: set[str]) -> None:
+async def test_disabling_auto_drain_readmits_faulty_host_but_still_reports_it(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         without_store.add("host-1")
         await cluster.until(lambda: bool(list_drained(cluster)))
@@ -270,7 +273,7 @@ async def test_join_during_shared_fault_causes_no_drain(without_store: set[str])
         assert not get_namespace(cluster).drains
 
 
-async def test_recovered_host_skips_backoff_when_other_fails(without_store: set[str]) -> None:
+async def test_recovered_host_is_readmitted_early_when_the_other_host_fails(without_store: set[str]) -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         for _ in range(3):
             await cluster.until(lambda: not list_drained(cluster))
@@ -318,19 +321,19 @@ async def test_hosts_and_the_leader_probe_under_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.catches("one_witness_drains_a_host")
-async def test_the_bug_one_witness_drains_a_host_is_caught() -> None:
+async def test_draining_a_host_on_a_single_peer_report_is_detected() -> None:
     with inject_bug(BUGS["one_witness_drains_a_host"]), pytest.raises(AssertionError):
         await test_partition_between_two_hosts_causes_no_drain(3)
 
 
 @pytest.mark.slow
 @pytest.mark.catches("readmissions_do_not_back_off")
-async def test_the_bug_readmissions_do_not_back_off_is_caught(without_store: set[str]) -> None:
+async def test_readmission_without_backoff_is_detected(without_store: set[str]) -> None:
     with inject_bug(BUGS["readmissions_do_not_back_off"]), pytest.raises(AssertionError):
-        await test_readmission_backs_off_across_elections(without_store)
+        await test_readmission_delay_grows_with_each_drain_despite_leader_changes(without_store)
 
 
 @pytest.mark.catches("unresponsive_hosts_keep_their_lease")
-async def test_the_bug_unresponsive_hosts_keep_their_lease_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_renewing_lease_of_unresponsive_drained_host_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     with inject_bug(BUGS["unresponsive_hosts_keep_their_lease"]), pytest.raises(AssertionError):
         await test_unresponsive_drained_host_is_not_renewed(monkeypatch)

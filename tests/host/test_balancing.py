@@ -138,7 +138,7 @@ async def start_cpu_balanced_cluster(hosts: int) -> AsyncIterator[ActorTestClust
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "hosts"), [(12, 4), (8, 8), (100, 10)])
-async def test_keys_are_balanced(number: int, hosts: int) -> None:
+async def test_keys_of_owned_functions_are_balanced_across_hosts(number: int, hosts: int) -> None:
     keys = Keys()
     kinds = [
         keys.define("Partition", number),
@@ -195,7 +195,7 @@ async def test_skewed_load_is_balanced(weights: list[float]) -> None:
 
 
 @pytest.mark.slow
-async def test_even_load_moves_nothing() -> None:
+async def test_even_load_moves_no_slots() -> None:
     async with start_cpu_balanced_cluster(4) as cluster:
         actor_ids = [each for host in cluster.hosts for each in find_actors(cluster, host, 5)]
         await Callers(cluster, dict.fromkeys(actor_ids, 1.0), 4 * 0.5, turn_ms=400).run(600)
@@ -203,7 +203,7 @@ async def test_even_load_moves_nothing() -> None:
 
 
 @pytest.mark.slow
-async def test_burst_moves_nothing() -> None:
+async def test_short_load_burst_moves_no_slots() -> None:
     async with start_cpu_balanced_cluster(2) as cluster:
         await cluster.advance(30_000)
         await Callers(cluster, dict.fromkeys(find_actors(cluster, "host-1", 4), 1.0), 0.9, turn_ms=400).run(120)
@@ -213,7 +213,7 @@ async def test_burst_moves_nothing() -> None:
 
 @pytest.mark.slow
 async def test_repeated_bursts_cause_few_moves() -> None:
-    """For half an hour, twelve actors each use 0.3 cores for one minute, every three to seven minutes."""
+    # For half an hour, twelve actors each use 0.3 cores for one minute, every three to seven minutes.
     random = Random(1)
 
     async def burst(actor_id: str) -> None:
@@ -281,7 +281,7 @@ async def test_cpu_time_is_charged_to_its_actor() -> None:
         assert shares == pytest.approx([0.25, 0.75], abs=0.03)
 
 
-async def test_move_swaps_one_slot() -> None:
+async def test_manual_actor_move_swaps_exactly_one_pair_of_slots() -> None:
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         (actor_id,), before = find_actors(cluster, "host-1"), get_namespace(cluster).tables["Worker"].owners
         for _ in range(2):
@@ -340,7 +340,7 @@ async def test_drain_times_out_turn_retained_after_swap() -> None:
         assert isinstance(call.exception(), OutcomeUnknownError)
 
 
-async def test_move_does_not_undo_the_previous_one() -> None:
+async def test_manual_actor_move_does_not_undo_earlier_moves() -> None:
     async with ActorTestCluster([Worker], hosts=2, slot_bits=4) as cluster:
         by_slot = {slot_of("Worker", each, 4): each for each in find_actors(cluster, "host-1", 60)}
         moved = [by_slot[slot] for slot in sorted(by_slot)]

@@ -83,7 +83,8 @@ async def test_a_redirect_hint_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_foreign_replica_at_reused_address_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
-    """Under `eventual` the store has no owner check, so only the cluster id keeps the host out of the other cluster."""
+    """A host must reject a replica of another cluster by its cluster id, even under `eventual`."""
+    # Under `eventual` the store has no owner check, so only the cluster id keeps the host out of the other cluster.
     async with open_datacenter(Policy.EVENTUAL) as center:
         await center.start_cluster("p1 p2 p3")
         await center.start_host("h1", "p1 p2 p3", MemoryStore())
@@ -179,7 +180,7 @@ async def test_stale_load_balancer_does_not_switch_cluster(given: str, is_copy: 
         assert await add_to_all(web) == {2}
 
 
-async def test_single_address_clients_need_restart_after_restore(caplog: pytest.LogCaptureFixture) -> None:
+async def test_clients_with_one_replica_address_need_restart_after_restore(caplog: pytest.LogCaptureFixture) -> None:
     async with open_datacenter() as center:
         lost, store = await center.start_cluster("p"), MemoryStore()
         await center.start_host("h1", "p", store)
@@ -196,7 +197,7 @@ async def test_single_address_clients_need_restart_after_restore(caplog: pytest.
         assert await add_to_all(await center.start_router("p")) == {2}
 
 
-async def test_single_address_clients_follow_resize() -> None:
+async def test_clients_with_one_replica_address_keep_working_after_cluster_resize() -> None:
     async with open_datacenter() as center:
         former, successor = await center.start_cluster("p"), await center.start_cluster("q", await_restore=True)
         host, web = await center.start_host("h1", "p", MemoryStore()), await center.start_router("p")
@@ -209,7 +210,7 @@ async def test_single_address_clients_follow_resize() -> None:
         assert (await add_to_all(web), host.incarnation) == ({2}, 1)
 
 
-async def test_early_call_is_rejected_when_host_changes_cluster() -> None:
+async def test_call_waiting_for_grant_is_rejected_when_host_changes_cluster() -> None:
     async with open_datacenter() as center:
         lost = await center.start_cluster("p1 p2 p3")
         settings = HostSettings(limits=RuntimeLimits(early_wait_ms=60_000))
@@ -257,12 +258,12 @@ async def test_old_hosts_stop_before_store_takeover_completes() -> None:
 
 
 @pytest.mark.catches("hosts_ignore_the_store_owner")
-async def test_seeded_bug_hosts_ignore_the_store_owner() -> None:
+async def test_host_that_keeps_serving_after_store_takeover_is_detected() -> None:
     with inject_bug(BUGS["hosts_ignore_the_store_owner"]), pytest.raises(AssertionError, match="serve stale reads"):
         await test_old_hosts_stop_before_store_takeover_completes()
 
 
 @pytest.mark.catches("any_replica_replaces_the_cluster")
-async def test_seeded_bug_any_replica_replaces_the_cluster(caplog: pytest.LogCaptureFixture) -> None:
+async def test_host_that_follows_replica_of_foreign_cluster_is_detected(caplog: pytest.LogCaptureFixture) -> None:
     with inject_bug(BUGS["any_replica_replaces_the_cluster"]), pytest.raises(AssertionError, match="h1"):
         await test_foreign_replica_at_reused_address_is_rejected(caplog)

@@ -62,7 +62,7 @@ async def test_host_retries_store_errors_while_joining(caplog: pytest.LogCapture
 
 
 async def test_slow_store_does_not_make_joining_host_reconnect() -> None:
-    """A host reads no messages while it claims its store. That silence must not count as a failure of the replica."""
+    """A joining host must not count the time that it waits for the store as silence from its replica."""
 
     class SlowStore(MemoryStore):
         async def set_ownership(self, namespace: str, ownership: StoreOwnership, *, replaces: str) -> bool:
@@ -90,7 +90,7 @@ async def test_internal_error_stops_host_and_is_logged(
 
 @pytest.mark.slow
 async def test_renewals_stay_ordered_during_slow_deactivation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The runtime can trigger a renewal from `StopAdmitting` while an earlier renewal is still waiting to be sent."""
+    """A renewal that a handoff triggers must not overtake an earlier renewal that is still waiting to be sent."""
     renewals: dict[int, list[int]] = defaultdict(list)
     encode, begin_drain = convert.encode_host_message, Handoff.begin_drain
 
@@ -135,7 +135,7 @@ async def open_scripted_host(
     await server.stop(0)
 
 
-async def test_host_redials_only_replica_with_longer_timeout() -> None:
+async def test_host_with_single_silent_replica_reconnects_with_doubled_timeout() -> None:
     hellos: list[int] = []
     dialled_thrice = asyncio.Event()
 
@@ -152,10 +152,8 @@ async def test_host_redials_only_replica_with_longer_timeout() -> None:
 
 
 async def test_shutdown_during_rejoin_does_not_use_store() -> None:
-    """A deposed leader welcomes the host's former incarnation with a stale ownership record, while the store hangs.
-
-    The host must deregister without waiting for the store or writing the stale record.
-    """
+    """A host that shuts down while rejoining must deregister without waiting for the store or writing to it."""
+    # A deposed leader welcomes the host's former incarnation with a stale ownership record, while the store hangs.
     asked = asyncio.Event()
     former, newest = StoreOwnership("us/1", 0, 1), StoreOwnership("us/2", 2 << 32, 1)
 
@@ -241,8 +239,8 @@ async def test_internal_error_is_not_attributed_to_replica(monkeypatch: pytest.M
             await host.start()
 
 
-async def test_start_fails_if_name_is_taken_before_welcome() -> None:
-    """The host reconnects after an invalid welcome, and then learns that another process has taken its name."""
+async def test_start_fails_if_another_process_takes_host_name_during_join() -> None:
+    # The host reconnects after an invalid welcome, and then learns that another process has taken its name.
     nonsense = host_pb2.ServerMessage(welcome=host_pb2.Welcome(incarnation=1, policy="exclusive", slot_bits=99))
     gone = host_pb2.Gone(incarnation=NO_INCARNATION, text="this process of h1 was removed", replaced=True)
     replies = iter((nonsense, host_pb2.ServerMessage(gone=gone)))

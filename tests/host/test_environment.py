@@ -56,12 +56,14 @@ def test_listen_and_advertised_addresses_are_derived(
         (None, "proxy:80", "^advertise: proxy:80 needs `listen`"),
     ],
 )
-def test_address_is_rejected_with_remote_replicas(listen: str | None, advertise: str | None, problem: str) -> None:
+def test_unreachable_or_insecure_address_is_rejected_if_replicas_are_remote(
+    listen: str | None, advertise: str | None, problem: str
+) -> None:
     with pytest.raises(SettingError, match=problem):
         Endpoint(listen, advertise, None, "", {}).set_route(REMOTE, has_tls=False)
 
 
-async def test_find_route_retries_dns_and_prefers_remote(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_address_discovery_retries_dns_and_prefers_non_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([None, None, None, LOCAL, None, REMOTE])
 
     async def find_local_address(_host: str, _port: int) -> str:
@@ -75,7 +77,7 @@ async def test_find_route_retries_dns_and_prefers_remote(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("missing", TLS_VARIABLES)
-def test_partial_tls_is_an_error(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_tls_configuration_is_rejected(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in TLS_VARIABLES:
         monkeypatch.setenv(name, "" if name == missing else "file")
     for create in (Router, lambda: Host(actors=[Cart])):
@@ -83,7 +85,7 @@ def test_partial_tls_is_an_error(missing: str, monkeypatch: pytest.MonkeyPatch) 
             create()
 
 
-def test_namespace_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_namespace_argument_overrides_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CALLBOARD_NAMESPACE", "shop")
     assert Host(actors=[Cart]).namespace == "shop"
     assert Host(actors=[Cart], namespace="own").namespace == "own"

@@ -49,7 +49,7 @@ async def host() -> AsyncIterator[Host]:
 
 
 async def test_forked_child_exits_when_method_ends() -> None:
-    """Otherwise the child would run as a second host, and break the connections that it shares with its parent."""
+    """A child forked in an actor method must exit when the method ends, or it would keep running as a second host."""
     async with run_replica() as replica, make_host(replica, "h", Forking, store=MemoryStore()) as host:
         actor = host.client.actor(Forking, "a")
         assert [await actor.fork(end) for end in ("return", "no output", "exit", "raise")] == [0, 0, 5, 1]
@@ -140,7 +140,7 @@ asyncio.run(main())
 
 
 def test_forked_child_does_not_collect_parent_garbage() -> None:
-    """A child that destroyed the last gRPC channel would hang, waiting for a thread that exists only in its parent."""
+    """A forked child must not free its parent's garbage, because destroying an inherited gRPC channel can hang."""
     program = """
 import asyncio, gc, os, signal
 from callboard.transport.grpc_transport import GrpcTransport

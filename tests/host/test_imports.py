@@ -16,13 +16,13 @@ UNUSED = {"aiohttp", "asyncpg", "grpc", "prometheus_client", "pysyncobj", "rich"
 
 @pytest.mark.parametrize(("module", "also"), [("callboard.host", "click"), ("callboard.cli.dev", "msgspec")])
 def test_entry_points_import_no_large_library(module: str, also: str) -> None:
-    """Large imports would slow down startup, and delay the first output of `callboard dev`."""
+    """Entry points must not import large libraries, which would delay startup and the output of `callboard dev`."""
     command = [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"]
     imported = subprocess.run(command, cwd=REPOSITORY / "impl", capture_output=True, text=True, check=True).stdout
     assert not (UNUSED | {also}) & set(imported.split())
 
 
-def test_no_import_cycles() -> None:
-    """Imports under `TYPE_CHECKING` or inside functions also count toward a cycle."""
+def test_modules_have_no_import_cycles() -> None:
+    """No import cycle may exist, even through imports under `TYPE_CHECKING` or inside functions."""
     graph = grimp.build_graph("callboard", cache_dir=None)
     TopologicalSorter({name: graph.find_modules_directly_imported_by(name) for name in graph.modules}).prepare()

@@ -77,7 +77,7 @@ class Load:
 
 
 @pytest.mark.parametrize("weights", [[1.0] * 16, [1 / rank**0.9 for rank in range(1, 1001)]], ids=["16 actors", "Zipf"])
-def test_skewed_load_settles(weights: list[float], seed: int) -> None:
+def test_balancer_evens_out_skewed_load_and_then_stops_moving_slots(weights: list[float], seed: int) -> None:
     load = Load(weights, seed)
     assert load.measure_imbalance() > 1.3
     load.run(300)
@@ -86,5 +86,5 @@ def test_skewed_load_settles(weights: list[float], seed: int) -> None:
     assert not load.run(300)
 
 
-def test_even_load_moves_nothing(seed: int) -> None:
+def test_even_load_moves_no_slots(seed: int) -> None:
     assert not Load([1.0] * 1000, seed).run(600)

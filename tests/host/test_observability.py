@@ -110,7 +110,7 @@ def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
 
 
 @pytest.mark.usefixtures("spans")
-async def test_baggage_follows_calls() -> None:
+async def test_tracing_baggage_is_propagated_through_calls() -> None:
     seen: list[object] = []
 
     class Relay(Actor):

@@ -34,7 +34,7 @@ def interval_s(monkeypatch: pytest.MonkeyPatch) -> Iterator[float]:
     sys.setswitchinterval(before_s)
 
 
-async def test_last_host_restores_switch_interval(interval_s: float) -> None:
+async def test_last_host_to_stop_restores_gil_switch_interval(interval_s: float) -> None:
     store = MemoryStore()
     async with run_replica() as replica:
         first, second = (make_host(replica, name, Cart, store=store) for name in ("h1", "h2"))
@@ -45,13 +45,13 @@ async def test_last_host_restores_switch_interval(interval_s: float) -> None:
         assert sys.getswitchinterval() == interval_s
 
 
-async def test_newer_switch_interval_is_kept(interval_s: float) -> None:
+async def test_shutdown_keeps_gil_switch_interval_set_by_application(interval_s: float) -> None:
     async with run_replica() as replica, make_host(replica, "h1", Cart, store=MemoryStore()):
         sys.setswitchinterval(2 * interval_s)
     assert sys.getswitchinterval() == 2 * interval_s
 
 
-async def test_simulated_hosts_keep_switch_interval(interval_s: float) -> None:
+async def test_simulated_hosts_do_not_change_gil_switch_interval(interval_s: float) -> None:
     async with ActorTestCluster([Cart]):
         assert sys.getswitchinterval() == interval_s
 
@@ -66,7 +66,7 @@ async def test_simulated_hosts_keep_switch_interval(interval_s: float) -> None:
     ],
     ids=["library", "run", "status"],
 )
-def test_only_commands_silence_grpc(code: str, verbosity: str) -> None:
+def test_grpc_logging_is_silenced_for_cli_but_not_for_applications(code: str, verbosity: str) -> None:
     program = f"import os; from callboard.cli.main import main; {code}; print(os.getenv('GRPC_VERBOSITY', 'unset'))"
     assert subprocess.check_output([sys.executable, "-c", program], env=ENVIRONMENT, text=True).split()[-1] == verbosity
 
@@ -79,7 +79,7 @@ async def test_virtual_time_rejects_unsupported_event_loop(monkeypatch: pytest.M
     assert type(asyncio.get_running_loop()) is asyncio.SelectorEventLoop
 
 
-def test_unknown_bytecode_is_not_batched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_turns_is_rejected_if_python_bytecode_is_unrecognized(monkeypatch: pytest.MonkeyPatch) -> None:
     class Counter(Actor):
         batch_turns = True
         count = persistent(int)
@@ -93,7 +93,7 @@ def test_unknown_bytecode_is_not_batched(monkeypatch: pytest.MonkeyPatch) -> Non
         build_actor_types([Counter])
 
 
-def test_only_generated_equality_is_trusted() -> None:
+def test_generated_eq_is_distinguished_from_custom_or_inherited_eq() -> None:
     @dataclass
     class Generated:
         number: int = 0

@@ -170,7 +170,7 @@ STALL = re.compile(r"the event loop stalled|held the event loop")
 @pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize("what", PROGRAMS)
-async def test_a_program_works_or_reports_the_remedy(what: str, tmp_path: Path) -> None:
+async def test_user_script_either_works_or_prints_how_to_fix_it(what: str, tmp_path: Path) -> None:
     program, expected = PROGRAMS[what]
     (tmp_path / "program.py").write_text(PREAMBLE + program)
     async with run_replica() as replica:

@@ -86,7 +86,7 @@ async def test_replaced_host_rejoins_when_name_is_free() -> None:
         await call_all_actors(cluster, host)
 
 
-async def test_host_replaced_twice_waits_both_times() -> None:
+async def test_host_waits_to_rejoin_each_time_its_name_is_taken() -> None:
     async with ActorTestCluster([Cart], hosts=2) as cluster:
         host = cluster.hosts[REMOVED]
         for name in ("twin", "triplet"):
@@ -126,9 +126,9 @@ async def test_permanently_rejected_host_stops_program(awaits: bool, caplog: pyt
             assert process.alive
 
 
-@pytest.mark.catches("hosts_that_are_out_keep_their_table")
+@pytest.mark.catches("removed_hosts_keep_their_table")
 async def test_stale_table_on_removed_host_is_detected() -> None:
-    with inject_bug(BUGS["hosts_that_are_out_keep_their_table"]), pytest.raises(CallError, match="is shutting down"):
+    with inject_bug(BUGS["removed_hosts_keep_their_table"]), pytest.raises(CallError, match="is shutting down"):
         await test_replaced_host_rejoins_when_name_is_free()
 
 

@@ -15,7 +15,7 @@ from tests.support.single_host import SingleHost
 
 @pytest.mark.virtual_time
 async def test_resources_leaked_by_a_test_are_found() -> None:
-    """The test leaks a timer and a task by leaving a host running."""
+    """The leak check must report the timer and the task of a host that was left running."""
     host = SingleHost(Cart)
     host.give()
     waiting = asyncio.ensure_future(host.stopped())

@@ -137,7 +137,7 @@ def find_violations(rule: Callable[[Function], Iterator[str]]) -> list[str]:
 
 
 def test_code_follows_the_rules() -> None:
-    """All rules share one test, so that only one worker parses the code."""
+    # All rules share one test, so that only one worker parses the code.
     for rule in (find_hidden_clauses, find_unowned_tasks, find_unbounded_exponents):
         assert find_violations(rule) == [], rule.__doc__
     retries = sorted(name.rpartition(".")[2] for name in find_violations(find_busy_retries))

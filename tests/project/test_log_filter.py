@@ -13,7 +13,7 @@ import pytest
 
 
 @pytest.mark.slow
-def test_task_error_logged_during_parse_is_harmless(caplog: pytest.LogCaptureFixture) -> None:
+def test_logging_a_task_error_does_not_break_a_running_ast_parse(caplog: pytest.LogCaptureFixture) -> None:
     async def fail() -> None:
         task = asyncio.current_task()  # a cycle, so that only the garbage collector frees the task
         raise LookupError("left behind", task)

@@ -104,8 +104,8 @@ def test_table_deltas_round_trip(delta: TableDelta) -> None:
     assert convert.decode_delta(_round_trip(convert.encode_delta(delta))) == delta
 
 
-def test_join_delta_is_small_without_shared_tables() -> None:
-    """Host 1,001 receives 32 scattered slots of each of ten actor types. Each slot should cost about two bytes."""
+def test_table_delta_for_a_join_is_small_even_if_slots_are_scattered() -> None:
+    # Host 1,001 receives 32 scattered slots of each of ten actor types. Each slot should cost about two bytes.
     groups = tuple(
         TypeChanges(
             (f"ActorTypeNumber{kind}",), tuple(SlotRange(first * 1000 + kind, 1, 1001, 5000) for first in range(32))
@@ -179,7 +179,7 @@ def test_malformed_input_is_rejected(message: Any, complaint: str) -> None:
 def test_renewal_with_overlapping_spans_is_rejected(
     field: str, types: list[int], first: list[int], count: list[int]
 ) -> None:
-    """The leader iterates over every slot of every span, so overlaps would let a small message cause huge work."""
+    """Overlapping slot ranges must be rejected, because they would let a small renewal keep the leader busy."""
     spans = host_pb2.Spans(actor_types=["a", "b"], types=types, first=first, count=count, since=[1, 1], fence=[1, 1])
     renewal = host_pb2.Renewal()
     getattr(renewal, field).CopyFrom(spans)

@@ -15,17 +15,17 @@ from tests.seeded_bugs.claims import find_problems
 COMPLETE = {name: ["test_a"] for name in BUGS}
 
 
-def test_unclaimed_bug_is_reported() -> None:
+def test_seeded_bug_without_a_test_is_reported() -> None:
     claims = {name: tests for name, tests in COMPLETE.items() if name != "any_swap_is_accepted"}
     assert find_problems(claims) == ['no test has the marker @pytest.mark.catches("any_swap_is_accepted")']
 
 
-def test_unknown_bug_is_reported() -> None:
+def test_marker_for_an_unknown_bug_is_reported() -> None:
     assert find_problems(COMPLETE | {"typo": ["test_b"]}) == ["test_b: 'typo' is not in harness/seeded_bugs"]
 
 
 @pytest.mark.slow
-def test_claim_without_injection_fails(tmp_path: Path) -> None:
+def test_marked_test_fails_unless_it_injects_its_bug(tmp_path: Path) -> None:
     test = tmp_path / "test_claim.py"
     test.write_text("import pytest\n@pytest.mark.catches('any_swap_is_accepted')\ndef test_nothing(): pass\n")
     command = [sys.executable, "-m", "pytest", "-p", "tests.support.claims", "-k", "any_swap_is_accepted", str(test)]

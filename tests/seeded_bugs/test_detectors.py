@@ -40,7 +40,7 @@ def test_hung_cleanup_is_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_the_command_finds_a_bug() -> None:
+def test_seeded_bugs_command_reports_a_detected_bug() -> None:
     ran = CliRunner().invoke(main, ["any_epoch_may_write", "--detector", "machines", "--detector", "TLC"])
     assert (ran.exit_code, ran.output.endswith("): LinearizableMembership\n")) == (0, True)
     assert BUGS["any_epoch_may_write"].what in ran.output
@@ -59,7 +59,7 @@ WRONG = [("machines", "any_epoch_may_write"), ("walks", "unlock_without_update")
 
 @pytest.mark.parametrize(("detector", "name"), WRONG)
 @pytest.mark.slow
-def test_wrong_property_does_not_count(detector: str, name: str) -> None:
+def test_violation_of_an_unrelated_property_is_not_a_detection(detector: str, name: str) -> None:
     """A detector must not count a violation of a property for which the bug is not registered."""
     limits = Limits(examples=20)
     assert DETECTORS[detector](BUGS[name], limits).found
@@ -73,11 +73,11 @@ def test_the_simulator_finds_a_bug() -> None:
     assert found.named in {"SingleActivation", "FenceMonotonic"}
 
 
-def test_quick_search_has_same_misses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_and_full_searches_report_the_same_undetected_bugs(monkeypatch: pytest.MonkeyPatch) -> None:
     for results in product((False, True), repeat=len(DETECTORS)):
         for detector, found in zip(DETECTORS, results, strict=True):
             monkeypatch.setitem(DETECTORS, detector, lambda *_, found=found: Finding(found, "1 run"))
-        for name in ("any_epoch_may_write", "high_water_mark_is_lost", "a_task_is_lost"):
+        for name in ("any_epoch_may_write", "high_water_mark_is_lost", "task_exception_is_not_retrieved"):
             quick, full = (
                 list_misses(*run_detectors(name, list(DETECTORS), Limits(), quick=each)) for each in (True, False)
             )

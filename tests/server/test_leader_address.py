@@ -40,8 +40,7 @@ def test_no_replica_relays_to_itself() -> None:
 
 
 @pytest.mark.slow
-async def test_followers_discover_leader_address(tmp_path: Path) -> None:
-    """Also checks that, with TLS, the leader accepts relayed streams only from replicas of its group."""
+async def test_followers_find_the_leader_and_only_replicas_may_relay_to_it(tmp_path: Path) -> None:
     ca = CertificateAuthority()
     async with run_replica_group(tmp_path, ca) as replicas:
         leader = next(replica for replica in replicas if replica.leads())

@@ -63,7 +63,7 @@ def test_deleted_namespaces_do_not_exhaust_limit() -> None:
     assert len(log.state.deleted) == deleted_namespaces.NAMES_KEPT
 
 
-def test_corrupt_fencing_token_stays_in_its_namespace() -> None:
+def test_corrupt_fencing_token_does_not_affect_other_namespaces() -> None:
     state = deleted_namespaces.record_deletion(ReplicatedState(), "damaged", HighWaterMark(fence=FENCE_MAX))
     for fence in range(200):
         state = deleted_namespaces.record_deletion(state, str(fence), HighWaterMark(fence=fence))
@@ -72,7 +72,7 @@ def test_corrupt_fencing_token_stays_in_its_namespace() -> None:
     assert deleted_namespaces.find_start(state, "damaged").fence == FENCE_MAX
 
 
-async def test_deleted_namespace_leaves_only_high_water_mark(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deleted_namespace_loses_metrics_but_keeps_highest_fencing_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted_namespaces, "NAMES_KEPT", 0)
     async with ActorTestCluster([Counter]) as cluster:
         replica, label = cluster.replicas[REPLICA], f'namespace="{NAMESPACE}"'.encode()
@@ -89,14 +89,16 @@ async def test_deleted_namespace_leaves_only_high_water_mark(monkeypatch: pytest
 
 
 @pytest.mark.parametrize(
-    "bug", [catching("forgotten_name_leaves_no_floor"), catching("metrics_outlive_their_namespace")]
+    "bug", [catching("deleted_namespace_reuses_tokens"), catching("metrics_outlive_their_namespace")]
 )
-async def test_seeded_deletion_bugs_are_caught(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_token_or_leaked_metrics_of_deleted_namespace_are_detected(
+    bug: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with inject_bug(BUGS[bug]), pytest.raises(AssertionError):
-        await test_deleted_namespace_leaves_only_high_water_mark(monkeypatch)
+        await test_deleted_namespace_loses_metrics_but_keeps_highest_fencing_token(monkeypatch)
 
 
-def test_generation_remaining_time_is_exact() -> None:
+def test_time_until_next_clock_based_generation_is_exact() -> None:
     for now_ms in range(SLOWDOWN_AT_S * 1000 - 25_000, SLOWDOWN_AT_S * 1000 + 25_000, 250):
         end_ms = now_ms + generation_remaining_ms(now_ms)
         assert generation_at(now_ms) == generation_at(end_ms - 1) == generation_at(end_ms) - 1
@@ -150,7 +152,7 @@ async def test_fencing_tokens_rise_across_successive_clusters(year: int, restore
 
 @pytest.mark.parametrize("restores", [True, False])
 @pytest.mark.catches("generation_used_twice")
-async def test_seeded_bug_generation_used_twice(restores: bool) -> None:
+async def test_generation_reuse_by_a_later_cluster_is_detected(restores: bool) -> None:
     with (
         inject_bug(BUGS["generation_used_twice"]),
         pytest.raises(AssertionError, match="fencing tokens do not increase"),
@@ -159,8 +161,8 @@ async def test_seeded_bug_generation_used_twice(restores: bool) -> None:
 
 
 @pytest.mark.parametrize("kept_in", ["namespace", "deleted", "deleted_floor"])
-async def test_restore_exceeds_fencing_tokens_ahead_of_clock(kept_in: str) -> None:
-    """A database failover moves the generation hours ahead of the clock, so a restore cannot rely on the clock."""
+async def test_restore_issues_fencing_tokens_above_those_in_the_backup(kept_in: str) -> None:
+    # A database failover moves the generation hours ahead of the clock, so a restore cannot rely on the clock.
     async with ActorTestCluster([Counter]) as cluster:
         first, now_ms = cluster.replicas[REPLICA], cluster.clock.wall_ms()
         mark = HighWaterMark(fence=((generation_at(now_ms) + 5000) << 32) + 7)

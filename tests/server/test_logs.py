@@ -13,7 +13,7 @@ from callboard.server.failing_work import FailingWork
 from callboard.server.logs import BatchedLog, get_logger
 
 
-def test_time_and_level_are_left_to_the_handler(
+def test_log_messages_contain_no_timestamp_or_level(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(structlog, "is_configured", lambda: False)  # an earlier test may have configured it
@@ -25,7 +25,7 @@ def test_time_and_level_are_left_to_the_handler(
 
 
 @pytest.mark.virtual_time
-async def test_failures_are_throttled_and_events_aggregated() -> None:
+async def test_repeated_log_messages_are_throttled_and_aggregated() -> None:
     failing, logger = FailingWork(), Mock()
     gathered = BatchedLog(logger)
     with capture_logs():

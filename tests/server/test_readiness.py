@@ -26,7 +26,9 @@ def list_sockets(directory: str) -> list[Path]:
 
 
 @pytest.mark.slow
-async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_health_probes_fail_if_the_internal_unix_socket_is_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr("os.O_PATH")  # as on macOS; on Linux, the server keeps working
     ca = CertificateAuthority()
     settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
@@ -67,7 +69,7 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "alone"), [(Policy.EVENTUAL, 200), (Policy.EXCLUSIVE, 503)])
 async def test_a_host_is_ready_as_long_as_it_may_serve(policy: Policy, alone: int) -> None:
-    """Without replicas, an `eventual` host keeps serving, whereas an `exclusive` host loses its lease."""
+    """When all replicas are down, an `eventual` host must stay ready, and an `exclusive` host must become unready."""
 
     async def probe_readiness() -> int:
         assert host._metrics_port is not None

@@ -47,7 +47,9 @@ async def serves_grpc(replica: Replica, certificates: CertificateReloader) -> bo
 
 
 @pytest.mark.slow
-async def test_every_port_of_a_replica_uses_renewed_files(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_every_replica_port_uses_the_renewed_certificate(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     former, newer = CertificateAuthority(), CertificateAuthority()
     files = former.write(tmp_path, *REPLICA)
     settings = evolve(memory_settings(), tls=files, metrics_enabled=True, metrics_port=0)
@@ -105,7 +107,7 @@ def _poll_certificates(replica: Replica, reported: bool) -> bool:
 
 
 @pytest.mark.slow
-async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None:
+async def test_hosts_and_their_clients_use_renewed_certificates(tmp_path: Path) -> None:
     former, newer = CertificateAuthority(), CertificateAuthority()
     store = MemoryStore()
 
@@ -149,7 +151,7 @@ async def test_hosts_and_their_clients_use_renewed_files(tmp_path: Path) -> None
         (HostIdentity("shop", "h1"), HostIdentity("shop", "h2")),
     ],
 )
-def test_renewal_with_different_identity_is_ignored(
+def test_renewed_certificate_with_a_different_identity_is_ignored(
     own: Identity,
     other: Identity | str,
     tmp_path: Path,

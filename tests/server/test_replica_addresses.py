@@ -47,7 +47,7 @@ def test_learned_addresses_cannot_change_cluster_id() -> None:
     assert replicas.addresses == ("a", "b", "c")
 
 
-def test_redirect_drops_learned_addresses() -> None:
+def test_redirect_to_a_new_group_drops_discovered_replica_addresses() -> None:
     replicas = ReplicaAddresses(["a"], 0)
     replicas.learn("abc")
     replicas.confirm("b")
@@ -63,7 +63,7 @@ def test_redirect_drops_learned_addresses() -> None:
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
 async def test_hosts_behind_load_balancer_survive_replica_failure(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A firewall drops all packets to the replicas, except those of the load balancer."""
+    # A firewall drops all packets to the replicas, except those of the load balancer.
     monkeypatch.setattr(spreading, "EXCESS_HOSTS_MAX", 0)
     async with open_datacenter() as center:
         await center.start_cluster("p1 p2 p3")
@@ -119,7 +119,7 @@ async def test_clients_survive_loss_of_only_configured_replica(seed: str, monkey
 
 
 async def test_complete_address_list_is_not_extended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The configured addresses may be proxies, which the host must not bypass."""
+    """A host configured with an address for each replica must add no others, because those addresses may be proxies."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         given = (ADDRESSES[0], "proxy-2:1", "proxy-3:1")
         monkeypatch.setattr(ActorTestCluster, "_cluster", ",".join(given))
@@ -138,7 +138,7 @@ async def test_loopback_host_is_rejected() -> None:
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
-    """A single replica accepts loopback hosts, but not together with remote hosts, which could not dial them."""
+    """A cluster must not admit both loopback and remote hosts, because remote hosts cannot dial loopback addresses."""
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         first, second = (
             Host(
@@ -159,7 +159,9 @@ async def test_loopback_and_remote_hosts_do_not_mix(order: int) -> None:
 
 
 @pytest.mark.parametrize("returns", [True, False])
-async def test_readiness_waits_for_peers(monkeypatch: pytest.MonkeyPatch, *, returns: bool) -> None:
+async def test_restarted_replica_is_unready_until_peers_connect_or_time_out(
+    monkeypatch: pytest.MonkeyPatch, *, returns: bool
+) -> None:
     monkeypatch.setattr(GroupView, "replica_ids", lambda _: frozenset(REPLICAS))  # as with --initial-cluster
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         await cluster.kill("replica-2")

@@ -55,7 +55,7 @@ LONG = "x" * 1_000_000
         ),
     ],
 )
-async def test_bad_requests_are_rejected_in_one_line(
+async def test_bad_requests_are_rejected_without_logging_a_traceback(
     method: str, request_bytes: bytes, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with run_replica() as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
@@ -105,7 +105,7 @@ async def test_streams_time_out_without_first_message(monkeypatch: pytest.Monkey
 
 
 async def test_status_caches_state_digest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Computing the digest is expensive, because it encodes the whole replicated state."""
+    """Status requests must reuse the digest of an unchanged state, because computing it encodes the whole state."""
     digested = []
 
     def record_digest(state: ReplicatedState) -> str:

@@ -42,7 +42,7 @@ async def test_shutdown_closes_streams_with_unavailable() -> None:
 
 
 async def test_a_replica_gives_up_leadership_before_draining_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the group would keep a Raft leader that serves no hosts until the calls finish."""
+    """A stopping leader must step down first, or no replica would serve hosts until its open calls finish."""
     seen: list[Leadership] = []
     async with run_replica() as replica:
         assert replica._server is not None

@@ -148,7 +148,7 @@ async def test_lone_replica_without_its_files_serves_only_reads(loss: str, tmp_p
 
 
 @pytest.mark.catches("stalled_disk_blocks_the_loop")
-async def test_seeded_bug_stalled_disk_blocks_the_loop(disk: FaultyDisk, tmp_path: Path) -> None:
+async def test_event_loop_blocked_by_a_stalled_disk_is_detected(disk: FaultyDisk, tmp_path: Path) -> None:
     disk.hang_s = 0.6
     with inject_bug(BUGS["stalled_disk_blocks_the_loop"]), pytest.raises(pytest.fail.Exception):
         await test_a_stall_is_reported_until_the_disk_responds(disk, tmp_path)
@@ -157,7 +157,7 @@ async def test_seeded_bug_stalled_disk_blocks_the_loop(disk: FaultyDisk, tmp_pat
 @pytest.mark.slow
 @pytest.mark.process
 async def test_long_turns_survive_a_leader_whose_disk_hangs(tmp_path: Path) -> None:
-    """Runs three replica processes and six hosts with default timeouts. The leader's disk hangs for two leases."""
+    # Runs three replica processes and six hosts with default timeouts. The leader's disk hangs for two leases.
     running, finish, store = set[Actor](), asyncio.Event(), MemoryStore()
 
     class Export(Actor):

@@ -72,7 +72,7 @@ async def expect_delayed_start(
 
 
 async def test_replica_waits_for_sentry_trust_anchors(tmp_path: Path, ports: list[int]) -> None:
-    """In a new Dapr installation, Sentry writes the trust anchors only after all pods have started."""
+    """A replica must wait for missing CA certificates, because a new Dapr Sentry writes them after all pods start."""
     async with run_sentry(tmp_path, Sentry(CertificateAuthority())) as settings:
         late = settings.anchors.rename(tmp_path / "late")
         sentry = SentryIdentity(settings, GrpcTransport())

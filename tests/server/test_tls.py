@@ -41,7 +41,7 @@ def certified(ca: CertificateAuthority, tmp_path: Path) -> Certified:
 
 
 async def test_sidecars_from_any_trust_domain_are_accepted(certified: Certified, settings: ServerSettings) -> None:
-    """Dapr's placement service does not check a sidecar's trust domain either."""
+    """A replica must ignore the trust domain in a sidecar's certificate, as Dapr's placement service does."""
     client = certified("spiffe://elsewhere/ns/default/shop")
     async with run_replica(settings) as replica, connect_sidecar(replica.grpc_port, REPORT, client) as dapr:
         await dapr.complete_round(REPORT)
@@ -49,7 +49,9 @@ async def test_sidecars_from_any_trust_domain_are_accepted(certified: Certified,
 
 @pytest.mark.parametrize("which", ["ca", "certificate", "key"])
 @pytest.mark.parametrize("damage", ["missing", "garbage"])
-def test_unusable_files_are_reported(ca: CertificateAuthority, tmp_path: Path, which: str, damage: str) -> None:
+def test_missing_or_malformed_tls_files_are_reported(
+    ca: CertificateAuthority, tmp_path: Path, which: str, damage: str
+) -> None:
     bad = tmp_path / "bad.pem"
     if damage == "garbage":
         bad.write_text("no PEM at all")
@@ -71,7 +73,7 @@ def test_client_only_or_server_only_certificate_is_reported(tmp_path: Path, usag
 
 
 @pytest.mark.parametrize(("usage", "other"), [*permutations(SIDES)])
-def test_single_purpose_certificate_renewal_is_validated(
+def test_invalid_renewal_of_client_or_server_only_certificate_is_ignored(
     tmp_path: Path, usage: ObjectIdentifier, other: ObjectIdentifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("callboard.transport.tls.POLL_INTERVAL_S", 0)

@@ -29,13 +29,13 @@ from tests.support.claims import catching
         "follower/cpu/slow-1000",
     ],
 )
-def test_cell_meets_its_targets(name: str) -> None:
+def test_fault_scenario_meets_its_availability_targets(name: str) -> None:
     assert run_cell(CELLS[name], seed=1, watch_s=10).list_misses() == []
 
 
 @pytest.mark.slow
 @pytest.mark.simulated
-def test_busy_application_meets_targets_without_faults() -> None:
+def test_busy_application_meets_availability_targets_without_faults() -> None:
     assert run_cell(CELLS["control/no-fault"], seed=1, watch_s=60).list_misses() == []
 
 
@@ -46,7 +46,7 @@ def test_busy_application_meets_targets_without_faults() -> None:
     [
         catching("late_hosts_do_not_probe", "follower/replicas/black-hole"),
         catching("waiting_streams_are_not_woken", "leader/cpu/refused"),
-        catching("stalls_excuse_dead_hosts", "combined/crash-all-stall"),
+        catching("stalls_reset_failure_timeout", "combined/crash-all-stall"),
         catching("blackouts_evict_all_hosts", "all-hosts/cpu/black-hole"),
         catching("blocked_leader_stays", "leader/port/black-hole"),
         catching("slow_leader_stays", "leader/peers/slow-1000"),
@@ -61,8 +61,8 @@ def test_busy_application_meets_targets_without_faults() -> None:
         catching("shared_faults_drain_hosts", "all-hosts/store/refused"),
     ],
 )
-def test_cell_catches_seeded_bug(bug: str, name: str) -> None:
-    """With the bug, some seed misses a target that it meets without the bug."""
+def test_fault_scenario_detects_seeded_bug(bug: str, name: str) -> None:
+    """The scenario must miss an availability target with the bug, and meet its targets without the bug."""
     cell = CELLS[name]
     assert any(
         run_cell(cell, seed, bug=bug).list_misses() and not run_cell(cell, seed).list_misses() for seed in range(1, 21)
@@ -87,17 +87,17 @@ def test_fault_without_effect_is_an_error() -> None:
         pytest.param([0, 0, math.inf], math.inf, id="fails at the end"),
     ],
 )
-def test_recovery_is_the_end_of_the_last_interruption(latencies_s: list[float], recovered_s: float) -> None:
+def test_recovery_time_is_measured_to_the_end_of_the_last_outage(latencies_s: list[float], recovered_s: float) -> None:
     probes = [Call(WRITE, "a", at_s, at_s + latency_s) for at_s, latency_s in enumerate(latencies_s)]
     assert find_recovery([*probes, Call(WRITE, "healthy", 9, 9)], 1) == recovered_s
 
 
-def test_one_starved_class_is_not_averaged_away() -> None:
+def test_availability_is_reported_for_the_worst_class_of_calls() -> None:
     calls = [*(Call(WRITE, "a", at_s, at_s) for at_s in range(100)), Call(MIX[0], "b", 1, 1), Call(MIX[0], "b", 70)]
     assert (find_worst_class(calls), find_recovery(calls, 1)) == ((0.5, "short"), 70)
 
 
-def test_a_miss_or_a_violation_fails_the_matrix() -> None:
+def test_missed_target_or_safety_violation_fails_the_matrix() -> None:
     late = Measurement(CELLS["host/cpu/refused"], 1, served_s=15.1)
     assert not is_acceptable([late])
     assert is_acceptable([evolve(late, served_s=1)])
@@ -107,14 +107,14 @@ def test_a_miss_or_a_violation_fails_the_matrix() -> None:
     assert ">15.1 s !<" in report.draw_heat_map(runs)
 
 
-def test_one_run_in_twenty_may_cancel_turns() -> None:
+def test_cancelled_turns_are_tolerated_in_at_most_one_run_in_twenty() -> None:
     calm = Measurement(CELLS["follower/cpu/refused"], 1, served_s=0)
     runs = [evolve(calm, cancelled_turns=1), *[calm] * 19]
     assert is_acceptable(runs)
     assert not is_acceptable(runs[:-1])
 
 
-def test_cells_are_selected_by_prefix_or_glob() -> None:
+def test_fault_scenarios_are_selected_by_prefix_or_glob() -> None:
     assert [cell.name for cell in select_cells(["control/no", "l*/disk/f"])] == [
         "leader/disk/flapping",
         "control/no-fault",

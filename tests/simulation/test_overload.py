@@ -31,7 +31,7 @@ async def test_no_rejection_below_capacity(hosts: int) -> None:
 
 
 @pytest.mark.parametrize("flood", FLOODS, ids=lambda flood: flood.name)
-async def test_flood_spares_other_callers(flood: CallerClass) -> None:
+async def test_flood_of_calls_does_not_starve_other_callers(flood: CallerClass) -> None:
     mix = list(MIX)
     if flood.name == "fan-out":
         # Only a flow within its fair share is protected. Remote nested calls form several flows, which leaves less

@@ -41,15 +41,16 @@ def test_no_host_is_removed_for_waiting_at_a_lost_replica() -> None:
 
 
 @pytest.mark.slow
-def test_store_takeover_with_only_host_cordoned() -> None:
-    """An operator reclaims the store while the only host is cordoned, so slots have no owner or fencing token yet."""
+def test_store_takeover_is_safe_while_the_only_host_is_cordoned() -> None:
+    # The only host is cordoned during the takeover, so slots have no owner or fencing token yet.
     cordoned, lost = Fault(300, "mark", 0, 0, 3500), Fault(400, "lose_store", 0, 0, 500)
     assert_no_violation(evolve(SMALL, hosts=1, duration_ms=4000, faults=(cordoned, lost)))
 
 
 def test_late_write_is_valid_until_new_owner_reads() -> None:
-    """If the new owner's `on_activate` fails before loading state, the store never sees the newer fencing token."""
+    """The checker must allow a former owner's write as long as the store has not seen the newer fencing token."""
     of_actor = {"actor": "Notebook/4", "host": "h", "incarnation": 2, "fence": 4}
+    # A turn can occur without a read if the new owner's `on_activate` fails before loading state.
     turn = Note("turn", 0, {**of_actor, "begun_ns": 0, "ended_ns": 0})
     read = Note("store", 0, {**of_actor, "accepted": True})
     late = Note("store", 10**9, {**of_actor, "fence": 2, "accepted": True})

@@ -31,22 +31,22 @@ RUNS = 8
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4, 5, 10, 15])
-def test_every_property_holds(seed: int) -> None:
-    """Seeds 5, 10 and 15 generate quiet runs, one for each `QuietKind`."""
+def test_simulated_run_violates_no_property(seed: int) -> None:
+    # Seeds 5, 10 and 15 generate quiet runs, one for each `QuietKind`.
     result = run_seed(seed)
     assert not result.violated, result.text
 
 
 @pytest.mark.slow
 def test_callers_drop_streams_after_cluster_reset() -> None:
-    """With this seed, the cluster is reset and two hosts receive each other's former incarnation numbers."""
+    # With this seed, the cluster is reset and two hosts receive each other's former incarnation numbers.
     result = run_seed(3501)
     assert not result.violated, result.text
 
 
 @pytest.mark.slow
-def test_quiet_runs_detect_all_redundant_work() -> None:
-    """The injected faults cause the retries and reconnects that a bug would cause in a fault-free run."""
+def test_every_kind_of_redundant_work_is_detected() -> None:
+    """The simulator's check for needless retries and reconnects must report each kind when faults provoke it."""
     faults = (
         Fault(100, "store_away", 0, 1, 1500),
         Fault(100, "cut_host", 0, 0, 2200),
@@ -80,12 +80,12 @@ def test_each_kind_of_perturbation_has_an_effect() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.catches("pauses_do_not_grow")
+@pytest.mark.catches("retries_do_not_back_off")
 def test_missing_retry_backoff_is_detected() -> None:
-    """This bug breaks no property, but callers that meet a dead host retry far more often."""
+    """Without backoff, the simulator must count more than twice as many retries of calls to a dead host."""
     plan = evolve(SMALL, duration_ms=2500, callers=2, faults=(Fault(100, "kill_host", for_ms=2400),))
     correct = run_plan(plan)
-    with inject_bug(BUGS["pauses_do_not_grow"]):
+    with inject_bug(BUGS["retries_do_not_back_off"]):
         buggy = run_plan(plan)
     assert (correct.violated, buggy.violated) == ("", "")
     assert buggy.retries > 2 * correct.retries > 0
@@ -107,7 +107,7 @@ def test_each_kind_of_fault_has_an_effect(first: int) -> None:
 
 @pytest.mark.slow
 def test_faults_can_overlap() -> None:
-    """The plan loses a host while it is frozen, starts two sidecars together and sends two concurrent marks."""
+    # The plan loses a host while it is frozen, starts two sidecars together and sends two concurrent marks.
     frozen, lost = Fault(500, "freeze_host", for_ms=1000), Fault(600, "lose_host", other=1)
     sidecars = (Fault(700, "start_sidecar"),) * 2
     marks = (Fault(800, "mark", 0, 2, 500), Fault(800, "mark", 1, 5, 500))
@@ -130,17 +130,18 @@ def compute_digest(python: str) -> str | None:
 
 @pytest.mark.slow
 def test_a_seed_is_deterministic_across_processes() -> None:
-    """A run must not depend on string hashing. Python 3.13 is excluded because it orders some tasks differently."""
+    """The same seed must produce the same run in another process, regardless of hash randomization."""
     result = run_seed(3)
     assert not result.violated, result.text
     expected = result.digest
     assert compute_digest(sys.executable) == expected
+    # Python 3.13 is excluded because it orders some tasks differently.
     for other in {"python3.11", "python3.12"} - {f"python3.{sys.version_info.minor}"}:
         if python := shutil.which(other):
             assert compute_digest(python) in {None, expected}
 
 
-def test_a_failing_plan_is_shrunk() -> None:
+def test_failing_fault_plan_is_minimized() -> None:
     def check(plan: Plan) -> str:
         return "Broken" if any(fault.kind == "elect" for fault in plan.faults) else ""
 

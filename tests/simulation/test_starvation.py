@@ -14,7 +14,7 @@ RECOVERED = Recovery(served_percent=100, evictions=0)
 
 
 @pytest.mark.parametrize(("hosts", "callback_ms", "watch_s"), [(100, 2, 10), (400, CALLBACK_MS, 40)])
-def test_all_hosts_serve_again_and_none_is_evicted(hosts: int, callback_ms: float, watch_s: int) -> None:
+def test_all_hosts_recover_from_starvation_without_eviction(hosts: int, callback_ms: float, watch_s: int) -> None:
     assert run(starve(hosts, callback_ms, watch_s)) == RECOVERED
 
 

@@ -62,7 +62,7 @@ async def open_page(address: str, **options: Any) -> AsyncIterator[Page]:
             page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
             await page.goto(address)
             yield page
-            assert errors == []
+            assert errors == [], f"the page reported errors: {errors}"
         finally:
             await browser.close()
 

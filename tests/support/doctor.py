@@ -50,7 +50,9 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
     findings = replica_rules.diagnose(found)
     reworded = [Finding(*(text.replace(MARK, "") for text in astuple(each))) for each in replica_rules.diagnose(other)]
     assert reworded == findings, f"rewording changed {findings} to {reworded}"
-    assert replica_rules.is_serving(other) == replica_rules.is_serving(found), "rewording changed the verdict"
+    assert replica_rules.is_serving(other) == replica_rules.is_serving(found), (
+        f"rewording changed is_serving to {replica_rules.is_serving(other)}"
+    )
     return findings
 
 

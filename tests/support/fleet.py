@@ -69,11 +69,16 @@ class Fleet(Log):
         receivers = [each.incarnation for each in namespace.members.values() if each.name not in namespace.marks]
         tables = [{kind: table.owners for kind, table in namespace.tables.items()}]
         while swaps := self.plan(loads):
-            assert self.add(self.swap(*swaps)).code is ResultCode.OK
+            result = self.add(self.swap(*swaps))
+            assert result.code is ResultCode.OK, f"{swaps} were rejected: {result}"
             self.finish_handoffs()
             tables.append({kind: table.owners for kind, table in self.namespace.tables.items()})
-            assert all(SwapsKeepShares(tables[-2][kind], tables[-1][kind], receivers) for kind in tables[0])
-            assert BalancingEnds(tables), "BalancingEnds"
+            assert all(SwapsKeepShares(tables[-2][kind], tables[-1][kind], receivers) for kind in tables[0]), (
+                f"SwapsKeepShares: {swaps} changed a host's share"
+            )
+            assert BalancingEnds(tables), (
+                f"BalancingEnds: {swaps} led back to the tables of round {tables.index(tables[-1])}"
+            )
 
     def sum(self, loads: Loads) -> Counter[int]:
         totals = Counter[int]()

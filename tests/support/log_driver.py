@@ -51,7 +51,9 @@ class Log:
         result = self.add(command)
         assert (result.code, words in result.detail) == (code, True), result
         index, entries = before.applied_index, before.entries_applied
-        assert evolve(self.state, applied_index=index, entries_applied=entries) == before
+        assert evolve(self.state, applied_index=index, entries_applied=entries) == before, (
+            f"a rejected command changed the state from {before} to {self.state}"
+        )
 
 
 def sidecar(**changes: Any) -> SidecarRecord:

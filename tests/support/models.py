@@ -59,7 +59,10 @@ def agree_on_slots(
 
 
 def require(name: str, holds: bool, otherwise: str) -> None:
-    """Report a violation of the property `name`, described by `otherwise`, unless a condition holds."""
+    """Report a violation of the property `name`, described by `otherwise`, unless a condition holds.
+
+    The message is built even if the check passes. To print large values, raise `PropertyViolation` directly.
+    """
     if not holds:
         raise PropertyViolation(name, otherwise)
 

@@ -209,7 +209,7 @@ class ScriptedSidecar:
             assert order.operation == operation, f"expected {operation}, got {order.operation}"
             await self.acknowledge(order, report)
             orders.append(order)
-        assert len({order.version for order in orders}) == 1
+        assert len({order.version for order in orders}) == 1, f"the orders of one round differ in version: {orders}"
         return orders[1]
 
     async def read_status(self) -> tuple[str, str]:

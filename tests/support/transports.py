@@ -138,9 +138,9 @@ class Relay:
             writer.transport.abort()
             return
         self._open.append(onward_writer)
-        await asyncio.gather(self._pass_on(reader, onward_writer), self._pass_on(onward_reader, writer))
+        await asyncio.gather(self._forward(reader, onward_writer), self._forward(onward_reader, writer))
 
-    async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError):
             while received := await reader.read(2**16):
                 await self.passing.wait()

@@ -43,7 +43,7 @@ async def test_virtual_time_lasts_until_last_user_exits() -> None:
 
 
 async def test_earlier_timers_stay_on_real_time() -> None:
-    """A timeout that is set before virtual time starts can therefore still stop a hanging test."""
+    """Timers set before virtual time starts must fire on real time, so that a timeout can still stop a hanging test."""
     events: list[str] = []
     loop = asyncio.get_running_loop()
     loop.call_later(0.01, events.append, "real timer")

@@ -285,7 +285,7 @@ async def test_usage_errors_are_reported() -> None:
 
 
 async def test_wrong_arguments_fail_at_runtime_and_in_mypy() -> None:
-    """If mypy accepts one of these calls, its ignore comment becomes unused and `make lint` fails."""
+    # If mypy accepts one of these calls, its ignore comment becomes unused and `make lint` fails.
     async with ActorTestCluster(actors=[Cart]) as cluster:
         cart = cluster.client.actor(Cart, "alice")
         with pytest.raises(BadCallError, match="too many positional arguments"):

@@ -48,8 +48,8 @@ async def test_relayed_streams_survive_leader_failure(freezes: bool) -> None:
 
 
 @pytest.mark.slow
-async def test_busy_router_leaves_frozen_replica() -> None:
-    """Each retry checks whether the replica is unresponsive, and retries come faster than a replica can respond."""
+async def test_router_switches_from_frozen_replica_despite_frequent_retries() -> None:
+    """A router must replace a frozen replica, even if its calls are retried faster than any replica could respond."""
     async with ActorTestCluster([Cart], hosts=2, replicas=3, latency_ms=(100, 100)) as cluster:
         cart, watch = cluster.client.actor(Cart, "alice"), cluster.client.tables
         await cart.add(1)
@@ -77,8 +77,8 @@ async def test_router_recovers_after_long_outage() -> None:
         assert await cluster.client.actor(Cart, "alice", timeout_ms=60_000).add(1) == 1
 
 
-async def test_router_follows_redirect_to_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The router backs off from the new group, which is not ready, but follows the old group's redirects promptly."""
+async def test_router_follows_redirect_to_new_replica_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A router must follow redirects from the old replicas promptly, but back off while the new ones are not ready."""
     dials: list[tuple[str, float]] = []
 
     async def rejected(_: TableWatch, address: str) -> None:
@@ -99,7 +99,7 @@ async def test_router_follows_redirect_to_new_group(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
-    """Otherwise the leader would evict every host and move all slots just when it is busiest."""
+    """After a stall, the leader must read pending renewals before checking timeouts, or it would evict live hosts."""
     async with ActorTestCluster([Cart], hosts=3) as cluster:
         before = {name: host.runner.protocol.incarnation for name, host in cluster.hosts.items()}
         cluster.processes["replica-1"].freeze()
@@ -113,7 +113,7 @@ async def test_a_stalled_leader_reads_host_messages_before_evicting() -> None:
 
 @pytest.mark.slow
 async def test_tables_above_the_usual_limit_of_grpc_are_relayed() -> None:
-    """By default, gRPC limits a message to 4 MiB."""
+    """A follower must relay tables that exceed gRPC's default message limit of 4 MiB."""
     labels = tuple((f"l{number:02}", "x" * 900) for number in range(31))
     async with ActorTestCluster([Cart], replicas=2, handoff=LONG_TIMEOUTS) as cluster:
         leader_epoch = await cluster.replicas["replica-1"].wait_for_leader_epoch()
@@ -202,8 +202,8 @@ async def test_second_ctrl_c_cancels_running_turns(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.parametrize("waits_for", ["its turn", "a quorum", "on_activate"])
-async def test_an_unstarted_call_fails_definitely_despite_clock_errors(waits_for: str) -> None:
-    """The host's clock is slow, so without a drift allowance its rejection would miss the caller's deadline."""
+async def test_unstarted_call_gets_definite_error_despite_clock_drift(waits_for: str) -> None:
+    """A host with a slow clock must still reject a waiting call before the caller's deadline."""
     drifting = HandoffSettings(rate_error_ppm=100_000, lease_ms=9000, failure_timeout_ms=12_000)
 
     class Slow(Cart):
@@ -226,8 +226,8 @@ async def test_an_unstarted_call_fails_definitely_despite_clock_errors(waits_for
         busy.cancel()
 
 
-async def test_a_client_with_an_unserved_call_leaves_a_silent_replica() -> None:
-    """With one-hour leases, long silence from a replica is normal, so the failing call must trigger the switch."""
+async def test_failing_call_makes_client_switch_from_silent_replica() -> None:
+    """A failing call must trigger a change of replica, even if leases are so long that silence is normal."""
     hours = HandoffSettings(lease_ms=3_600_000, failure_timeout_ms=7_200_000)
     async with ActorTestCluster([Cart], hosts=2, replicas=3, handoff=hours) as cluster:
         await cluster.advance(60_000)
@@ -249,7 +249,7 @@ async def look_up(cluster: ActorTestCluster, replica: str, *, linearizable: bool
     return admin_pb2.LookupReply.FromString(reply).host
 
 
-async def test_quorum_loss_fails_lookups_and_moves_routers() -> None:
+async def test_quorum_loss_fails_linearizable_lookups_and_routers_try_other_replicas() -> None:
     async with ActorTestCluster([Cart], replicas=3) as cluster:
         router = cluster._router
         assert router.watched is not None

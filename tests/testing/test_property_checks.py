@@ -56,8 +56,8 @@ def test_releases_preserve_unknown_fields(data: st.DataObject) -> None:
         catching("unknown_fields_are_dropped", check_fields_are_preserved),
     ],
 )
-def test_each_invariant_catches_its_bug(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
-    """A TypeError also counts, because registering a generated class may already detect the bug."""
+def test_property_checks_detect_seeded_serialization_bugs(bug: str, invariant: Callable[[st.DataObject], None]) -> None:
+    # A TypeError also counts, because registering a generated class may already detect the bug.
     first_failure = settings(TRIALS, phases=[Phase.generate], max_examples=2000, report_multiple_bugs=False)
     with inject_bug(BUGS[bug]), pytest.raises((AssertionError, TypeError), match=r"Drawn.*field_\d"):
         first_failure(given(st.data())(invariant))()

@@ -202,8 +202,8 @@ def try_link(links: Group) -> Attempt:
 
     async def attempt(intruder: Intruder) -> bool:
         try:
-            caller = await links.greet(intruder.certificates.current().client)
-            return b"the certificate" not in await caller.frame()
+            caller = await links.send_hello(intruder.certificates.current().client)
+            return b"the certificate" not in await caller.read_frame()
         except (OSError, asyncio.IncompleteReadError):
             return False
 
@@ -467,7 +467,7 @@ def hello(namespace: str = SHOP) -> host_pb2.HostMessage:
 
 @pytest.mark.slow
 async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors: Impostors) -> None:
-    """All endpoints that offer the same action must accept the same certificates."""
+    """Each endpoint must accept exactly the certificates that threats.md lists for it."""
     certifier, found, page = Certifier(tmp_path), dict[str, str](), PAGE.read_text(encoding="utf-8")
     intruders_for = cache(lambda valid: list(certifier.intruders(valid)))  # loading certificates is slow
     async with AsyncExitStack() as stack:
@@ -487,7 +487,7 @@ async def test_the_threat_model_matches_actual_access(tmp_path: Path, impostors:
 
 
 @pytest.mark.slow
-@pytest.mark.catches("services_admit_everybody")
+@pytest.mark.catches("services_accept_any_identity")
 async def test_missing_role_check_is_detected(tmp_path: Path, impostors: Impostors) -> None:
-    with inject_bug(BUGS["services_admit_everybody"]), pytest.raises(AssertionError, match="lacks the row"):
+    with inject_bug(BUGS["services_accept_any_identity"]), pytest.raises(AssertionError, match="lacks the row"):
         await test_the_threat_model_matches_actual_access(tmp_path, impostors)

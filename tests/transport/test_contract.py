@@ -123,7 +123,9 @@ async def test_an_unknown_method_is_unimplemented(world: World, method: str) -> 
     assert rejected.value.status == rejected_stream.value.status == Status(Code.UNIMPLEMENTED, "Method not found!")
 
 
-async def test_unexpected_exception_is_logged_as_unknown(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_exception_is_logged_and_returns_status_unknown(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     async def fail(_message: bytes, _call: ServerCall) -> bytes:
         raise ValueError("five is right out")
 
@@ -205,7 +207,7 @@ async def send_two_messages(call: ServerCall) -> Status:
     return Status(Code.ABORTED, "enough")
 
 
-async def test_final_status_is_raised_repeatedly(world: World) -> None:
+async def test_finished_stream_raises_its_status_on_every_read_and_write(world: World) -> None:
     async with serving(world, streams={"Serve": send_two_messages}) as channel:
         stream = channel.stream("/S/Serve")
         assert [await stream.read(), await stream.read()] == [b"1", b"2"]
@@ -217,7 +219,7 @@ async def test_final_status_is_raised_repeatedly(world: World) -> None:
 
 
 async def test_messages_are_readable_after_failed_write(world: World) -> None:
-    """A stopping host's last message identifies the calls it did not start, and callers may still be writing."""
+    """A failed write must not discard unread messages, such as a stopping host's list of calls that never ran."""
     async with serving(world, streams={"Serve": send_two_messages}) as channel:
         stream = channel.stream("/S/Serve")
         with suppress(StatusError):
@@ -231,8 +233,8 @@ async def test_messages_are_readable_after_failed_write(world: World) -> None:
 
 
 @pytest.mark.parametrize("status", [OK, Status(Code.ABORTED, "enough")], ids=lambda each: each.code)
-async def test_a_call_ends_though_its_last_write_is_interrupted(world: World, status: Status) -> None:
-    """The stream's only write is cancelled after 0 to 9 event loop iterations, and the status must still arrive."""
+async def test_status_arrives_even_if_the_last_write_is_cancelled(world: World, status: Status) -> None:
+    # The stream's only write is cancelled after 0 to 9 event loop iterations.
     turns = iter(range(10))
 
     async def serve(call: ServerCall) -> Status:
@@ -401,7 +403,7 @@ async def test_calls_without_a_server_are_definitely_not_sent(world: World) -> N
     await channel.close()
 
 
-async def test_a_server_that_has_not_started_lets_callers_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_wait_for_a_server_that_has_not_started(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network, "CONNECT_MS", 100)
     monkeypatch.setattr(grpc_transport, "CONNECT_MS", 100)
 
@@ -627,7 +629,7 @@ async def test_both_sides_see_the_peer_identity(world: World, tmp_path: Path) ->
     await check_identities(world, tmp_path)
 
 
-@pytest.mark.parametrize("bug", [catching("services_admit_everybody"), catching("callers_compare_addresses")])
+@pytest.mark.parametrize("bug", [catching("services_accept_any_identity"), catching("tls_verifies_address_only")])
 async def test_a_side_that_skips_the_identity_check_is_caught(bug: str, tmp_path: Path) -> None:
     world = GrpcWorld()
     with inject_bug(BUGS[bug]), pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
@@ -658,7 +660,7 @@ async def check_identities(world: World, tmp_path: Path) -> None:
 
 
 async def test_intermediate_cas_are_accepted(tmp_path: Path) -> None:
-    """Dapr and many corporate PKIs issue certificates from an intermediate CA."""
+    """Certificates from an intermediate CA must be accepted, because Dapr and many corporate PKIs issue them."""
     root_ca, host = CertificateAuthority(), HostIdentity("shop", "b")
     intermediate = CertificateAuthority(issuer=root_ca)
     servers, clients = (

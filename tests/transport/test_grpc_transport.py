@@ -24,7 +24,7 @@ async def echo(message: bytes, _call: ServerCall) -> bytes:
 
 
 async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """gRPC obeys proxy variables by default. The test also checks the error for dialing a plaintext server with TLS."""
+    """Calls must bypass `http_proxy` and similar variables, which gRPC obeys by default."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
 
@@ -38,6 +38,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch, tmp_
     channel = GrpcTransport().dial(address, message_bytes=1000)
     assert await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000) == b"hello"
     await channel.close()
+    # Dialing a plaintext server with TLS must give a clear error.
     channel = GrpcTransport().dial(address, message_bytes=1000, certificates=certificates)
     with pytest.raises(StatusError, match=r"^UNAVAILABLE: the server has no TLS$"):
         await channel.unary("/test.Echo/Say", b"hello", timeout_ms=60_000)
@@ -46,7 +47,7 @@ async def test_proxy_variables_are_ignored(monkeypatch: pytest.MonkeyPatch, tmp_
 
 
 async def test_stop_waits_for_cancelled_handlers() -> None:
-    """gRPC logs a traceback for a method that outlasts the event loop, as when a replica stops while cut off."""
+    """`stop` must wait for cancelled handlers, because gRPC logs a traceback for any that outlive the event loop."""
     running = asyncio.Queue[asyncio.Task[object] | None]()
 
     async def endless(_: ServerCall) -> Status:
@@ -70,7 +71,7 @@ async def test_stop_waits_for_cancelled_handlers() -> None:
 
 
 async def test_failed_call_leaks_no_tasks() -> None:
-    """A host that resumes after a long pause has such a call: its write failed, and messages remain unread."""
+    """Closing a stream must end all gRPC tasks, even if a write has failed and messages remain unread."""
     before = asyncio.all_tasks()
 
     async def serve(call: ServerCall) -> Status:
@@ -135,7 +136,7 @@ async def test_streams_above_connection_limit_wait(monkeypatch: pytest.MonkeyPat
 
 
 async def test_rejected_connection_is_discarded(tmp_path: Path) -> None:
-    """gRPC would otherwise reconnect every second with the expired certificate, even after it was renewed."""
+    """A connection with an expired certificate must be dropped, or gRPC would keep retrying with that certificate."""
     ca, rejections = CertificateAuthority(), []
     own = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r")))
     expired = CertificateReloader(ca.write(tmp_path / "client", replica_identity("c"), valid=-DAY / 2))
@@ -161,8 +162,8 @@ async def test_rejected_connection_is_discarded(tmp_path: Path) -> None:
     await server.stop(0)
 
 
-async def test_close_during_handshake_is_explained(tmp_path: Path) -> None:
-    """A proxy closes connections during the handshake when the replica behind it is down."""
+async def test_close_during_handshake_gives_a_clear_error(tmp_path: Path) -> None:
+    """The error must mention the TLS handshake if the peer closes during it, as a proxy with no backend does."""
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1 << 16)
@@ -178,7 +179,7 @@ async def test_close_during_handshake_is_explained(tmp_path: Path) -> None:
 
 
 async def test_private_grpc_attributes_exist() -> None:
-    """Our workarounds silently do nothing if grpcio drops these attributes, so such an upgrade must fail here."""
+    """The private grpcio attributes that the transport uses must exist, or its workarounds would fail silently."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.stream_stream("/S/Any")()
         grpc_transport.cancel_finished(call)

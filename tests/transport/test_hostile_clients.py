@@ -151,8 +151,8 @@ def at_most_open(count: int, connections: list[socket.socket]) -> bool:
 
 
 @pytest.mark.slow
-def test_every_port_is_covered(target: AttackTarget) -> None:
-    """Any new replica or host port must be added to attack_target.py."""
+def test_attack_tests_cover_every_listening_port(target: AttackTarget) -> None:
+    """Every port that a replica or host listens on must be listed in attack_target.py."""
     process, own = Path(f"/proc/{target.pid}"), set()
     for descriptor in (process / "fd").iterdir():
         with suppress(FileNotFoundError):

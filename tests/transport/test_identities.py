@@ -40,13 +40,11 @@ def test_certificate_names_determine_the_identity(identity: ReplicaIdentity | Ho
 
 
 @given(IDENTITIES, IDENTITIES)
-def test_a_certificate_with_two_identities_has_none(one: HostIdentity, other: HostIdentity) -> None:
-    """This also proves that distinct identities never encode to the same name.
-
-    Only replicas may share a certificate.
-    """
+def test_certificate_with_two_identities_is_rejected(one: HostIdentity, other: HostIdentity) -> None:
+    # Only replicas may share a certificate.
     if one == other or (isinstance(one, ReplicaIdentity) and isinstance(other, ReplicaIdentity)):
         return
+    # This also proves that distinct identities never encode to the same name.
     with pytest.raises(CertificateError, match="has 2 identities instead of one: it names "):
         _identity(*one.names, *other.names)
 
@@ -69,25 +67,25 @@ def test_a_certificate_with_two_identities_has_none(one: HostIdentity, other: Ho
         (("a.shop.host.callboard", "spiffe://public/ns/shop/cart"), "has 2 identities"),
     ],
 )
-def test_unrelated_names_give_no_identity(names: tuple[str, ...], reason: str) -> None:
-    """The error lists the names in the certificate."""
+def test_certificate_without_a_recognized_name_is_rejected(names: tuple[str, ...], reason: str) -> None:
+    """The error must list the names in the certificate."""
     with pytest.raises(CertificateError, match=reason):
         _identity(*names)
 
 
 def test_a_ca_certificate_has_no_identity() -> None:
-    """The holder of a CA certificate could issue a certificate for any identity."""
+    """A CA certificate must not authenticate a peer, because its holder could issue itself any identity."""
     ca = CertificateAuthority()
     with pytest.raises(CertificateError, match="is a CA certificate"):
         read_certificate(ca.certificate_pem).identity()
     assert read_certificate(ca.issue("ops.operator.callboard")[0]).identity() == OperatorIdentity("ops")
 
 
-def test_sidecars_have_the_names_that_dapr_gives_them() -> None:
-    """A replica that serves sidecars may have the name of Dapr's placement service too."""
+def test_dapr_spiffe_ids_identify_sidecars() -> None:
     assert _identity("spiffe://public/ns/shop/cart") == SidecarIdentity("public", "shop", "cart")
     placement = "spiffe://public/ns/dapr/dapr-placement"
     assert _identity(placement) == SidecarIdentity("public", "dapr", "dapr-placement")
+    # A replica that serves sidecars may have the name of Dapr's placement service too.
     assert _identity(placement, *ReplicaIdentity(frozenset({"r1"})).names) == ReplicaIdentity(frozenset({"r1"}))
 
 

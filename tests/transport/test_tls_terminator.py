@@ -96,8 +96,8 @@ async def test_unknown_ca_is_reported_on_both_sides(tmp_path: Path, caplog: pyte
 
 
 @pytest.mark.slow
-def test_failed_handshake_spares_other_connections(tmp_path: Path) -> None:
-    """OpenSSL keeps its errors for each thread, not for each connection."""
+def test_failed_handshake_does_not_affect_other_connections(tmp_path: Path) -> None:
+    """One connection's TLS error must not surface on another, although OpenSSL keeps one error queue per thread."""
     ca = CertificateAuthority()
     server = CertificateReloader(ca.write(tmp_path / "server", replica_identity("r1"))).current()
 
@@ -122,10 +122,10 @@ def test_failed_handshake_spares_other_connections(tmp_path: Path) -> None:
 
 
 async def test_a_client_that_keeps_sending_gets_the_final_responses(tmp_path: Path) -> None:
-    """A Unix socket stands in for the gRPC server. It fills every buffer, and then closes without reading."""
     ca = CertificateAuthority()
     terminator = TlsTerminator(CertificateReloader(ca.write(tmp_path, "127.0.0.1")))
     loop = asyncio.get_running_loop()
+    # A Unix socket stands in for the gRPC server. It fills every buffer, and then closes without reading.
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(terminator.inner_address.removeprefix("unix:"))
         server.listen()
@@ -288,7 +288,7 @@ def break_tls(client: ssl.SSLSocket) -> None:
 async def test_closed_connection_leaks_nothing(
     leave: Callable[[ssl.SSLSocket], None], backlog: bool, bare: BareTerminator
 ) -> None:
-    """One side closes, and the other follows 0 to 5 event loop iterations later, during the terminator's cleanup."""
+    """A connection must release its resources, whichever side closes first and however soon the other follows."""
     before = bare.count_resources()
     for order, iterations in itertools.product((1, -1), range(6)):
         client, server = await bare.connect()

@@ -90,7 +90,8 @@ async def call(port: int, certificates: CertificateReloader | None, *messages: b
 
 @pytest.mark.slow
 async def test_stream_survives_a_blocked_loop(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client blocks its own event loop for 6 s, and either end would disconnect after 4 s of unanswered pings."""
+    """A stream must stay open while the client's event loop is blocked for longer than the keepalive timeout."""
+    # Either end would disconnect after 4 s of unanswered pings, and the client blocks its loop for 6 s.
     monkeypatch.setattr(grpc_transport, "KEEPALIVE_S", 2)
 
     async def pause_between_calls(port: int) -> None:
@@ -110,13 +111,15 @@ async def test_stream_survives_a_blocked_loop(own: CertificateReloader, monkeypa
 
 
 @pytest.mark.slow
-async def test_standby_thread_keeps_the_order(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_data_stays_in_order_when_a_background_thread_forwards_it(
+    own: CertificateReloader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tunnels, "STANDBY_S", 0.0001)
     async with run_server(ECHO, certificates=own) as server:
         await call(server.port, own, *[os.urandom(1_500_000), b"short"] * 40)
 
 
-async def test_close_while_connecting(own: CertificateReloader) -> None:
+async def test_tunnel_closes_cleanly_while_a_client_is_connecting(own: CertificateReloader) -> None:
     errors = list[object]()
     asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
 
@@ -164,7 +167,7 @@ async def test_authority_header_is_dialed_name(own: CertificateReloader, has_tls
 
 
 @pytest.mark.parametrize("name", ["missing", "file", "long" * 25], ids=["missing", "file", "long"])
-async def test_unusable_temporary_directory(
+async def test_tls_calls_work_with_an_unusable_temporary_directory(
     name: str, own: CertificateReloader, temporary: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (temporary / "file").touch()
@@ -175,7 +178,7 @@ async def test_unusable_temporary_directory(
     assert not list_files(temporary, "*/*")
 
 
-async def test_full_directory_uses_fallback(
+async def test_tls_calls_work_with_a_full_temporary_directory(
     own: CertificateReloader, temporary: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bind = socket.socket.bind
@@ -191,7 +194,9 @@ async def test_full_directory_uses_fallback(
         await call(server.port, own)
 
 
-async def test_error_names_the_directories(own: CertificateReloader, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_socket_creation_error_lists_the_directories_tried(
+    own: CertificateReloader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/missing")
     monkeypatch.setattr(private_files, "FALLBACK_PARENTS", ("/dev/null",))
     error = r"this process .* tried /missing \(No such file or directory\), /dev/null \(Not a directory\)"
@@ -225,8 +230,8 @@ async def test_tunnels_survive_tmp_cleanup(own: CertificateReloader, temporary: 
     assert set(list_files(temporary)) == strangers
 
 
-async def test_ended_tunnel_is_not_redialed(own: CertificateReloader, temporary: Path) -> None:
-    """Once a cleanup job has deleted the directory, another user could listen at the tunnel's socket path."""
+async def test_socket_path_of_a_closed_tunnel_is_not_redialed(own: CertificateReloader, temporary: Path) -> None:
+    """A client must not reconnect to a closed tunnel's Unix socket, because another user may now listen there."""
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(run_server(ECHO, certificates=own))
         async with dial(server.port, own) as channel:
@@ -249,7 +254,7 @@ async def test_ended_tunnel_is_not_redialed(own: CertificateReloader, temporary:
                     stranger.accept()[0].close()
 
 
-async def test_tunnels_share_one_directory(own: CertificateReloader, temporary: Path) -> None:
+async def test_tunnels_share_one_socket_directory(own: CertificateReloader, temporary: Path) -> None:
     async with run_server(ECHO, certificates=own) as server:
         users = [tunnels.Tunnels(), tunnels.Tunnels()]
         addresses = [await each.open("127.0.0.1", server.port, own.current().client, own.identity()) for each in users]
@@ -259,8 +264,8 @@ async def test_tunnels_share_one_directory(own: CertificateReloader, temporary: 
     assert not list_files(temporary)
 
 
-def test_directory_is_locked() -> None:
-    """systemd-tmpfiles spares a directory that it cannot lock."""
+def test_socket_directory_is_locked() -> None:
+    """The directory for Unix sockets must stay locked while in use, so that systemd-tmpfiles does not delete it."""
     directory = PrivateDirectory()
     cleaner = os.open(directory.path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
@@ -270,7 +275,7 @@ def test_directory_is_locked() -> None:
     os.close(cleaner)
 
 
-def test_recreated_directory_is_private() -> None:
+def test_recreated_socket_directory_is_private() -> None:
     directory = PrivateDirectory()
     directory.path.rmdir()
     directory.recreate()

@@ -40,7 +40,7 @@ async def test_oversized_reservation_runs_alone() -> None:
     assert window.held == 0
 
 
-async def test_first_come_first_served() -> None:
+async def test_permits_are_granted_in_request_order() -> None:
     window, order = Permits("bytes", 10), list[str]()
 
     async def take(name: str, size: int) -> None:
@@ -52,8 +52,8 @@ async def test_first_come_first_served() -> None:
     assert order == ["a", "large", "small"], "a small message overtook one that waited longer"
 
 
-async def test_seeded_bug_unlimited_permits_is_caught() -> None:
-    """Permits that admit every request must exceed the limit, which proves that `peak` can detect a violation."""
+async def test_exceeding_the_permit_limit_is_detected() -> None:
+    # Permits that admit every request must exceed the limit, which proves that `peak` can detect a violation.
 
     class UnlimitedPermits(Permits):
         def _fits(self, count: int) -> bool:

@@ -276,8 +276,7 @@ async def test_doctor_reports_host_faults(tmp_path: Path) -> None:
         )
 
 
-async def test_doctor_limits_host_queries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The suggested commands must also work as printed, even outside the default namespace."""
+async def test_doctor_limits_number_and_concurrency_of_host_queries(monkeypatch: pytest.MonkeyPatch) -> None:
     calling, concurrency = set[str](), list[int]()
 
     async def health(host: HostReport, _options: object) -> HostReport:
@@ -298,6 +297,7 @@ async def test_doctor_limits_host_queries(monkeypatch: pytest.MonkeyPatch) -> No
         result = await callboard(replica, "doctor", "--output=json")
         assert (len(concurrency), max(concurrency)) == (3, 2)
         assert "doctor queries at most 3 hosts" in result.stdout
+        # The suggested commands must work as printed, even outside the default namespace.
         commands = [each["command"].split()[1:] for each in json.loads(result.stdout)["findings"] if each["command"]]
         assert {command[0] for command in commands} == {"remove", "uncordon"}
         for command in reversed(commands):
@@ -348,7 +348,7 @@ def test_outage_is_reported_only_when_certain(
 
 
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
-def test_leader_determines_restore_status(epoch: int, applied: int) -> None:
+def test_doctor_takes_restore_status_from_leader_not_follower(epoch: int, applied: int) -> None:
     follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
     follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
@@ -399,7 +399,7 @@ def test_a_replica_with_two_addresses_counts_once() -> None:
     assert "Queried 1 of 2 replicas" in summarize(found)
 
 
-def test_a_dead_extra_address_is_not_another_replica() -> None:
+def test_unreachable_extra_address_is_not_counted_as_a_replica() -> None:
     health = admin_pb2.Health(peers=[admin_pb2.Peer(replica_id=name, connected=True) for name in "abc"])
     reports = [ReplicaReport(f"{name}:1", admin_pb2.StatusReply(replica_id=name, health=health)) for name in "abc"]
     alias = ReplicaReport("alias:1", is_down=True, connect_error="connection refused")
@@ -447,7 +447,7 @@ def test_single_rejected_attempt_is_not_a_finding() -> None:
     assert (len(diagnose(found)), len(list_recent_events(found))) == (0, 1)
 
 
-def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
+def test_doctor_reports_outage_if_leader_cannot_write() -> None:
     for work, prefix in (("ConfirmEpoch", "The cluster is not serving"), ("RaiseFences", "The cluster is serving")):
         reply = admin_pb2.StatusReply(replica_id="r1", leading=True)
         reply.health.failing_work.append(f"{work}: etcd refused: database space exceeded")
@@ -458,7 +458,7 @@ def test_a_cluster_whose_leader_cannot_write_does_not_serve() -> None:
 @pytest.mark.parametrize(
     ("alarms", "command"), [("NOSPACE", "etcdctl alarm disarm"), ("CORRUPT", ""), ("NOSPACE CORRUPT", "")]
 )
-def test_no_disarm_advice_for_corrupt_etcd(alarms: str, command: str) -> None:
+def test_doctor_does_not_advise_disarming_etcd_corruption_alarm(alarms: str, command: str) -> None:
     reply = admin_pb2.StatusReply(replica_id="r1", leader="r1", engine_needs="etcd", engine_alarms=alarms.split())
     assert [each.command for each in diagnose(DiagnosticReport([ReplicaReport("h:1", reply)]))] == [command]
 
@@ -482,7 +482,7 @@ def test_status_is_unknown_if_leader_is_unreachable(leader: str, prefix: str) ->
     assert is_serving(found) is (leader == "r1")
 
 
-def test_waiting_slots_are_counted_once() -> None:
+def test_slots_awaiting_handoff_are_counted_once() -> None:
     handoff = admin_pb2.HandoffReply()
     waiting = handoff.waiting.add(namespace="shop", count=16, waited_ms=60_000)
     for remaining_ms in (9000, 0):
@@ -624,7 +624,7 @@ async def test_doctor_reports_a_host_that_saw_another_store_owner() -> None:
 
 @pytest.mark.slow
 async def test_doctor_reports_a_store_taken_by_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until the host next polls the store, failed calls are the only evidence of the takeover."""
+    """`doctor` must infer the takeover from failed calls, even before the host next polls the store."""
     monkeypatch.setattr("callboard.host.driver.POLLS_PER_LEASE", 0.01)
     store = MemoryStore()
     async with run_replica() as replica, make_host(replica, "h", Cart, store=store) as host:
@@ -662,7 +662,7 @@ async def test_doctor_reports_clock_skew() -> None:
     assert re.search(r"The clock of replica r2 is 3,(600|5\d\d) s behind the others\.", result.output)
 
 
-def test_the_rewording_check_catches_a_rule_that_matches_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_rule_that_depends_on_message_wording_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def match_text(found: DiagnosticReport) -> bool:
         return "restore" in found.replies["r1"].restore_awaited
 
@@ -691,7 +691,7 @@ async def test_connection_errors_are_classified_by_code(
         assert await _classify_failure(f"127.0.0.1:{listener.getsockname()[1]}", error) is expected
 
 
-async def test_a_replica_reports_failing_epoch_writes_by_code() -> None:
+async def test_replica_health_flags_failing_epoch_confirmations() -> None:
     async with run_replica() as replica:
         for work in ("RaiseFences", "ConfirmEpoch"):
 

@@ -31,13 +31,13 @@ def test_advised_lease_grows_with_fleet(hosts: int, lease_s: int, advice: str | 
     assert commands == ([f"callboard namespace set shop --lease {advice}"] if advice else [])
 
 
-def test_fleet_size_spans_namespaces() -> None:
+def test_lease_advice_counts_hosts_across_namespaces() -> None:
     assert not examine(namespace(200), namespace(200, name="dapr", policy="barrier"))
     (finding,) = examine(namespace(200), namespace(200, name="lamps", policy="eventual"))
     assert "Namespace shop has a lease of 6s, but the cluster has 400 hosts" in finding.what
 
 
-def test_slots_are_counted_per_type() -> None:
+def test_too_few_slots_are_reported_per_actor_type() -> None:
     assert not examine(namespace(682, 12), types=("Cart", "User") * 341)
     (finding,) = examine(namespace(342, 12), types=("Cart",) * 342)
     assert "only 1,024 slots for the 342 hosts of Cart" in finding.what

@@ -58,7 +58,7 @@ async def test_mismatched_data_directory_is_rejected(etcd1: EtcdCluster, etcd3: 
     )
 
 
-async def test_a_known_directory_never_starts_on_an_empty_prefix(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_existing_replica_does_not_start_if_its_etcd_data_is_gone(etcd1: EtcdCluster, tmp_path: Path) -> None:
     engine = make_engine(etcd1, tmp_path, prefix="/joining/lost")
     await engine.start()
     await engine.stop()
@@ -133,7 +133,7 @@ async def test_endpoints_of_two_etcd_clusters_are_detected(etcd1: EtcdCluster, e
     await client.close()
 
 
-async def test_password_authentication(tmp_path: Path) -> None:
+async def test_password_login_survives_etcd_restart_and_reports_failures(tmp_path: Path) -> None:
     known, unknown = tmp_path / "known", tmp_path / "unknown"
     known.write_text("s3cret\n")
     unknown.write_text("wrong")
@@ -157,10 +157,10 @@ async def test_password_authentication(tmp_path: Path) -> None:
             assert "permission denied" in await get_start_error(elsewhere)
 
 
-async def test_a_leader_steps_down_if_etcd_accepts_only_renewals(
+async def test_leader_steps_down_if_etcd_renews_its_lease_but_rejects_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens when the leader's etcd user is deleted, because etcd checks no permissions for lease renewals."""
+    # This happens when the leader's etcd user is deleted, because etcd checks no permissions for lease renewals.
     with EtcdCluster(tmp_path / "etcd", 1) as etcd:
         async with EtcdReplicas(["a", "b"], etcd, tmp_path) as cluster:
             former = await cluster.leader()
@@ -221,7 +221,7 @@ def make_tls_settings(files: ClientTlsFiles) -> dict[str, Any]:
     return {"ca_file": files.ca, "cert_file": files.certificate, "key_file": files.key}
 
 
-async def test_mutual_tls_and_certificate_rotation(tmp_path: Path) -> None:
+async def test_mutual_tls_rejects_untrusted_peers_and_survives_rotation(tmp_path: Path) -> None:
     ours, theirs = write_certificates(tmp_path / "ours"), write_certificates(tmp_path / "theirs")
     with EtcdCluster(tmp_path / "etcd", 1, tls=ours) as etcd:
         async with EtcdReplicas(["a"], etcd, tmp_path, **make_tls_settings(ours)) as cluster:

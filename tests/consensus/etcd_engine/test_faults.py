@@ -87,7 +87,7 @@ async def test_leader_steps_down_when_etcd_hangs(etcd1: EtcdCluster, tmp_path: P
         assert b"late" not in commands
 
 
-async def test_leadership_expires_without_timer_callback(etcd1: EtcdCluster, tmp_path: Path) -> None:
+async def test_frozen_leader_sees_its_leadership_expire_before_timers_run(etcd1: EtcdCluster, tmp_path: Path) -> None:
     leap_s = 0.0
     async with EtcdReplicas(["a"], etcd1, tmp_path, clock=lambda: read_boot_clock() + leap_s) as cluster:
         engine = cluster.engine(await cluster.leader())
@@ -202,7 +202,7 @@ async def test_revoked_lease_starts_new_term_without_data_loss(two: EtcdReplicas
 
 
 async def test_a_gracefully_stopped_replica_withdraws_its_candidacy(two: EtcdReplicas) -> None:
-    """The replica revokes its etcd lease, so the next leader need not wait for the lease to expire."""
+    """A stopping replica must revoke its etcd lease, so that the next leader need not wait for the lease to expire."""
     leader = await two.leader()
     for name in sorted(two.engines, key=leader.__eq__):
         lease_id = two.engine(name)._election.lease_id

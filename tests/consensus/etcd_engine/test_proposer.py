@@ -202,11 +202,11 @@ async def fails_within_schedules(alter: Callable[[rpc.TxnRequest], None]) -> boo
     return False
 
 
-async def test_mutant_without_head_check_is_caught() -> None:
+async def test_append_without_checking_the_log_head_is_detected() -> None:
     assert await fails_within_schedules(forget_the_head)
 
 
-async def test_mutant_reporting_unknown_as_rejected_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unknown_outcome_reported_as_rejection_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def settle_without_retry(self: EtcdProposer, batch: Any) -> None:
         try:
             verdict = self._determine_outcome(batch, await self._send(batch))

@@ -27,7 +27,7 @@ MESSAGES: list[codec.Message] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_round_trip(message: codec.Message) -> None:
+def test_messages_round_trip_through_the_codec(message: codec.Message) -> None:
     assert codec.decode(codec.encode(message)) == message
 
 

@@ -130,7 +130,7 @@ def test_peer_links_share_certificate_reloader(tmp_path: Path) -> None:
     assert engine._options.tls is certificates
 
 
-async def test_salvage_applies_overlapping_entries_once(tmp_path: Path) -> None:
+async def test_salvage_applies_entries_in_both_snapshot_and_journal_once(tmp_path: Path) -> None:
     live, salvaged, settings = ListMachine(), ListMachine(), CoreSettings(snapshot_entries=6, keep_entries=3)
     engine = PysyncobjEngine(PysyncobjOptions(data_dir=tmp_path, replica_id="r1", peers=(), settings=settings), live)
     await engine.start()

@@ -45,7 +45,7 @@ def make_commands(count: int, name: bytes = b"") -> list[bytes]:
 
 @pytest.mark.slow
 async def test_acknowledged_commands_survive_leader_crash() -> None:
-    """PySyncObj's leader resends accepted entries, which would truncate the follower's log (defect V1)."""
+    """Entries that the leader resends must not truncate a follower's log (PySyncObj defect V1)."""
     for messages in range(1, 30, 4):
         async with EngineCluster(settings=evolve(SMALL, batch_bytes=200)) as cluster:
             leader = await cluster.leader()
@@ -84,14 +84,14 @@ async def test_a_split_vote_is_retried_before_an_election_timeout() -> None:
 
 
 @pytest.mark.control
-async def test_a_split_vote_lasts_without_the_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_retry_of_a_split_vote_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GuardedRaft, "_schedule_revote", lambda _self: None)
     with pytest.raises(AssertionError, match="candidate"):
         await test_a_split_vote_is_retried_before_an_election_timeout()
 
 
 async def test_snapshot_replaces_entries_of_deposed_leader() -> None:
-    """PySyncObj would commit a follower's entries without checking them against the leader's log (defect V2)."""
+    """A deposed leader must not commit entries that conflict with the new leader's log (PySyncObj defect V2)."""
     async with EngineCluster(settings=SMALL) as cluster:
         old = await cluster.leader()
         await cluster.isolate(old)
@@ -109,7 +109,7 @@ async def test_snapshot_replaces_entries_of_deposed_leader() -> None:
 
 
 async def test_stale_or_out_of_range_acknowledgements_are_ignored() -> None:
-    """PySyncObj would count an acknowledgement from an earlier term towards a commit (defect V3)."""
+    """An acknowledgement from an earlier term must not count towards a commit (PySyncObj defect V3)."""
     async with EngineCluster() as cluster:
         await cluster.kill(await cluster.leader())
         leader = await cluster.leader()
@@ -132,7 +132,7 @@ async def test_stale_or_out_of_range_acknowledgements_are_ignored() -> None:
 
 
 async def test_stale_snapshot_is_not_installed() -> None:
-    """PySyncObj would install a snapshot that the follower's log already covers (defect V4)."""
+    """A follower must ignore a snapshot that its log already covers (PySyncObj defect V4)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         for command in make_commands(5):
@@ -148,7 +148,8 @@ async def test_stale_snapshot_is_not_installed() -> None:
 
 
 async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
-    """The conflicting entries of a deposed leader exceed one batch, and must be replaced in few steps (defect V8)."""
+    """A deposed leader's conflicting log entries must be replaced in a few round trips (PySyncObj defect V8)."""
+    # The conflicting entries exceed one batch.
     async with EngineCluster(settings=evolve(SMALL, snapshot_entries=1000), limits=EngineLimits()) as cluster:
         old = await cluster.leader()
         await cluster.isolate(old)
@@ -167,7 +168,7 @@ async def test_a_long_conflicting_tail_is_repaired_quickly() -> None:
 
 
 async def test_leader_keeps_quorum_during_snapshot_transfer() -> None:
-    """PySyncObj's follower would not respond until the last chunk, so the leader would step down (defect V9)."""
+    """A follower must respond while it receives a snapshot, or the leader would step down (PySyncObj defect V9)."""
     async with EngineCluster(settings=SMALL, link_buffer_bytes=1000) as cluster:
         leader = await cluster.leader()
         lagging, third = cluster.others(leader)
@@ -185,7 +186,7 @@ async def test_leader_keeps_quorum_during_snapshot_transfer() -> None:
 
 
 async def test_partitioned_follower_does_not_depose_leader() -> None:
-    """PySyncObj has no pre-vote, so a partitioned replica would raise its term at each election (defect V10)."""
+    """A partitioned follower must not raise its term, which would force an election later (PySyncObj defect V10)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         term = cluster.view(leader).term
@@ -197,7 +198,7 @@ async def test_partitioned_follower_does_not_depose_leader() -> None:
         assert cluster.engines[leader].leadership().is_local
 
 
-async def test_the_same_replicas_elect_each_other_repeatedly() -> None:
+async def test_elections_keep_succeeding_when_each_leader_is_isolated() -> None:
     async with EngineCluster() as cluster:
         for _ in range(8):  # each of three replicas has only two voters
             leader = await cluster.leader()
@@ -208,7 +209,7 @@ async def test_the_same_replicas_elect_each_other_repeatedly() -> None:
 
 
 async def test_outcome_callbacks_may_raise() -> None:
-    """PySyncObj would apply a command again if its callback raises (defect V6)."""
+    """A command must be applied only once, even if its proposer's callback raises (PySyncObj defect V6)."""
 
     def broken(_outcome: object) -> None:
         raise RuntimeError("on purpose")
@@ -223,7 +224,7 @@ async def test_outcome_callbacks_may_raise() -> None:
 
 
 async def test_a_deposed_leader_notifies_proposers_immediately() -> None:
-    """PySyncObj can leave a proposal without an outcome, so losing leadership fails all of them (defect V11)."""
+    """A leader that steps down must fail all pending proposals with `OutcomeUnknown` (PySyncObj defect V11)."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         await cluster.isolate(leader)
@@ -234,7 +235,7 @@ async def test_a_deposed_leader_notifies_proposers_immediately() -> None:
 
 
 async def test_commit_in_later_term_has_unknown_outcome() -> None:
-    """The entry is applied, but only after the leader that proposed it has stepped down."""
+    """A proposal that commits after its leader has stepped down must be reported as unknown, not as rejected."""
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         for follower in cluster.others(leader):
@@ -247,7 +248,7 @@ async def test_commit_in_later_term_has_unknown_outcome() -> None:
 
 @pytest.mark.slow
 async def test_acknowledged_commands_survive_power_loss() -> None:
-    """A follower loses power during a write, and then the leader loses power too (defects D1 to D3)."""
+    # A follower loses power during a write, and then the leader loses power too (defects D1 to D3).
     for write in range(0, 60, 6):
         async with EngineCluster(settings=SMALL, seed=write) as cluster:
             leader = await cluster.leader()
@@ -272,7 +273,7 @@ async def test_acknowledged_commands_survive_power_loss() -> None:
 
 
 async def test_unsynced_writes_are_synced_after_restart() -> None:
-    """A replica crashes between write and sync, restarts, acknowledges the entry and then loses power."""
+    # A replica crashes between write and sync, restarts, acknowledges the entry and then loses power.
     for seed in range(3):
         async with EngineCluster(seed=seed) as cluster:
             leader = await cluster.leader()
@@ -336,7 +337,7 @@ async def test_rolled_back_disk_stops_replica_until_replaced() -> None:
             assert await wait_for_agreement(cluster) == [b"x", *make_commands(missed)]
 
 
-async def test_crash_during_bootstrap_then_power_loss() -> None:
+async def test_files_survive_power_loss_after_a_crash_during_bootstrap() -> None:
     """A restarted replica must also sync its directory, or a later power loss could delete its files."""
     for seed, write in enumerate(range(20, 26)):
         async with EngineCluster(seed=seed) as cluster:
@@ -355,7 +356,7 @@ async def test_crash_during_bootstrap_then_power_loss() -> None:
 
 
 async def test_a_replica_votes_once_in_a_term() -> None:
-    """The vote must survive a power loss between two vote requests (defect D2)."""
+    """A replica must remember its vote across a power loss between two vote requests (PySyncObj defect D2)."""
     async with EngineCluster() as cluster:
         voter = cluster.replica_ids[0]
         await wait_for_agreement(cluster)
@@ -376,7 +377,7 @@ async def test_a_replica_votes_once_in_a_term() -> None:
 
 
 async def test_a_damaged_snapshot_is_rejected() -> None:
-    """PySyncObj would treat a damaged snapshot as an empty state (defect D4)."""
+    """A damaged snapshot must prevent startup instead of being treated as an empty state (PySyncObj defect D4)."""
     async with EngineCluster() as cluster:
         name = cluster.replica_ids[0]
         await cluster.append(b"x")
@@ -441,7 +442,7 @@ async def test_disk_failure_stops_replica_without_data_loss(victim_leads: bool) 
 
 @pytest.mark.parametrize(("operation", "prefix"), [("create", "snapshot"), ("create", "journal.tmp"), ("read", "snap")])
 async def test_snapshots_wait_for_file_descriptors(operation: str, prefix: str) -> None:
-    """Running out of file descriptors only postpones writing, sending or installing a snapshot."""
+    """Running out of file descriptors must only postpone writing, sending or installing a snapshot."""
     async with EngineCluster(settings=SMALL) as cluster:
         leader = await cluster.leader()
         lagging = cluster.others(leader)[0]
@@ -494,7 +495,7 @@ async def test_single_replica_starts_new_term_after_power_loss() -> None:
         assert cluster.view("r1").term == term + 1
 
 
-async def test_reads_share_an_entry_appended_after_they_started() -> None:
+async def test_concurrent_reads_are_confirmed_by_one_later_log_entry() -> None:
     async with EngineCluster() as cluster:
         leader = await cluster.leader()
         for name in cluster.replica_ids:
@@ -627,29 +628,32 @@ def make_conformance_scenario(test: str) -> Scenario:
         catching("rollback_goes_unnoticed", test_rolled_back_disk_stops_replica_until_replaced),
         catching("failed_sync_is_repeated_at_start", test_entry_is_rewritten_after_failed_sync),
         catching("journal_not_synced", test_acknowledged_commands_survive_power_loss),
-        catching("replies_leave_before_the_sync", test_acknowledged_commands_survive_power_loss),
-        catching("followers_cut_first", test_acknowledged_commands_survive_leader_crash),
-        catching("commit_index_is_believed", test_snapshot_replaces_entries_of_deposed_leader),
+        catching("replies_are_sent_before_sync", test_acknowledged_commands_survive_power_loss),
+        catching("retransmission_truncates_log", test_acknowledged_commands_survive_leader_crash),
+        catching("unverified_tail_is_committed", test_snapshot_replaces_entries_of_deposed_leader),
         catching("old_acknowledgements_count", test_stale_or_out_of_range_acknowledgements_are_ignored),
-        catching("exceptions_of_commands_pass", make_conformance_scenario("test_raising_command_counts_as_applied")),
+        catching(
+            "command_error_crashes_engine",
+            make_conformance_scenario("test_command_that_raises_an_exception_counts_as_applied"),
+        ),
         catching("conflicts_go_back_one_entry_at_a_time", test_a_long_conflicting_tail_is_repaired_quickly),
-        catching("chunks_are_not_answered", test_leader_keeps_quorum_during_snapshot_transfer),
-        catching("nobody_is_asked_before_an_election", test_partitioned_follower_does_not_depose_leader),
+        catching("rejected_chunks_get_no_reply", test_leader_keeps_quorum_during_snapshot_transfer),
+        catching("elections_skip_pre_vote", test_partitioned_follower_does_not_depose_leader),
         catching("elections_need_every_replica", test_snapshot_replaces_entries_of_deposed_leader),
         catching("snapshots_are_not_checked", test_a_damaged_snapshot_is_rejected),
         catching("leader_commits_alone", test_commit_in_later_term_has_unknown_outcome),
         catching("leaders_rewrite_their_log", test_snapshot_replaces_entries_of_deposed_leader),
-        catching("entries_change_on_the_way", test_a_long_conflicting_tail_is_repaired_quickly),
+        catching("followers_corrupt_entries", test_a_long_conflicting_tail_is_repaired_quickly),
         catching("entries_are_applied_twice", test_snapshot_replaces_entries_of_deposed_leader),
         catching("success_is_reported_early", test_a_deposed_leader_notifies_proposers_immediately),
         catching("unknown_is_reported_as_rejected", test_commit_in_later_term_has_unknown_outcome),
         catching("waiting_proposals_are_forgotten", test_a_deposed_leader_notifies_proposers_immediately),
         catching("reads_without_quorum", make_conformance_scenario("test_isolated_leader_cannot_commit_or_read")),
-        catching("remote_reads_skip_the_barrier", test_reads_share_an_entry_appended_after_they_started),
+        catching("remote_reads_skip_the_barrier", test_concurrent_reads_are_confirmed_by_one_later_log_entry),
         catching("followers_never_reply", test_stale_snapshot_is_not_installed),
     ],
 )
-def test_scenario_catches_bug(bug: str, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seeded_raft_bugs_are_detected(bug: str, scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(conformance, "DEADLINE_S", 20)  # some bugs are detected only by a timeout
     with (
         inject_bug(BUGS[bug]),

@@ -62,7 +62,7 @@ def draw_message(generator: random.Random, term: int, index: int) -> codec.Messa
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_arbitrary_peer_messages_are_handled(seed: int) -> None:
+async def test_arbitrary_peer_messages_cause_no_unexpected_error(seed: int) -> None:
     generator = random.Random(seed)
     async with EngineCluster(settings=SMALL, seed=seed) as cluster:
         await cluster.leader()

@@ -46,7 +46,7 @@ def test_a_group_forms_after_all_peers_have_met() -> None:
 
 
 def test_empty_majority_cannot_form_second_group() -> None:
-    """Replicas a and c lose their directories. Although they are a majority, they must not form a new group."""
+    """Replicas that lose their data directories must not form a new Raft group, even if they are a majority."""
     _, group = form_group()
     empty_a, empty_c = open_directory("a"), open_directory("c")
     exchange_hellos(empty_a, empty_c)
@@ -105,7 +105,7 @@ def test_nonempty_directory_without_identity_is_rejected() -> None:
     assert not open_directory("a", SimDisk({"lock": b"", "lost+found": b"", "identity.tmp": b"torn"})).identity.formed
 
 
-def test_unformed_identity_with_used_journal_is_rejected() -> None:
+def test_journal_entries_in_a_group_that_never_formed_prevent_startup() -> None:
     disk = SimDisk()
     directory = open_directory("a", disk)
     journal = Journal.create(disk, directory.identity.directory_id)

@@ -44,7 +44,7 @@ def write_sample_journal() -> tuple[SimDisk, dict[int, State]]:
     return disk, states
 
 
-def test_every_prefix_holds_the_last_synced_state() -> None:
+def test_journal_truncated_anywhere_recovers_its_last_complete_write() -> None:
     disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     first = min(states)
@@ -59,7 +59,7 @@ def test_every_prefix_holds_the_last_synced_state() -> None:
 
 
 def test_truncated_first_frame_is_corruption() -> None:
-    """The first frame is written atomically, so it cannot be a torn tail."""
+    """A journal with a truncated first frame must be reported as corrupt, because that frame is written atomically."""
     disk, states = write_sample_journal()
     data = disk.read(JOURNAL_FILE)
     for end in range(min(states)):
@@ -93,7 +93,7 @@ def write_large_frames() -> tuple[bytes, list[int]]:
 
 
 def test_zeroed_sector_before_last_frame_is_corruption() -> None:
-    """Mistaking the zeroed sector for a torn tail would silently drop every later entry."""
+    """A zeroed sector inside the journal must not be mistaken for a torn write, which would drop all later entries."""
     data, (*frames, last_frame) = write_large_frames()
     for start in [*range(0, last_frame - 512, 512), *frames]:
         end = start - start % 512 + 512
@@ -101,14 +101,14 @@ def test_zeroed_sector_before_last_frame_is_corruption() -> None:
             Journal.open(SimDisk({JOURNAL_FILE: data[:start] + bytes(end - start) + data[end:]}), "d1")
 
 
-def test_marker_in_torn_frame_is_not_a_frame() -> None:
+def test_frame_marker_inside_a_torn_write_is_not_parsed_as_a_frame() -> None:
     data, (*_, last_frame) = write_large_frames()
     end = last_frame - last_frame % 512 + 512
     torn = data[:last_frame] + bytes(end - last_frame) + data[end:]
     assert Journal.open(SimDisk({JOURNAL_FILE: torn}), "d1").last_index == 4
 
 
-def test_short_tail_is_torn_only_if_unwritten() -> None:
+def test_trailing_zeros_are_ignored_but_trailing_garbage_is_corruption() -> None:
     data, _ = write_large_frames()
     assert Journal.open(SimDisk({JOURNAL_FILE: data + bytes(7)}), "d1").last_index == 5
     with pytest.raises(JournalCorrupt, match="no frame starts there"):
@@ -152,7 +152,7 @@ def test_a_journal_of_another_directory_is_rejected() -> None:
         Journal.open(disk, "d2")
 
 
-def test_rebase_keeps_the_tail_and_names_the_snapshot() -> None:
+def test_compaction_keeps_recent_entries_and_records_snapshot_position() -> None:
     disk = SimDisk()
     journal = Journal.create(disk, "d1")
     for index in range(2, 30):

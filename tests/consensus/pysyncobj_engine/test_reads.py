@@ -7,7 +7,7 @@ from unittest.mock import Mock
 from callboard.consensus.pysyncobj_engine import reads as raft_reads
 
 
-def test_reads_wait_for_pending_noop() -> None:
+def test_new_reads_wait_until_the_previous_noop_entry_commits() -> None:
     reads = raft_reads.LinearizableReads(retry_s=1, last_number=0)
     reads.add(raft_reads.ReadTicket(Mock()))
     assert reads.attach(None, 5)

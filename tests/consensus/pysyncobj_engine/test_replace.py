@@ -71,7 +71,7 @@ async def test_a_lost_directory_is_replaced_and_nothing_is_lost(live: bool) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("forgets", [True, False])
 async def test_replacement_resets_acknowledged_index(forgets: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader that kept the lost replica's progress would let the replacement vote without a committed entry."""
+    """The leader must forget a replaced replica's progress, or the replacement could vote without a committed entry."""
     if not forgets:
         monkeypatch.setattr(Core, "forget_peers", lambda _core: None)
         BUGS["rollback_goes_unnoticed"].prepare(monkeypatch)  # otherwise the replacement would stop first
@@ -105,7 +105,7 @@ async def _crash_leader_during_catch_up(messages: int) -> None:
         assert await wait_for_agreement(cluster) == [b"held by all", b"acknowledged"]
 
 
-async def test_survivor_without_ticket_is_excluded() -> None:
+async def test_replica_that_was_not_told_of_a_replacement_is_excluded() -> None:
     async with EngineCluster() as cluster:
         await cluster.append(b"x")
         await cluster.kill("r3")
@@ -120,7 +120,7 @@ async def test_survivor_without_ticket_is_excluded() -> None:
 
 @pytest.mark.parametrize("votes_immediately", [False, True])
 async def test_entry_held_by_one_survivor_is_kept(votes_immediately: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replacement that voted immediately would elect the survivor that lacks the entry, causing data loss."""
+    """A replacement replica must catch up before it votes, or it could elect a replica that lacks a committed entry."""
     monkeypatch.setattr(Directory, "note_peer_active", lambda *_: True)  # as if it had met both survivors
     if votes_immediately:
         monkeypatch.setattr(GuardedRaft, "joining", property(lambda _: False, lambda *_: None), raising=False)
@@ -159,7 +159,7 @@ async def _issue_ticket_for_r3(cluster: EngineCluster) -> Callable[[], Awaitable
     return start_empty
 
 
-async def test_reused_ticket_is_rejected_even_after_restart(tmp_path: Path) -> None:
+async def test_reused_replacement_ticket_is_rejected_even_after_restart(tmp_path: Path) -> None:
     async with EngineCluster() as cluster:
         start_empty = await _issue_ticket_for_r3(cluster)
         await start_empty()
@@ -182,7 +182,7 @@ async def test_reused_ticket_is_rejected_even_after_restart(tmp_path: Path) -> N
 
 
 async def test_replacement_accepts_no_entries_until_peers_know_it() -> None:
-    """Until then, a majority could still admit a second directory created from the same ticket."""
+    # Until every peer knows the replacement, a majority could admit a second directory created from the same ticket.
     async with EngineCluster() as cluster:
         start_empty = await _issue_ticket_for_r3(cluster)
         await cluster.append(b"in the new peer set")
@@ -196,7 +196,7 @@ async def test_replacement_accepts_no_entries_until_peers_know_it() -> None:
         assert await wait_for_agreement(cluster) == [b"before", b"in the new peer set"]
 
 
-async def test_rejected_ticket_changes_no_identity() -> None:
+async def test_rejected_replacement_ticket_leaves_identity_files_unchanged() -> None:
     changed = msgspec.structs.replace
     async with EngineCluster() as cluster:
         await cluster.leader()
@@ -234,7 +234,7 @@ def test_locked_or_missing_directory_is_rejected(tmp_path: Path) -> None:
         replace.make_ticket(tmp_path / "nowhere", "r1")
 
 
-def test_a_truncated_or_modified_ticket_is_rejected() -> None:
+def test_truncated_or_modified_replacement_ticket_is_rejected() -> None:
     ticket = replace.Ticket(1, "c" * 32, 2, "r2", {"r1": "a", "r2": "b", "r3": "c"}, 17)
     line = replace.encode_ticket(ticket)
     assert replace.decode_ticket(f"  {line}\n") == ticket
@@ -319,7 +319,7 @@ def test_replacement_joins_after_commit_in_current_term() -> None:
     assert any(isinstance(reply, codec.Vote) for reply in joiner.hear(codec.RequestVote(8, 9, 7), "r3"))
 
 
-def test_replacement_waits_for_commit_index_of_ticket() -> None:
+def test_replacement_catches_up_to_recorded_commit_index_before_joining() -> None:
     joiner = Joiner(floor_index=9)
     joiner.hear(codec.Append(1, 7, 2, 1, 0, [(b"\x01", 2, 7)]))
     joiner.hear(codec.Append(2, 7, 2, 2, 7, []))
@@ -328,7 +328,7 @@ def test_replacement_waits_for_commit_index_of_ticket() -> None:
 
 @pytest.mark.parametrize("verified", [1, 2, 3])
 def test_follower_commits_only_verified_entries(verified: int) -> None:
-    """Entries beyond the index that the new leader verified may be uncommitted entries of an old leader (defect V2)."""
+    """A follower must commit only entries that are known to match the current leader's log (PySyncObj defect V2)."""
     follower = Joiner()
     follower.hear(codec.Append(1, 3, 1, 1, 0, [(b"\x00stale", index, 3) for index in (2, 3, 4)]))
     follower.hear(codec.Append(1, 7, 9, verified, 3 if verified > 1 else 0, []), "r3")

@@ -14,7 +14,7 @@ SNAPSHOT = Snapshot((b"\x01", 41, 3), (b"\x00last", 42, 4), b"the state" * 20)
 BASE = Base(42, 4)
 
 
-def test_round_trip() -> None:
+def test_snapshot_round_trips_through_its_encoding() -> None:
     assert snapshots.decode(snapshots.encode(SNAPSHOT)) == SNAPSHOT
     assert SNAPSHOT.base == BASE
 

@@ -21,7 +21,7 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import Name, replica_identity
 from harness.simulation.disk import SimDisk
 from tests.support.consensus.conformance import eventually
-from tests.support.consensus.peers import Caller, Group, Recorder, encode_frame
+from tests.support.consensus.peers import Group, RawConnection, Recorder, encode_frame
 
 
 @pytest.fixture
@@ -62,27 +62,27 @@ async def test_a_peer_that_skips_the_hello_is_disconnected(plain: Group) -> None
     payloads = (b"", b"garbage", msgspec.msgpack.encode(["append", 1, 1, 1, 1, 1, []]), b"\x80\x02}q\x00.")
     lengths = [struct.pack("<II", length, 0) for length in (2**31 - 1, 2**31, 2**32 - 1, 16 * 1024 + 1)]
     for raw in (*map(encode_frame, payloads), b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 64, *lengths):
-        caller = await plain.call("a")
-        caller.writer.write(raw)
-        assert await caller.is_cut_off()
+        connection = await plain.call("a")
+        connection.writer.write(raw)
+        assert await connection.wait_until_closed()
     assert a.events == Recorder()
 
 
 @pytest.mark.parametrize("frame", [struct.pack("<II", 2**31 - 1, 0), struct.pack("<II", 3, 12345) + b"abc"])
 async def test_oversized_or_corrupt_frame_closes_link(plain: Group, frame: bytes) -> None:
     a = await plain.start("a")
-    caller = await plain.complete_handshake()
+    connection = await plain.complete_handshake()
     await eventually(lambda: a.events.up == ["b"], "the hello was accepted")
-    caller.writer.write(frame)
-    assert await caller.is_cut_off()
+    connection.writer.write(frame)
+    assert await connection.wait_until_closed()
     await eventually(lambda: a.events.down == ["b"], "the link is closed")
     assert a.events.payloads == []
 
 
 async def test_a_silent_link_is_closed(plain: Group) -> None:
     a = await plain.start("a", lambda options: evolve(options, silence_ms=200))
-    caller = await plain.complete_handshake()
-    assert await caller.is_cut_off()
+    connection = await plain.complete_handshake()
+    assert await connection.wait_until_closed()
     await eventually(lambda: a.events.down == ["b"], "the link is closed")
     assert "no data received" in a.links.problems["b"].text
 
@@ -96,12 +96,12 @@ async def test_the_callee_reports_its_rejection_reason(plain: Group) -> None:
 
 
 async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> None:
-    """During a migration to callboard, Dapr's placement service may still listen on a peer's address."""
+    # During a migration to callboard, Dapr's placement service may still listen on a peer's address.
 
     def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"\x00\x89\xa4\x41 is no frame")
         writer.write_eof()
-        plain.callers.append(Caller(reader, writer))
+        plain.connections.append(RawConnection(reader, writer))
 
     other = await asyncio.start_server(reply, "127.0.0.1", 0)
     peers = (Peer("a", "127.0.0.1", other.sockets[0].getsockname()[1]), Peer("c", "127.0.0.1", 1))
@@ -114,10 +114,10 @@ async def test_another_program_at_a_peers_address_is_reported(plain: Group) -> N
 
 async def test_a_new_link_of_a_peer_replaces_the_old(plain: Group) -> None:
     a = await plain.start("a")
-    callers = [await plain.complete_handshake() for _ in range(2)]
+    connections = [await plain.complete_handshake() for _ in range(2)]
     await eventually(lambda: a.events.up == ["b", "b"], "both links are accepted")
     assert a.events.down == ["b"]
-    assert await callers[0].is_cut_off()
+    assert await connections[0].wait_until_closed()
 
 
 # With TLS.
@@ -129,9 +129,9 @@ async def test_certificate_with_wrong_identity_is_rejected(secure: Group, wrong:
     tls = CertificateReloader(secure.files(*identity.names))
     for name in ("a", "b"):
         await secure.start(name, lambda options: evolve(options, tls=tls) if options.replica_id == wrong else options)
-    b = secure.sides["b"]
+    b = secure.peers["b"]
     await eventually(lambda: bool(b.links.problems.get("a") or b.events.up), "the first attempt is over")
-    assert secure.sides["a"].events.up == b.events.up == []
+    assert secure.peers["a"].events.up == b.events.up == []
 
 
 async def test_only_valid_renewed_certificates_are_used(secure: Group, caplog: pytest.LogCaptureFixture) -> None:
@@ -139,15 +139,15 @@ async def test_only_valid_renewed_certificates_are_used(secure: Group, caplog: p
     a = await secure.start("a", lambda options: evolve(options, tls=CertificateReloader(files), silence_ms=2000))
     await secure.start("b", lambda options: evolve(options, silence_ms=2000))
     await eventually(
-        lambda: "identifies replica c" in secure.sides["b"].links.problems.get("a", LinkFailure()).text,
+        lambda: "identifies replica c" in secure.peers["b"].links.problems.get("a", LinkFailure()).text,
         "b rejects a's certificate",
     )
     secure.ca.write(files.ca.parent, replica_identity("a"))
     await eventually(lambda: a.events.up == ["b"], "the renewed certificate is accepted")
     files.certificate.write_bytes(secure.ca.issue(replica_identity("a"))[0])  # without its key
     await eventually(lambda: "cannot use the renewed TLS files" in caplog.text, "the invalid files are logged")
-    caller = await secure.greet(make_client_context(secure, replica_identity("b")))
-    assert await caller.frame(), "the previous certificate is no longer in use"
+    connection = await secure.send_hello(make_client_context(secure, replica_identity("b")))
+    assert await connection.read_frame(), "the previous certificate is no longer in use"
 
 
 # Start-up.

@@ -94,7 +94,7 @@ def test_invalid_server_events_are_rejected(before: tuple[Event, ...], event: Ev
         protocol.handle(event, 0)
 
 
-def test_only_current_and_in_round_tables_are_available() -> None:
+def test_only_newest_table_and_table_being_disseminated_are_kept() -> None:
     protocol = start_protocol()
     protocol.handle(StreamOpened(1, make_report("client")), 0)
     for event in (BarrierTick(), TablesChanged(Version(0, 1), {})):
@@ -122,7 +122,7 @@ def test_acknowledgement_of_unsent_order_closes_stream() -> None:
     assert protocol.handle(early, 0) == [], "a message on a closed stream had an effect"
 
 
-def test_protocol_counters() -> None:
+def test_open_and_awaited_sidecar_streams_are_counted() -> None:
     protocol = start_protocol()
     protocol.handle(StreamOpened(1, make_report("a", "T1")), 0)
     protocol.handle(StreamOpened(2, make_report("client")), 0)
@@ -134,8 +134,8 @@ def test_protocol_counters() -> None:
     assert (protocol.stream_count, protocol.actor_stream_count, protocol.waiting_count) == (1, 0, 1)
 
 
-def test_heartbeat_acknowledges_only_written_orders() -> None:
-    """A written order of another version does not count as the order that the round is waiting for."""
+def test_heartbeat_counts_as_acknowledgement_only_after_order_is_sent() -> None:
+    # A written order of another version does not count as the order that the round is waiting for.
     protocol = start_protocol()
     protocol.handle(StreamOpened(1, HEARTBEAT), 0)
     protocol.handle(BatchCommitted(1, Version(0, 1), make_member("old", "T1")), 0)
@@ -176,8 +176,8 @@ def start_with_old_sidecar(
     return protocol
 
 
-def test_a_round_postpones_the_repeated_push() -> None:
-    """An old sidecar discards its tables a fixed time after its last lock order, so an earlier push is useless."""
+def test_dissemination_round_postpones_resending_tables_to_old_sidecar() -> None:
+    # An old sidecar discards its tables a fixed time after its last lock order, so an earlier push is useless.
     protocol = start_with_old_sidecar(BarrierSettings(repeat_push_ms=20_000), 100)
     mark_written(protocol, 3, 100)
     protocol.handle(MessageReceived(1, HEARTBEAT), 1_000)
@@ -189,7 +189,7 @@ def test_a_round_postpones_the_repeated_push() -> None:
     assert protocol.handle(BarrierTick(), 30_000) == [SendOrder(1, phase, 4) for phase in Phase]
 
 
-def test_repeated_push_waits_for_orders_in_flight() -> None:
+def test_resending_tables_waits_for_orders_in_flight() -> None:
     protocol = start_with_old_sidecar(BarrierSettings(repeat_push_ms=20_000, round_timeout_ms=60_000))
     assert protocol.handle(BarrierTick(), 20_000) == [], "the push was repeated before it was acknowledged"
     assert protocol.next_deadline_ms() == 40_000, "the repetition was not postponed by a full interval"
@@ -203,8 +203,8 @@ def test_repeated_push_waits_for_orders_in_flight() -> None:
     assert protocol.next_deadline_ms() is None
 
 
-def test_tables_are_not_repeated_in_the_middle_of_a_round() -> None:
-    """This also applies to a sidecar that has acknowledged every order while the round waits for other sidecars."""
+def test_tables_are_not_resent_during_a_dissemination_round() -> None:
+    # Stream 1 has acknowledged every order, but the round still waits for stream 2.
     protocol = start_with_old_sidecar(BarrierSettings(repeat_push_ms=2_000, round_timeout_ms=60_000), members=BOTH)
     protocol.handle(StreamOpened(2, make_report("new", "T1")), 0)
     protocol.handle(TablesChanged(Version(0, 4), BOTH), 10)
@@ -217,8 +217,8 @@ def test_tables_are_not_repeated_in_the_middle_of_a_round() -> None:
     assert protocol.next_deadline_ms() == 4_010
 
 
-def test_tables_are_not_repeated_just_before_a_round() -> None:
-    """Three hosts join: the first is committed, the second is in flight and the third is queued."""
+def test_tables_are_not_resent_just_before_a_dissemination_round() -> None:
+    # Three hosts join: the first is committed, the second is in flight and the third is queued.
     protocol = start_with_old_sidecar(BarrierSettings(batch_items_max=1, repeat_push_ms=20_000), 100)
     mark_written(protocol, 3, 100)
     protocol.handle(MessageReceived(1, HEARTBEAT), 110)
@@ -230,8 +230,8 @@ def test_tables_are_not_repeated_just_before_a_round() -> None:
     )
 
 
-def test_modern_sidecar_gets_no_repeated_push() -> None:
-    """A sidecar counts as modern once any of its messages has set the `operation` field."""
+def test_tables_are_not_resent_to_modern_sidecars() -> None:
+    # A sidecar counts as modern once any of its messages has set the `operation` field.
     protocol = start_protocol(BarrierSettings(repeat_push_ms=20_000))
     new, silent = make_report("new"), SidecarReport("silent", "app", (), operation=HostOperation.UNKNOWN)
     last = SidecarReport("", operation=HostOperation.UNLOCK, version=0)
@@ -261,7 +261,7 @@ def join_together(protocol: BarrierNamespace, hosts: str, now_ms: int, first_str
     return protocol.handle(BarrierTick(), now_ms + protocol.settings.retry_ms)
 
 
-def test_hosts_count_towards_the_bytes_of_a_batch() -> None:
+def test_batch_of_joins_stays_within_its_size_limit() -> None:
     two = 2 * encoded_bytes(SidecarRecord("a", "app-a", ("T1",)))
     for bytes_max, fit in ((two, "ba"), (two - 1, "b")):
         protocol = start_protocol(BarrierSettings(batch_bytes_max=bytes_max))
@@ -285,7 +285,7 @@ def test_queued_changes_set_no_timer() -> None:
     assert protocol.next_deadline_ms() == protocol.settings.round_timeout_ms
 
 
-def test_coalescing_delay_is_half_of_last_round() -> None:
+def test_changes_are_coalesced_for_half_the_duration_of_last_round() -> None:
     protocol = start_protocol(BarrierSettings(collect_ms_max=5000))
     protocol.handle(OPENED, 0)
     protocol.handle(BatchCommitted(1, Version(0, 1), make_member("a", "T1")), 0)
@@ -325,7 +325,7 @@ def test_batch_without_table_change_needs_no_round() -> None:
 
 
 @pytest.mark.parametrize(("gone", "pauses"), [((1,), True), ((1, 2), False)])
-def test_ineffective_batch_is_retried_if_still_needed(gone: tuple[int, ...], pauses: bool) -> None:
+def test_batch_that_changed_nothing_is_retried_if_joins_remain(gone: tuple[int, ...], pauses: bool) -> None:
     protocol = start_protocol()
     batch, now_ms = get_batch(join_together(protocol, "ab", 0)), protocol.settings.retry_ms
     for stream_id in gone:

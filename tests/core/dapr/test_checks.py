@@ -29,7 +29,7 @@ def get_rejection(message: SidecarMessage, certified: tuple[str, str] | None = N
     return rejection.status, rejection.text
 
 
-def test_good_messages_pass() -> None:
+def test_valid_sidecar_messages_are_accepted() -> None:
     assert check_message(GOOD, None) is None
     assert check_message(GOOD, OWN) is None
     assert find_first_message_problem(GOOD) is None
@@ -98,7 +98,7 @@ def test_good_messages_pass() -> None:
         ),
     ],
 )
-def test_rejected_messages(message: SidecarMessage, status: str, text: str) -> None:
+def test_invalid_sidecar_messages_are_rejected_with_a_reason(message: SidecarMessage, status: str, text: str) -> None:
     assert get_rejection(message) == (status, text)
 
 
@@ -115,7 +115,7 @@ def test_certificate_identity_is_checked() -> None:
         assert f"app ID {'i' * 255}{end} doesn't" in get_rejection(evolve(GOOD, app_id="i" * length), OWN)[1]
 
 
-def test_order_of_checks() -> None:
+def test_sidecar_message_is_validated_in_a_fixed_order() -> None:
     everything = SidecarMessage(version=1, actor_types=("dapr.internal.x",))
     assert "both operation and version" in get_rejection(everything, OWN)[1]
     assert "must be provided" in get_rejection(evolve(everything, version=None), OWN)[1]
@@ -129,7 +129,7 @@ def test_order_of_checks() -> None:
     "actor_type",
     ["dapr.internal.prod.shop", "dapr.internal.prod.shop.workflow", "dapr.internals", "dapr", "Dapr.internal"],
 )
-def test_own_internal_types_are_allowed(actor_type: str) -> None:
+def test_sidecar_may_host_internal_actor_types_of_its_own_app(actor_type: str) -> None:
     assert check_message(evolve(GOOD, actor_types=("Cart", actor_type)), None) is None
 
 
@@ -144,14 +144,14 @@ def test_own_internal_types_are_allowed(actor_type: str) -> None:
         "dapr.internal.test.shop.workflow",
     ],
 )
-def test_internal_types_of_others_are_rejected(actor_type: str) -> None:
+def test_internal_actor_types_of_other_apps_are_rejected(actor_type: str) -> None:
     assert get_rejection(evolve(GOOD, actor_types=("Cart", actor_type))) == (
         "PERMISSION_DENIED",
         f"entity {actor_type} is not allowed for app ID shop in namespace prod",
     )
 
 
-def test_first_message_validation() -> None:
+def test_acknowledgement_as_first_message_is_rejected() -> None:
     assert find_first_message_problem(evolve(GOOD, operation=HostOperation.UNLOCK, version=1)) == Rejection(
         "INVALID_ARGUMENT", "the first message must be a report, not the acknowledgement UNLOCK"
     )
@@ -176,11 +176,8 @@ def test_reports_have_sorted_types() -> None:
         version=st.none() | st.integers(0, (1 << 64) - 1),
     )
 )
-def test_every_accepted_message_fits_the_log(message: SidecarMessage) -> None:
-    """The replicated state accepts every report that passes validation.
-
-    Acknowledgements are skipped, because the leader uses only their version.
-    """
+def test_validated_sidecar_report_is_accepted_by_replicated_state(message: SidecarMessage) -> None:
+    # Acknowledgements are skipped, because the leader uses only their version.
     if message.operation not in ACKNOWLEDGED_PHASE and check_message(message, None) is None:
         report = report_of(message)
         host = SidecarRecord(report.name, report.app_id, report.actor_types, report.port)

@@ -10,7 +10,7 @@ import pytest
 from callboard.core.dapr.ring import Ring, ring_hash, virtual_nodes
 
 
-def test_golden_values() -> None:
+def test_ring_hashes_match_golden_values() -> None:
     assert ring_hash("123") == 13625949068923063526
     assert ring_hash("abc") == 958453735928201402
     assert ring_hash("actor-0") == 8565325387243509141

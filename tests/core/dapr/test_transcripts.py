@@ -11,5 +11,5 @@ from tests.support.transcripts import check, list_transcripts
 
 
 @pytest.mark.parametrize("path", list_transcripts(Path(__file__).parent / "transcripts"), ids=lambda path: path.stem)
-def test_transcript(path: Path) -> None:
+def test_barrier_protocol_matches_recorded_transcript(path: Path) -> None:
     check(path, TranscriptPlayer())

@@ -55,7 +55,7 @@ def test_balancing_terminates(
 
 
 @pytest.mark.catches("any_swap_is_accepted")
-def test_seeded_bug_any_swap_is_accepted() -> None:
+def test_endless_swapping_is_detected() -> None:
     with inject_bug(BUGS["any_swap_is_accepted"]), pytest.raises(AssertionError, match="BalancingEnds"):
         Fleet(100, 100).balance({"K": {0: 3}})
 
@@ -80,7 +80,7 @@ def test_singletons_are_balanced_together() -> None:
     assert fleet.sum(loads) == dict.fromkeys((1, 2, 3, 4), 1)
 
 
-def test_balance_mode_selects_swap_causes() -> None:
+def test_balance_mode_selects_whether_keys_and_cpu_are_balanced() -> None:
     loads = CROWDED | {"A": make_cpu_loads(0.4, 0.4, step=2)}
     causes = [{each.cause for each in Fleet(100, 100).plan(loads, mode)} for mode in Balance]
     assert causes == [set(), {MoveCause.KEYS}, {MoveCause.KEYS, MoveCause.CPU}]
@@ -100,7 +100,7 @@ def test_no_swap_without_benefit(loads: Loads) -> None:
     assert not Fleet(100, 100).plan(loads)
 
 
-def test_too_hot_actor_stays() -> None:
+def test_overloaded_host_keeps_its_dominant_actor_and_sheds_the_others() -> None:
     assert {each.slot for each in Fleet(*[100] * 4).plan({"A": make_cpu_loads(0.6, 0.15, 0.15, step=4)})} == {4, 8}
 
 
@@ -108,12 +108,12 @@ def test_two_hot_actors_are_separated() -> None:
     assert len(Fleet(*[100] * 8).plan({"A": make_cpu_loads(0.46, 0.44, step=8)})) == 1
 
 
-def test_idle_hosts_of_other_types_do_not_count() -> None:
+def test_idle_hosts_of_other_actor_types_cause_no_swaps() -> None:
     fleet = Fleet(*[100] * 6, kinds=dict.fromkeys(range(3, 7), ("B",)))
     assert not fleet.plan({"A": make_cpu_loads(*[0.05, 0.04] * 16), "B": {0: 1}})
 
 
-def test_waits_for_handoffs_and_leases() -> None:
+def test_balancing_waits_for_handoffs_and_leases_of_removed_hosts() -> None:
     fleet = Fleet(100, 100, 100)
     fleet.add(fleet.swap(SlotSwap("A", 0, 1, MoveCause.OPERATOR, "")))
     loads = {"K": {0: 1, 3: 1, 6: 1}}
@@ -125,7 +125,7 @@ def test_waits_for_handoffs_and_leases() -> None:
     assert not fleet.plan(loads)
 
 
-def test_waits_for_current_reports() -> None:
+def test_balancing_waits_for_current_load_reports_from_all_hosts() -> None:
     fleet = Fleet(100, 100)
     reports = fleet.report(CROWDED)
     assert plan_swaps(fleet.namespace, reports)
@@ -134,14 +134,14 @@ def test_waits_for_current_reports() -> None:
 
 
 @pytest.mark.parametrize("loads", [CROWDED, {"A": make_cpu_loads(0.4, 0.4, step=2)}], ids=["keys", "cpu"])
-def test_silent_host_blocks_only_its_types(loads: Loads) -> None:
+def test_silent_host_blocks_balancing_only_of_its_actor_types(loads: Loads) -> None:
     fleet = Fleet(100, 100, 100, kinds={3: ("B", "K2")})
     reports = fleet.report({**loads, "K2": {0: 1, 3: 1, 6: 1}})
     del reports[3]
     assert {each.actor_type for each in plan_swaps(evolve(fleet.namespace, balance=Balance.CPU), reports)} == {*loads}
 
 
-def test_load_of_blocked_types_counts() -> None:
+def test_host_load_includes_actor_types_that_cannot_be_balanced() -> None:
     fleet = Fleet(100, 100, 100, kinds={3: ("B",)})
     reports = fleet.report({"A": make_cpu_loads(0.4, 0.4, step=2), "B": {1: 8 * CORE // 10}})
     del reports[3]
@@ -154,7 +154,7 @@ def test_load_of_blocked_types_counts() -> None:
     [("111", True), ("11", False), ("11-11", False), ("11211", False), ("1???1", False), ("1?1?1", True)],
 )
 def test_only_sustained_imbalance_causes_swaps(loads: Loads, rounds: str, swaps: bool) -> None:
-    """Each character of `rounds` is one round: host 1 or 2 has all load, "-" is no load, and "?" is no reports."""
+    # Each character of `rounds` is one round: host 1 or 2 has all load, "-" is no load, and "?" is no reports.
     fleet, history = Fleet(100, 100), History()
     reversed_loads = {kind: {slot + 1: load for slot, load in each.items()} for kind, each in loads.items()}
     reports = {"1": fleet.report(loads), "2": fleet.report(reversed_loads), "-": fleet.report({}), "?": {}}
@@ -163,7 +163,7 @@ def test_only_sustained_imbalance_causes_swaps(loads: Loads, rounds: str, swaps:
     assert (any(earlier), bool(last)) == (False, swaps)
 
 
-def test_reassigned_keys_are_balanced_once() -> None:
+def test_only_first_balancing_after_a_reassignment_skips_the_delay() -> None:
     fleet, history = Fleet(100, 100), History(reassigned={"A", "K"})
     namespace = evolve(fleet.namespace, balance=Balance.CPU)
     reports = fleet.report(CROWDED | {"K2": CROWDED["K"], "A": make_cpu_loads(0.4, 0.4, step=2)})
@@ -172,7 +172,7 @@ def test_reassigned_keys_are_balanced_once() -> None:
     assert not plan_swaps(namespace, reports, history)
 
 
-def test_tables_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_balancing_creates_a_bounded_number_of_distinct_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = Fleet(100, 100)
     monkeypatch.setattr(balancer, "TABLE_SLOTS_MAX", 3 * fleet.namespace.slots)
     fleet.balance(dict.fromkeys(KINDS[2:], CROWDED["K"]))
@@ -185,19 +185,19 @@ def test_tables_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert history.unsplit == {"S4"}
 
 
-def test_waits_until_key_lists_agree() -> None:
+def test_balancing_waits_until_hosts_agree_on_the_number_of_keys() -> None:
     fleet = Fleet(100, 100)
     newer, older = fleet.report({"K": dict.fromkeys(range(32), 1)}), fleet.report({"K": {0: 1, 1: 1}})
     assert not plan_swaps(fleet.namespace, {1: newer[1], 2: older[2]})
 
 
-def test_other_hosts_slots_are_ignored() -> None:
+def test_load_reported_for_slots_of_another_host_is_ignored() -> None:
     fleet = Fleet(100, 100)
     lie = Report(fleet.namespace.version.wire, {"K": SlotLoads(4, {1: 2, 3: 2}), "unknown": SlotLoads(9, {0: 9})})
     assert not plan_swaps(fleet.namespace, fleet.report({}) | {1: lie})
 
 
-def test_round_is_bounded() -> None:
+def test_swaps_per_balancing_round_are_bounded() -> None:
     fleet = Fleet(100, 100, slot_bits=10)
     crowded = dict.fromkeys(range(0, 1024, 2), 1) | {1: 1}
     assert len(fleet.plan({"K": crowded})) == SWAPS_MAX
@@ -212,12 +212,12 @@ def test_round_is_bounded() -> None:
         ({"slots": [1], "loads": [5]}, "has total 0"),
     ],
 )
-def test_invalid_report_is_rejected(fields: dict[str, Any], error: str) -> None:
+def test_invalid_load_report_is_rejected(fields: dict[str, Any], error: str) -> None:
     with pytest.raises(ValueError, match=error):
         decode_usage(host_pb2.Usage(cpu=[host_pb2.SlotLoads(actor_type="A", **fields)]), 16)
 
 
-def test_long_report_is_rejected() -> None:
+def test_load_report_with_too_many_actor_types_is_rejected() -> None:
     with pytest.raises(ValueError, match="1001 actor types; the limit is 1000"):
         decode_usage(host_pb2.Usage(keys=[host_pb2.SlotLoads()], cpu=[host_pb2.SlotLoads()] * 1000), 16)
 

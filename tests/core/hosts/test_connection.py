@@ -157,7 +157,9 @@ def test_redirect_leads_only_to_known_addresses(named: str, dialed: str) -> None
 @pytest.mark.parametrize(
     ("hosts", "since_renewal_ms", "delay_ms"), [(2, 0, 50), (50, 0, 500), (1000, 0, 1333), (1000, 1000, 333)]
 )
-def test_redials_follow_the_renewal_order(hosts: int, since_renewal_ms: int, delay_ms: int) -> None:
+def test_reconnect_delay_depends_on_host_count_and_last_renewal(
+    hosts: int, since_renewal_ms: int, delay_ms: int
+) -> None:
     driver = Driver()
     driver.join()
     driver.connection.host.view = Mock(hosts=range(hosts), version=0, digest=b"")
@@ -168,8 +170,8 @@ def test_redials_follow_the_renewal_order(hosts: int, since_renewal_ms: int, del
 
 
 @pytest.mark.parametrize(("hosts", "patience_ms"), [(2, 1000), (200, 2000), (1000, 2333)])
-def test_probe_delay_grows_with_host_count(hosts: int, patience_ms: int) -> None:
-    """A reconnecting host waits 10 ms for each host that may be queued before it, but keeps half its lease."""
+def test_host_waits_longer_before_probing_replicas_in_a_large_cluster(hosts: int, patience_ms: int) -> None:
+    # A reconnecting host waits 10 ms for each host that may be queued before it, but keeps half its lease.
     driver = Driver()
     driver.join()
     driver.connection.host.view = Mock(hosts=range(hosts), version=0, digest=b"")
@@ -257,8 +259,8 @@ def test_host_dials_every_replica_of_new_group() -> None:
         assert dialled == set(new)
 
 
-def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
-    """Failed dials to former replicas must not raise the backoff while the new group starts (simulator seed 2097)."""
+def test_failed_dials_to_retired_replicas_do_not_raise_backoff() -> None:
+    # Found by simulator seed 2097, in which the new replicas were still starting.
     driver, dials = Driver(), []
     driver.dial()
     driver.end(moved_to=("m1:1", "m2:1"))
@@ -272,7 +274,8 @@ def test_former_replicas_do_not_keep_a_host_from_the_new_group() -> None:
 
 @pytest.mark.parametrize("first", [*range(3), *range(1 << 16, (1 << 16) + 3)])
 def test_repeated_redirects_do_not_pin_a_host_to_one_replica(first: int) -> None:
-    """A new replica may be unreachable while a retired replica responds first to every probe (simulator seed 428)."""
+    """A host that is redirected repeatedly must try each new replica, because some of them may be unreachable."""
+    # Found by simulator seed 428, in which a retired replica responded first to every probe.
     new = ("m1:1", "m2:1", "m3:1")
     replicas, dialled = ReplicaAddresses(("r1:1", "r2:1", "r3:1"), first), set()
     for _ in new:
@@ -281,7 +284,7 @@ def test_repeated_redirects_do_not_pin_a_host_to_one_replica(first: int) -> None
     assert dialled == set(new)
 
 
-def test_hosts_cycle_through_replicas_in_both_directions() -> None:
+def test_hosts_try_replicas_in_different_orders() -> None:
     for first, order in ((0, "abc"), (1 << 15, "cab"), (1 << 16, "bac"), (1 << 17, "cab")):
         replicas = ReplicaAddresses(("a:1", "b:1", "c:1"), first)
         assert "".join(replicas.next()[0] for _ in order) == order
@@ -312,7 +315,9 @@ def test_a_host_dials_the_newest_group_first(first: int, begins: str, again: str
         (Policy.EVENTUAL, HandoffSettings(failure_timeout_ms=9000, max_isolation_ms=60_000), 3000),
     ],
 )
-def test_reply_timeout_is_third_of_allowed_silence(policy: Policy, times: HandoffSettings, timeout: int) -> None:
+def test_reply_timeout_is_a_third_of_lease_or_failure_timeout(
+    policy: Policy, times: HandoffSettings, timeout: int
+) -> None:
     assert reply_timeout_ms(policy, times) == timeout
 
 
@@ -369,7 +374,7 @@ def test_reply_cancels_probes() -> None:
     assert driver.event(ReplicaFound(1, "r2:1")) == []
 
 
-def test_late_reply_does_not_restart_next_timeout() -> None:
+def test_late_reply_does_not_extend_timeout_of_next_renewal() -> None:
     driver = Driver()
     driver.join()
     driver.effects = []
@@ -537,7 +542,7 @@ def test_a_host_stopped_during_backoff_deregisters_immediately() -> None:
 
 
 def test_stop_during_rejoin_deregisters_immediately() -> None:
-    """The host opens a new stream to deregister, without waiting for the backoff or the state store."""
+    """A host that is stopped while rejoining must deregister without waiting for the backoff or the state store."""
     driver = Driver()
     driver.join()
     driver.gone()
@@ -602,8 +607,8 @@ def test_running_host_keeps_dialing_unreachable_replicas() -> None:
     assert driver.of(Welcomed)
 
 
-def test_last_hello_suffices_to_deregister_crashed_host() -> None:
-    """`callboard run` deregisters on the host's behalf, with a higher connection number than the host's last hello."""
+def test_supervisor_can_deregister_a_crashed_host() -> None:
+    """`callboard run` must be able to deregister a crashed host, given only that host's last hello message."""
     driver = Driver()
     driver.join()
     (welcomed,) = driver.of(Welcomed)

@@ -37,7 +37,7 @@ def test_a_stalling_leader_removes_only_a_silent_minority(alive: list[int], remo
 
 
 @pytest.mark.parametrize("stalls", [True, False])
-def test_failure_timeout_restarts_after_blackout(*, stalls: bool) -> None:
+def test_failure_timeout_restarts_after_all_hosts_were_silent(*, stalls: bool) -> None:
     liveness, end_ms = make_liveness(), 4 * TIMEOUT_MS
     liveness.note_answered(0)
     renew(liveness, [1, 2], end_ms - TIMEOUT_MS, end_ms - 100, stalls=stalls)
@@ -46,13 +46,13 @@ def test_failure_timeout_restarts_after_blackout(*, stalls: bool) -> None:
     assert liveness.find_silent(end_ms) == [3]
 
 
-def test_a_blackout_delays_removals_for_a_bounded_time() -> None:
+def test_silence_of_all_hosts_delays_removals_for_a_bounded_time() -> None:
     liveness, end_ms = make_liveness(), BLACKOUT_TIMEOUTS * TIMEOUT_MS
     assert liveness.timeouts_ms(TIMEOUT_MS) == [end_ms]
     assert (liveness.find_silent(end_ms - 1), liveness.find_silent(end_ms)) == ([], [1, 2, 3])
 
 
-def test_one_survivor_means_no_blackout() -> None:
+def test_silent_majority_is_removed_if_one_host_still_renews() -> None:
     liveness = make_liveness()
     renew(liveness, [1], 0, TIMEOUT_MS)
     assert liveness.find_silent(TIMEOUT_MS) == [2, 3]

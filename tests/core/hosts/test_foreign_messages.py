@@ -36,7 +36,8 @@ def is_victim_unaffected(driver: LeaderDriver, victim: int) -> bool:
 
 @pytest.mark.parametrize("guess", ["", IMPOSTOR.process, "another secret", VICTIM.process])
 def test_a_member_cannot_deregister_another(cluster: tuple[LeaderDriver, int, int], guess: str) -> None:
-    """Even a stolen token is rejected, because the leader also compares the host name, which TLS authenticates."""
+    """A host must not be able to deregister another host, even with the other host's secret token."""
+    # The leader also compares the host name, which TLS authenticates.
     driver, victim, _ = cluster
     driver.deregistration(2, victim, guess)
     assert driver.closed() == [(2, "PERMISSION_DENIED")]
@@ -58,8 +59,8 @@ def test_non_member_cannot_deregister_member(cluster: tuple[LeaderDriver, int, i
 
 
 @pytest.mark.parametrize("leader_epochs", [0, 1])
-def test_late_deregistration_on_new_stream_is_accepted(leader_epochs: int) -> None:
-    """The tombstone stores the process token, so a leader elected after the removal can verify it too."""
+def test_removed_host_can_deregister_on_a_new_stream(leader_epochs: int) -> None:
+    # The tombstone stores the process token, so a leader elected after the removal can verify it too.
     driver = LeaderDriver()
     victim = driver.join(1, VICTIM)
     driver.now_ms += SETTINGS.tick_ms
@@ -81,7 +82,7 @@ def test_a_host_cannot_renew_or_leave_for_another(cluster: tuple[LeaderDriver, i
     assert is_victim_unaffected(driver, victim)
 
 
-def test_tokens_are_stored_but_never_printed(cluster: tuple[LeaderDriver, int, int]) -> None:
+def test_process_tokens_are_stored_but_never_printed(cluster: tuple[LeaderDriver, int, int]) -> None:
     driver, victim, _ = cluster
     driver.remove(victim)
     assert driver.namespace.tombstones[victim].process == VICTIM.process

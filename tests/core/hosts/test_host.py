@@ -134,7 +134,7 @@ def test_lease_deadlines_are_exact() -> None:
 
 
 def test_turns_are_cancelled_before_the_end_of_each_lease() -> None:
-    """A renewal between the cancellation and the lease expiry must schedule a cancellation for the new lease."""
+    """A renewal that arrives after turns were cancelled must schedule another cancellation for the extended lease."""
     driver = make_serving_host()
     driver.at(CANCEL_MS)
     assert driver.of(CancelTurns)
@@ -152,7 +152,7 @@ def test_grant_after_lease_expiry_is_ignored() -> None:
     assert not driver.of(Granted)
 
 
-def test_call_rejection_reasons() -> None:
+def test_host_reports_why_it_cannot_serve_a_call() -> None:
     driver = Driver()
     driver.connect()
     assert driver.protocol.admit("cart", 0, driver.now_ms) is NotAdmitted.UNKNOWN_TYPE
@@ -270,8 +270,8 @@ def test_turn_ignoring_cancellation_affects_only_its_slot() -> None:
     assert driver.renewals[-1].dropped == (SlotRun("cart", 0, 1),)
 
 
-def test_host_stalls_do_not_count_against_turns() -> None:
-    """A stall uses up at most one tick of a turn's drain time, or of its grace period after cancellation."""
+def test_host_stall_does_not_use_up_the_time_for_turns_to_finish() -> None:
+    # A stall uses up at most one tick of a turn's drain time, or of its grace period after cancellation.
     driver = make_serving_host(Policy.EVENTUAL)
     grant = driver.held_grant(0)
     lose_slot_0(driver)
@@ -458,7 +458,7 @@ NOT_IN_TABLE = f"table version 5 does not include incarnation {ME}"
     ids=lambda each: " and ".join(reason.__name__ for reason in each) if isinstance(each, list) else "",
 )
 def test_removed_host_rejoins_unless_stopping(reasons: list[Callable[[Driver], None]], end: HostEffect) -> None:
-    """The removal notice may arrive before or after the shutdown request. In both cases the host stops renewing."""
+    """A removed host must stop renewing, and must not rejoin if it is told to stop before or after the removal."""
     driver = make_serving_host()
     for reason in reasons:
         reason(driver)
@@ -484,7 +484,7 @@ def test_a_host_removed_before_its_welcome_gets_a_new_identity(*, replaced: bool
 # ---- policy eventual
 
 
-def test_under_eventual_the_table_alone_gives_grants() -> None:
+def test_eventual_host_serves_its_slots_without_grants_from_leader() -> None:
     driver = make_serving_host(Policy.EVENTUAL)
     assert driver.held_grant(0).fence == 0
     assert driver.protocol.admit("cart", 2, driver.now_ms) is NotAdmitted.NOT_OWNER
@@ -519,7 +519,7 @@ def test_eventual_host_takes_no_slots_after_isolation_timeout() -> None:
         assert bool(driver.of(Granted)) is takes
 
 
-def test_isolation_ends_grants_and_a_reply_restores_them() -> None:
+def test_isolated_eventual_host_stops_serving_until_leader_replies() -> None:
     settings = evolve(SETTINGS, max_isolation_ms=700)
     driver = Driver(Policy.EVENTUAL, settings)
     driver.connect()

@@ -70,7 +70,7 @@ def test_a_relayed_hello_creates_no_member() -> None:
 
 
 def test_leave_request_survives_leader_change() -> None:
-    """The relaying follower repeats the host's last hello to the new leader, so the host need not resend it."""
+    # The relaying follower repeats the host's last hello to the new leader, so the host need not resend it.
     driver, incarnation = set_up_one_host()
     driver.new_leader()
     driver.hello(2, evolve(record("a"), leaving=True), incarnation, 2, by_relay=True)
@@ -120,7 +120,7 @@ def test_queued_hellos_cannot_take_a_connected_members_name() -> None:
     assert not by_relay.proposals, "a relayed hello started the takeover delay"
 
 
-def test_a_second_name_takeover_needs_the_full_delay() -> None:
+def test_second_takeover_of_a_host_name_is_delayed_too() -> None:
     driver, _ = set_up_one_host()
     for stream_id, process in ((2, "p2"), (1, "p3")):
         driver.take_over(stream_id, record("a", process=process))
@@ -132,7 +132,7 @@ def test_a_second_name_takeover_needs_the_full_delay() -> None:
 
 
 @pytest.mark.parametrize("is_member", [False, True])
-def test_later_of_two_queued_hellos_wins_name(is_member: bool) -> None:
+def test_later_of_two_queued_joins_with_the_same_name_wins(is_member: bool) -> None:
     driver, incarnation = set_up_one_host()
     last = record("a", process="p3")
     driver.hello(2, last, by_relay=not is_member)
@@ -191,7 +191,7 @@ def test_hello_is_rejected_only_after_new_quorum_check(is_corrected: bool) -> No
 
 
 def test_leader_closes_stream_of_host_with_newer_epoch() -> None:
-    """A deposed leader may not know the host's incarnation or table version, and must not report either as invalid."""
+    """A deposed leader must report that it was superseded, not that the host's incarnation or version is invalid."""
     for incarnation, version in ((1, 1 << 40), (7, 1)):
         driver, _ = set_up_one_host()
         driver.event(RenewalReceived(1, Renewal(1, incarnation, 1, driver.protocol.epoch + 1, version)))
@@ -200,7 +200,8 @@ def test_leader_closes_stream_of_host_with_newer_epoch() -> None:
 
 
 def test_deposed_leader_does_not_reject_hosts() -> None:
-    """The next leader has admitted a host with a different store, which the deposed leader's state would forbid."""
+    """A leader must confirm its quorum before it rejects a host, because a deposed leader's state may be stale."""
+    # The next leader has admitted a host with a different store, which the deposed leader's state would forbid.
     driver = LeaderDriver()
     first = driver.join(1, evolve(record("a"), store_id="s1"))
     deposed = driver.protocol
@@ -229,7 +230,7 @@ def test_host_update_without_incarnation_is_ignored() -> None:
     assert not driver.proposals
 
 
-def test_host_rejection_reasons() -> None:
+def test_rejected_host_gets_the_status_code_for_the_cause() -> None:
     driver = LeaderDriver(limits=LeaderLimits(streams_max=2))
     driver.hello(1, record("a"), policy=Policy.EVENTUAL)
     assert driver.closed() == [], "the host was rejected before the quorum check"
@@ -252,8 +253,8 @@ def test_host_rejection_reasons() -> None:
 
 
 @pytest.mark.parametrize("ends", [False, True])
-def test_a_stream_cannot_act_for_another_host(*, ends: bool) -> None:
-    """A stream that changes its host name is closed, whether its join is queued or already proposed."""
+def test_stream_that_changes_its_host_name_is_closed(*, ends: bool) -> None:
+    # The join of stream 1 is already proposed, and the join of stream 2 is still queued.
     driver = LeaderDriver()
     driver.hello(1, record("a"))
     driver.hello(2, record("b"))
@@ -363,7 +364,7 @@ def test_duplicate_or_reordered_renewal_gets_no_reply() -> None:
 @pytest.mark.parametrize("policy", [Policy.EXCLUSIVE, Policy.EVENTUAL])
 @pytest.mark.parametrize("cause", [Cause.LEFT, Cause.CRASHED, Cause.REMOVED])
 def test_departed_host_gets_no_renewal_reply(policy: Policy, cause: Cause) -> None:
-    """This covers both a renewal in the running quorum check and a renewal queued for the next check."""
+    # One renewal is in the running quorum check, and the other is queued for the next check.
     driver = LeaderDriver(policy)
     incarnation = driver.join(1, record("a"))
     driver.now_ms += TICK_MS

@@ -70,7 +70,7 @@ def test_rejected_batch_is_retried_per_host() -> None:
     assert join_names(next_batch(joins)) == "x"
 
 
-def test_batching_resumes_after_individual_rejections() -> None:
+def test_joins_are_batched_again_after_being_retried_individually() -> None:
     joins, tried = queue_joins("a", "b", "c"), []
     next_batch(joins)
     joins.on_rejected()
@@ -105,7 +105,7 @@ def test_the_record_of_former_processes_is_bounded(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize("they_install", [True, False])
 def test_next_batch_waits_for_hosts_to_install_table(they_install: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hosts of a large cluster would otherwise get tables faster than they can install them."""
+    """The leader must pace membership changes, so that hosts do not get tables faster than they can install them."""
     monkeypatch.setattr("callboard.core.hosts.known_hosts.LAGGING_IGNORED", 2)
     driver, hosts = LeaderDriver(), range(1, 7)
     for number in hosts:
@@ -172,7 +172,7 @@ def test_repeatedly_rejected_hosts_do_not_block_evictions(monkeypatch: pytest.Mo
     assert not driver.namespace.members
 
 
-def test_removals_get_own_batch_after_rejection() -> None:
+def test_removals_are_retried_without_joins_after_a_rejected_batch() -> None:
     joins, removed = queue_joins("a"), {("z", "p")}
     assert join_names(joins.next_batch(EntryBudget(1 << 20), removed)) == "a"
     for end in (joins.on_committed, joins.on_rejected):
@@ -217,7 +217,7 @@ def release_alternate_slots(driver: LeaderDriver, first: int) -> list[int]:
 
 
 @pytest.mark.parametrize(("spans", "named"), [(0.5, [1] * 4), (1.9, [1] * 4), (2, [2, 2]), (3, [3, 1]), (9, [4])])
-def test_release_confirmation_fills_one_log_entry(spans: float, named: list[int]) -> None:
+def test_each_log_entry_records_as_many_slot_releases_as_fit(spans: float, named: list[int]) -> None:
     driver, first, _ = set_up_two_hosts()
     without = -EntryBudget.for_command(ConfirmClear(NAME, ()), 0).bytes_max
     span_bytes = encoded_bytes(SlotSpan("cart", 1, 1, driver.namespace.version.wire))
@@ -249,7 +249,7 @@ def test_scattered_released_slots_share_one_span() -> None:
 
 
 def test_mass_slot_releases_are_split_to_fit_log_entries() -> None:
-    """`LeaderDriver` compares the size of each command with the engine's limit."""
+    # `LeaderDriver` compares the size of each command with the engine's limit.
     driver, first, _ = set_up_two_hosts(slot_bits=13)
     assert sum(release_alternate_slots(driver, first)) == 2048
 

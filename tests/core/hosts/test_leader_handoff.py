@@ -94,8 +94,8 @@ def test_grant_excludes_retained_actors() -> None:
     assert list_pending_slots(driver) == []
 
 
-def test_grant_omits_host_that_retook_released_slot() -> None:
-    """Only a faulty host reports a released slot as held again. The leader must not redirect callers to that host."""
+def test_callers_are_not_sent_to_host_that_reclaims_a_released_slot() -> None:
+    # Only a faulty host reports a released slot as held again.
     driver, first, second = set_up_two_hosts()
     slot = list_pending_slots(driver)[0]
     driver.renew(1, first, 2, taken=list_granted_spans(driver, first), retained=(RetainedActors("cart", slot, ("x",)),))
@@ -125,7 +125,7 @@ def test_an_actor_is_retained_even_while_no_host_has_its_type() -> None:
 
 
 def test_unknown_deregistration_waits_for_quorum_check() -> None:
-    """The incarnation may be a member under a newer leader, which must then receive the deregistration."""
+    """The leader must confirm its quorum before acknowledging an unknown incarnation, which a newer leader may know."""
     driver, first, _ = set_up_two_hosts()
     unknown = first + 50
     assert driver.deregistration(1, unknown) == [], "a stream deregistered an incarnation other than its own"
@@ -166,7 +166,7 @@ def test_tombstones_expire_independently() -> None:
     assert [each.gone.awaits_deregistration for each in driver.of(SendGone)] == [False]
 
 
-def test_failed_or_ineffective_proposal_delays_next_by_tick() -> None:
+def test_leader_pauses_after_a_proposal_fails_or_changes_nothing() -> None:
     driver, first, second = set_up_two_hosts()
     over_ms = driver.now_ms - TICK_MS + WAIT_MS
     driver.remove(first, second)
@@ -198,8 +198,8 @@ def test_one_command_removes_as_many_tombstones_as_fit() -> None:
 # ---- silent, lagging and overdue members
 
 
-def test_resent_table_does_not_make_host_overdue() -> None:
-    """The leader resends the table after a relayed hello, which may be older than the host's last report."""
+def test_host_is_not_removed_for_ignoring_a_table_it_already_has() -> None:
+    # The leader resends the table after a relayed hello, which may be older than the host's last report.
     driver, first = set_up_one_host()
     driver.renew(1, first, 1)
     driver.hello(2, record("a"), first, by_relay=True)
@@ -244,7 +244,7 @@ def start_pending_release() -> tuple[LeaderDriver, int, int]:
     return driver, first, driver.now_ms + OVERDUE_MS
 
 
-def test_oldest_pending_release_sets_overdue_deadline() -> None:
+def test_later_handoff_does_not_extend_deadline_for_releasing_slots() -> None:
     driver, first, overdue_ms = start_pending_release()
     driver.join(3, record("c"))
     driver.renew(1, first, 3, base=2)
@@ -253,7 +253,7 @@ def test_oldest_pending_release_sets_overdue_deadline() -> None:
 
 
 @pytest.mark.parametrize("by_former_leader", [False, True])
-def test_reported_or_logged_release_clears_overdue_deadline(by_former_leader: bool) -> None:
+def test_releasing_slots_cancels_the_deadline_for_removing_the_host(by_former_leader: bool) -> None:
     driver, first, overdue_ms = start_pending_release()
     if by_former_leader:
         driver.log(ConfirmClear(NAME, (SlotSpan("cart", 0, driver.namespace.slots, driver.namespace.version.wire),)))
@@ -278,7 +278,7 @@ def test_departing_host_is_not_also_removed_as_overdue(is_removed: bool) -> None
     assert causes == ([] if is_removed else [Cause.LEFT])
 
 
-def test_installing_older_table_restarts_install_timeout() -> None:
+def test_lagging_host_gets_more_time_whenever_it_installs_a_table() -> None:
     driver, first = set_up_one_host()
     second = driver.join(2, record("b", "user"))
     installed_ms = driver.now_ms = driver.now_ms + TICK_MS
@@ -311,7 +311,7 @@ def test_host_that_installs_no_table_is_removed() -> None:
 
 
 def test_one_overdue_host_is_removed_per_failure_timeout() -> None:
-    """All hosts lag when the cluster is overloaded, and removing them together would add to the load."""
+    """The leader must remove lagging hosts one at a time, because mass removals would worsen an overload."""
     driver = LeaderDriver()
     hosts = [driver.join(number, record(f"host-{number}")) for number in range(1, 6)]
     old = driver.namespace.version.wire - 1
@@ -353,7 +353,7 @@ def test_relayed_hello_does_not_reset_failure_timeout() -> None:
 
 
 def test_a_leader_stall_restarts_the_silence_timeout() -> None:
-    """Messages that hosts sent during the stall may still be unread."""
+    """After a stall, the leader must give hosts a full failure timeout, because their renewals may still be unread."""
     driver, _ = set_up_one_host()
     woke_ms = driver.now_ms + 3 * TIMEOUT_MS
     driver.protocol.on_stall(woke_ms)
@@ -422,7 +422,7 @@ def test_a_leader_stall_restarts_the_overdue_timeout() -> None:
 # ---- policy eventual
 
 
-def test_under_eventual_renewals_are_heartbeats() -> None:
+def test_eventual_policy_acknowledges_renewals_without_granting_slots() -> None:
     driver = LeaderDriver(Policy.EVENTUAL)
     first = driver.join(1, record("a"))
     assert not driver.granted()

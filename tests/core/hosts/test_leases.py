@@ -9,7 +9,7 @@ from callboard.core.state.slot_records import HandoffSettings
 from callboard.core.state.versions import Policy
 
 
-def test_renewal_interval() -> None:
+def test_renewal_interval_is_derived_from_policy_and_timeouts() -> None:
     settings = HandoffSettings(lease_ms=1000, drain_ms=60, margin_ms=40, tick_ms=100, failure_timeout_ms=2000)
     assert renew_every_ms(Policy.EXCLUSIVE, settings) == 300
     slow = HandoffSettings(lease_ms=1000, drain_ms=60, margin_ms=40, tick_ms=400, failure_timeout_ms=2000)
@@ -23,7 +23,7 @@ def test_renewal_interval() -> None:
     assert renew_every_ms(Policy.EVENTUAL, evolve(settings, max_isolation_ms=9000)) == 666
 
 
-def test_router_heartbeat_interval() -> None:
+def test_router_heartbeat_interval_is_renewal_interval_with_a_minimum() -> None:
     quick = HandoffSettings(lease_ms=2000, drain_ms=200, margin_ms=100, tick_ms=100)
     slow = HandoffSettings(lease_ms=86_400_000, drain_ms=200, margin_ms=100, tick_ms=100, failure_timeout_ms=10**8)
     assert renew_every_ms(Policy.EXCLUSIVE, quick) < 2000 == watch_heartbeat_ms(Policy.EXCLUSIVE, quick)

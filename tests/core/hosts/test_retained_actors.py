@@ -181,7 +181,7 @@ def test_turns_of_retained_actors_end_with_the_lease() -> None:
 
 @pytest.mark.parametrize("lapsed", [False, True], ids=["first lease", "after a lapsed lease"])
 def test_retained_actor_ids_have_a_size_limit(lapsed: bool) -> None:
-    """A slot whose busy actors would exceed the limit is not released until other retained actors finish."""
+    """A host must delay releasing a slot if the ids of its retained actors would then exceed the size limit."""
     driver = serve_all_slots()
     if lapsed:
         grant = driver.held_grant(0)
@@ -215,7 +215,7 @@ def make_grant_without(*actor_ids: str, since: int = 4, fence: int = 5) -> HeldS
     return HeldSpan("cart", 0, 1, since, fence, actor_ids, (OTHER,) * len(actor_ids))
 
 
-def test_actor_is_served_once_grant_covers_it() -> None:
+def test_new_owner_serves_retained_actor_only_once_it_is_granted() -> None:
     driver = make_joined_host()
     driver.grant(make_grant_without("a", "b"), HeldSpan("cart", 1, 1, 4, 5))
     assert driver.of(Granted) == [Granted((make_grant_without("a", "b"), HeldSpan("cart", 1, 1, 4, 5)))]
@@ -306,7 +306,7 @@ def test_stopping_host_deregisters_after_last_retained_turn() -> None:
 
 @pytest.mark.parametrize("loses_connection", ["before", "after it said that it leaves"])
 def test_disconnected_stopping_host_finishes_its_turns(loses_connection: str) -> None:
-    """Without a connection there is no handoff, and running turns may continue beyond the drain time."""
+    """A host that stops while disconnected from the leader must let its turns finish, even after the drain time."""
     driver = make_serving_host()
     grant = driver.held_grant(0)
     if loses_connection != "before":

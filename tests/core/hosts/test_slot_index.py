@@ -41,7 +41,7 @@ def test_under_eventual_slots_have_owners_but_no_grants() -> None:
     assert (index.list_owned("cart", 3), list(index.iter_granted(3, ("cart",), ReportedGrants(), {}))) == ([0], [])
 
 
-def test_reported_grants_track_slots_and_versions() -> None:
+def test_leader_tracks_which_slots_a_host_holds_from_older_tables() -> None:
     holding = ReportedGrants()
     holding.change((HeldSpan("cart", 2, 2, 4, 9),), ())
     holding.change((), (SlotRun("cart", 0, 3),))
@@ -54,7 +54,7 @@ def test_adjacent_equal_grants_are_merged() -> None:
 
 
 def test_slot_is_regranted_when_retained_actors_change() -> None:
-    """A released slot is granted until its owner reports the right exclusions. An unreleased slot is not granted."""
+    """The leader must repeat a grant until the new owner reports the actors that the former owner still retains."""
     namespace = HostNamespace(
         Policy.EXCLUSIVE,
         Version(0, 2),
@@ -77,8 +77,8 @@ def test_slot_is_regranted_when_retained_actors_change() -> None:
     assert list(index.iter_granted(2, ("cart",), holding, {("cart", 0): NO_ACTORS})) == []
 
 
-def test_span_is_split_at_slots_with_excluded_actors() -> None:
-    """The cases include adjacent slots, and the first and last slot of a span."""
+def test_granted_slot_range_is_split_at_slots_with_retained_actors() -> None:
+    # The cases include adjacent slots, and the first and last slot of a span.
     spans = HeldSpan("cart", 0, 10, 4, 5), HeldSpan("cart", 20, 1, 4, 5), HeldSpan("lamp", 0, 10, 4, 5)
     actors = {("cart", slot): ("b", "a") for slot in (0, 3, 4, 9, 15)}
     assert exclude_actors(spans, actors) == (

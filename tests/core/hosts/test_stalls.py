@@ -107,8 +107,8 @@ def test_stall_preserves_drain_time_and_membership(policy: Policy) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.catches("stalls_count_for_turns")
-def test_seeded_bug_stalls_count_for_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    BUGS["stalls_count_for_turns"].prepare(monkeypatch)
+@pytest.mark.catches("stalls_consume_drain_time")
+def test_counting_a_host_stall_as_drain_time_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    BUGS["stalls_consume_drain_time"].prepare(monkeypatch)
     with pytest.raises(PropertyViolation, match="DrainIsGiven"):
         sum(stall_at_any_step(seed, Policy.EXCLUSIVE) for seed in range(50))

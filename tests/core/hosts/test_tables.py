@@ -85,7 +85,7 @@ def test_changed_slots_are_found_at_chunk_boundaries(slot: int) -> None:
 # ---- deltas
 
 
-def test_a_range_covers_adjacent_slots_assigned_together() -> None:
+def test_delta_merges_adjacent_slots_with_equal_owner_and_version() -> None:
     owners = (1, 1, 2, 2, 0, 1, 1, 0, 1, *[0] * (SLOTS - 9))
     since = (1, 1, 1, 2, 0, 1, 1, 0, 1, *[0] * (SLOTS - 9))
     delta = diff(None, make_view(2, BITS, {}, {"T": SlotTable(owners, since)}))
@@ -95,7 +95,7 @@ def test_a_range_covers_adjacent_slots_assigned_together() -> None:
 
 
 @pytest.mark.parametrize(("owner", "since"), [(1, 2), (2, 1)])
-def test_a_delta_carries_owner_only_and_since_only_changes(owner: int, since: int) -> None:
+def test_delta_includes_slots_that_change_only_owner_or_only_version(owner: int, since: int) -> None:
     before, after = (
         make_view(1, BITS, {}, {"T": make_table(1, 1)}),
         make_view(2, BITS, {}, {"T": make_table(owner, since)}),
@@ -114,7 +114,7 @@ def test_delta_identifies_changed_types_and_former_owners() -> None:
     assert changed_types(after, with_host) == changed_types(None, after) == ("S", "T")
 
 
-def test_equal_tables_stay_one_object() -> None:
+def test_actor_types_with_equal_tables_share_one_object_after_a_delta() -> None:
     blank = SlotTable((0,) * SLOTS, (0,) * SLOTS)
     first = make_view(1, BITS, {}, {"a": blank, "b": blank})
     owned = SlotTable((4,) * SLOTS, (2,) * SLOTS)
@@ -127,7 +127,7 @@ def test_equal_tables_stay_one_object() -> None:
 
 @example({0, 2, 3, 4})
 @given(st.sets(st.integers(0, 40)))
-def test_tables_split_into_runs(slots: set[int]) -> None:
+def test_slots_are_grouped_into_maximal_consecutive_runs(slots: set[int]) -> None:
     found = find_runs(sorted(slots))
     assert [slot for first, count in found for slot in range(first, first + count)] == sorted(slots)
     assert all(a + n < b for (a, n), (b, _) in itertools.pairwise(found))

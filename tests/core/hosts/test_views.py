@@ -70,7 +70,7 @@ def test_handoff_view_shows_remaining_lease_wait() -> None:
 
 
 def test_handoff_view_groups_slots_by_awaited_hosts() -> None:
-    """Two slots wait for the first host, three for the second, one for both, and two for an unknown host."""
+    # Two slots wait for the first host, three for the second, one for both, and two for an unknown host.
     driver, first, second = set_up_two_hosts()
     third = 99
     table = SlotTable((third,) * 8 + (first,) * 8, (5,) * 7 + (6,) + (1,) * 8)
@@ -86,7 +86,7 @@ def test_handoff_view_groups_slots_by_awaited_hosts() -> None:
 
 
 def test_handoff_view_lists_retained_actors() -> None:
-    """The host reports busy actors in a released slot and in a slot that it holds. Only the former are listed."""
+    """The operator's view of a handoff must list busy actors as retained only if their slot has been released."""
     driver, first, _ = set_up_two_hosts()
     held, *released = list_pending_slots(driver)
     busy = tuple(RetainedActors("cart", slot, ("bob", "ada")) for slot in (held, released[0]))
@@ -103,7 +103,7 @@ def test_handoff_view_lists_retained_actors() -> None:
         assert evolve(served, givers=(*served.givers, other)).is_served is is_served
 
 
-def test_operators_see_leases() -> None:
+def test_lease_view_shows_connection_and_time_until_removal() -> None:
     driver, first, second = set_up_two_hosts()
     now_ms = driver.now_ms + 20
     one, two = driver.protocol.views.list_leases(now_ms)

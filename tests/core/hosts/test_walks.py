@@ -24,7 +24,7 @@ WALK_STEPS = 120
 
 @pytest.mark.slow
 def test_walks_cover_grants_rejoins_and_retention() -> None:
-    """Random walks that never reach these events would pass every safety check vacuously."""
+    """The random walks must reach grants, rejoins and retained actors, or their safety checks would pass vacuously."""
     networks = [ProtocolNetwork(Random(seed)) for seed in range(20)]
     for seed, network in enumerate(networks):
         walk(network, seed, WALK_STEPS)
@@ -36,7 +36,7 @@ def test_walks_cover_grants_rejoins_and_retention() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("max_isolation_ms", [0, 2000])
-def test_walks_of_policy_eventual(max_isolation_ms: int) -> None:
+def test_eventual_policy_recovers_from_random_faults(max_isolation_ms: int) -> None:
     times = evolve(SETTINGS, max_isolation_ms=max_isolation_ms)
     for seed in range(40):
         network = ProtocolNetwork(Random(seed), Policy.EVENTUAL, times)
@@ -57,8 +57,8 @@ def test_checker_detects_false_removal_notice() -> None:
 
 
 @pytest.mark.catches("lost_slots_are_kept")
-def test_seeded_bug_two_hosts_serve_a_slot_after_the_heal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No calls are made, so only the final check after healing can detect the second owner."""
+def test_second_slot_owner_after_network_heals_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    # No calls are made, so only the final check after healing can detect the second owner.
     bug = BUGS["lost_slots_are_kept"]
     bug.prepare(monkeypatch)
     network = ProtocolNetwork(Random(1), bug.policy)

@@ -54,8 +54,8 @@ def test_automatic_drains_match_model(
 
 @pytest.mark.parametrize("machines", ["ab", "abc"])
 @pytest.mark.parametrize("direction", ["inbound", "outbound"])
-def test_workers_on_one_machine_count_as_one_witness(machines: str, direction: str) -> None:
-    """Each machine has four workers, and machine a loses its traffic with other hosts in one direction."""
+def test_unreachability_reports_from_one_machine_count_only_once(machines: str, direction: str) -> None:
+    # Each machine has four workers, and machine a loses its traffic with other hosts in one direction.
 
     def reaches(source: str, target: str) -> bool:
         return source[:1] == target[0] or not (target if direction == "inbound" else source).startswith("a")

@@ -22,8 +22,8 @@ STEPS = st.tuples(PAUSES_S, st.sampled_from("ab"), st.sampled_from([None, None, 
 
 @settings(max_examples=30)
 @given(st.lists(STEPS, min_size=10, max_size=50))
-def test_the_history_matches_the_model(steps: list[tuple[int, str, Cause | None]]) -> None:
-    """Each step either starts a new process under a name, or removes the name's last incarnation with a cause."""
+def test_host_history_matches_the_reference_model(steps: list[tuple[int, str, Cause | None]]) -> None:
+    # Each step either starts a new process under a name, or removes the name's last incarnation with a cause.
     log, model, now_s, incarnations = Log(NAMESPACE), History(), 0, dict[str, int]()
     for pause_s, name, cause in steps:
         now_s += pause_s
@@ -58,8 +58,10 @@ def test_graceful_departures_are_forgotten_before_lost_hosts(monkeypatch: pytest
 @pytest.mark.parametrize(
     ("cause", "kept"), [(Cause.SILENT, "twice"), (Cause.LEFT, "once")], ids=["the later loss", "the only loss"]
 )
-def test_history_retention_depends_on_last_departure(cause: Cause, kept: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Current members do not count towards the limit on former hosts, even if they have departed before."""
+def test_last_departure_decides_which_former_host_is_forgotten(
+    cause: Cause, kept: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Current members do not count towards the limit on former hosts, even if they have departed before.
     monkeypatch.setattr(host_history, "FORMER_HOSTS_MAX", 1)
     log = Log(NAMESPACE, CommitHostBatch(1, "n", (python_host(name="once"), python_host(name="twice")), at_s=1))
     log.add(CommitHostBatch(1, "n", (python_host(name="twice", process="q"), python_host(name="member")), at_s=2))
@@ -79,8 +81,8 @@ def test_a_name_keeps_its_last_join_and_its_newest_departures() -> None:
     }
 
 
-def test_acknowledging_loss_requires_matching_incarnation() -> None:
-    """The first incarnation joins without a timestamp, as a member restored from a backup does."""
+def test_removing_a_lost_host_clears_its_loss_only_if_incarnation_matches() -> None:
+    # The first incarnation joins without a timestamp, as a member restored from a backup does.
     log = Log(NAMESPACE, CommitHostBatch(1, "n", (python_host(),)))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT),), at_s=1))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT), Removal("stranger", 1)), at_s=2))

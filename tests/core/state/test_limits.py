@@ -62,7 +62,7 @@ def make_type_names(count: int) -> tuple[str, ...]:
         (sidecar(actor_types=("A", "B")), sidecar(actor_types=("B", "A")), "not sorted and distinct"),
     ],
 )
-def test_sidecar_host_limits(good: SidecarRecord, bad: SidecarRecord, words: str) -> None:
+def test_sidecar_fields_beyond_their_limits_are_rejected(good: SidecarRecord, bad: SidecarRecord, words: str) -> None:
     assert find_sidecar_problem(good) is None
     assert words in (find_sidecar_problem(bad) or "")
 
@@ -105,7 +105,7 @@ def test_sidecar_host_limits(good: SidecarRecord, bad: SidecarRecord, words: str
         (python_host(weight=10_000), python_host(weight=10_001), "weight 10001"),
     ],
 )
-def test_host_limits(good: HostRecord, bad: HostRecord, words: str) -> None:
+def test_host_fields_beyond_their_limits_are_rejected(good: HostRecord, bad: HostRecord, words: str) -> None:
     assert find_host_problem(good) is None
     assert words in (find_host_problem(bad) or "")
 
@@ -115,7 +115,7 @@ def test_host_limits(good: HostRecord, bad: HostRecord, words: str) -> None:
     [(find_sidecar_problem, sidecar()), (find_host_problem, python_host())],
     ids=["sidecar", "Python host"],
 )
-def test_record_size_limit(problem: Callable[[Any], str | None], host: Any) -> None:
+def test_oversized_host_record_is_rejected(problem: Callable[[Any], str | None], host: Any) -> None:
     limit = 32 * 1024
     many = tuple(f"{number:0252}" for number in range(128))
     left = limit - encoded_bytes(evolve(host, actor_types=(*many, "z" * 32)))
@@ -129,7 +129,7 @@ def test_record_size_limit(problem: Callable[[Any], str | None], host: Any) -> N
 
 
 @pytest.mark.parametrize("name", ["", "n" * (NAME_MAX + 1)])
-def test_namespace_name_validation(name: str) -> None:
+def test_empty_or_overlong_namespace_name_is_rejected(name: str) -> None:
     log = make_two_namespace_log()
     log.assert_rejected(CreateNamespace(name), ResultCode.INVALID, "must have 1 to 255 characters")
     command = CreateHostNamespace(name, Policy.EXCLUSIVE, 4)
@@ -150,7 +150,7 @@ def test_host_and_sidecar_namespaces_cannot_share_name() -> None:
 
 
 @pytest.mark.parametrize(("bits", "fits"), [(3, False), (4, True), (16, True), (17, False)])
-def test_slot_bits_limits(bits: int, fits: bool) -> None:
+def test_out_of_range_slot_count_is_rejected(bits: int, fits: bool) -> None:
     log = make_two_namespace_log()
     result = log.add(CreateHostNamespace("x", Policy.EXCLUSIVE, bits))
     assert result.succeeded is fits
@@ -281,7 +281,7 @@ def test_restore_steps_are_idempotent_and_tied_to_backup(backup_epoch: int, epoc
 # ---- members
 
 
-def test_sidecar_member_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sidecars_beyond_the_member_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sidecar_membership, "MEMBERS_MAX", 2)
     log = make_two_namespace_log()
     log.assert_rejected(
@@ -290,7 +290,7 @@ def test_sidecar_member_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     assert log.add(CommitBatch(1, "dapr", (sidecar(name="a"), sidecar(name="b")), (Removal("stranger", 1),))).succeeded
 
 
-def test_namespace_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_that_exceed_a_namespace_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOST_MEMBERS_MAX", "TOMBSTONES_MAX", "MARKS_MAX", "ACTOR_TYPES_PER_NAMESPACE_MAX"):
         monkeypatch.setattr(slot_membership, name, 2)
     log = make_two_namespace_log()
@@ -319,7 +319,7 @@ def test_namespace_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         (HostMark("m", weight=10_000), HostMark("m", weight=10_001), "weight 10001 of host m"),
     ],
 )
-def test_mark_limits(good: HostMark, bad: HostMark, words: str) -> None:
+def test_cordon_or_weight_change_with_invalid_values_is_rejected(good: HostMark, bad: HostMark, words: str) -> None:
     log = make_two_namespace_log()
     log.assert_rejected(CommitHostBatch(1, "shop", marks=(bad,)), ResultCode.INVALID, words)
     assert log.add(CommitHostBatch(1, "shop", marks=(good,))).succeeded
@@ -328,7 +328,7 @@ def test_mark_limits(good: HostMark, bad: HostMark, words: str) -> None:
     assert not log.state.host_namespaces["shop"].marks, "an empty mark was kept"
 
 
-def test_batch_reason_and_host_limits() -> None:
+def test_batch_with_overlong_reason_or_invalid_host_is_rejected() -> None:
     log = make_two_namespace_log()
     batch = CommitHostBatch(1, "shop", (python_host(),), reason="r" * 200)
     log.assert_rejected(
@@ -343,7 +343,7 @@ def test_batch_reason_and_host_limits() -> None:
     ("first", "count", "fits"),
     [(-1, 1, False), (0, 0, False), (0, 1, True), (0, SLOTS, True), (SLOTS - 1, 1, True), (SLOTS - 1, 2, False)],
 )
-def test_slot_span_limits(first: int, count: int, fits: bool) -> None:
+def test_empty_or_out_of_bounds_slot_range_is_rejected(first: int, count: int, fits: bool) -> None:
     log = make_two_namespace_log()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     for command in (
@@ -356,7 +356,7 @@ def test_slot_span_limits(first: int, count: int, fits: bool) -> None:
             assert result.detail == f"slots {first} to {first + count - 1} are not within 0 to 15"
 
 
-def test_spans_with_unknown_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_slot_release_and_fencing_commands_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     log = make_two_namespace_log()
     log.add(CommitHostBatch(1, "shop", (python_host(),)))
     span = SlotSpan("T", 0, 1, 1)

@@ -76,6 +76,6 @@ OPERATOR_ENTRY = encode_request(Request(DeleteNamespace("x"), operator=OperatorR
     ],
 )
 def test_unknown_and_malformed_commands_are_distinguished(entry: bytes, error: type[ValueError], words: str) -> None:
-    """An unknown command stops the replica, whereas a malformed command gets the same error on every replica."""
+    """Unknown and malformed commands must raise different errors, because only an unknown command stops the replica."""
     with pytest.raises(error, match=words):
         decode_request(entry)

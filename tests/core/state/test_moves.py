@@ -40,13 +40,14 @@ class Group(Log):
 
 
 def test_group_awaiting_state_rejects_new_namespaces() -> None:
-    """A replica started without --await-restore may propose a namespace, which the imported state would overwrite."""
+    """Replicas that await the state of a resized cluster must create no namespace, which the import would overwrite."""
+    # A replica started without --await-restore may propose a namespace.
     new = Group(AwaitState("two"))
     assert new.code(SIDECARS) is ResultCode.CONFLICT
     assert new.state.is_new
 
 
-def test_await_and_retire_preconditions() -> None:
+def test_only_unused_group_awaits_state_and_only_used_group_retires() -> None:
     assert Group().code(AwaitState("")) is ResultCode.CONFLICT, "a group without a name was allowed to await a state"
     assert Group(SIDECARS).code(AwaitState("two")) is ResultCode.CONFLICT
     assert Group().code(END) is ResultCode.CONFLICT
@@ -66,7 +67,7 @@ def test_a_group_cannot_retire_during_a_restore() -> None:
     assert group.code(CompleteRestore("backup"), END) is ResultCode.OK
 
 
-def test_import_keeps_leader_sessions_and_generation() -> None:
+def test_state_import_keeps_new_groups_leader_sessions_and_generation() -> None:
     former = Group(AnnounceService(1, "r1", "old:1"), SIDECARS, END, StartEpoch("r2", "n2"), OpenSession())
     new = Group(AnnounceService(1, "r1", "new:1"), RaiseGeneration(7), AwaitState("two"), *[OpenSession()] * 2)
     new.state = evolve(new.state, feature_level=former.state.feature_level + 1)
@@ -80,7 +81,7 @@ def test_import_keeps_leader_sessions_and_generation() -> None:
 
 
 def test_concurrent_state_transfers_are_not_mixed() -> None:
-    """The former group elects a new leader between two exports, so the exports differ."""
+    # The former group elects a new leader between two exports, so the exports differ.
     former, new = Group(SIDECARS, END), Group(AwaitState("two"))
     first = former.parts()
     former.code(StartEpoch("r2", "n2"))

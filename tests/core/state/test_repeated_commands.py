@@ -35,7 +35,8 @@ def submit_as_operator(log: Log, request_id: str, command: Command) -> CommandRe
 
 
 def test_sessions_apply_each_command_at_most_once() -> None:
-    """Evicting the result of command 1 must not mark command 2 as applied, because command 2 arrives late."""
+    """A command must be applied at most once, even if it arrives late or its cached result has been evicted."""
+    # Evicting the result of command 1 must not mark command 2 as applied, because command 2 arrives late.
     log = make_two_namespace_log()
     session = log.add(OpenSession()).number
 

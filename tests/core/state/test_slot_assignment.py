@@ -61,10 +61,8 @@ def join_and_check(before: SlotTable, hosts: Sequence[Candidate]) -> SlotTable:
 
 @pytest.mark.slow
 def test_join_moves_few_slots() -> None:
-    """A join moves at most the new host's share, plus one slot for each other host.
-
-    Five hosts join in turn. Then the first host leaves and joins again.
-    """
+    """A join must move at most the new host's share of the slots, plus one slot for each other host."""
+    # Five hosts join in turn. Then the first host leaves and joins again.
     for slots, weights in product((7, 64), product((1, 3, 20), repeat=5)):
         hosts = [
             Candidate(incarnation, weight, cordoned=False, draining=False)
@@ -77,10 +75,8 @@ def test_join_moves_few_slots() -> None:
 
 
 def test_join_may_move_several_slots_to_existing_host() -> None:
-    """Only the total number of extra moves is bounded.
-
-    Hosts without slots leave first, which raises the heaviest host's share but moves no slots until the next join.
-    """
+    # Only the total number of extra moves is bounded. Hosts without slots leave first, which raises the heaviest host's
+    # share but moves no slots until the next join.
     *hosts, newcomer = (Candidate(n, 20 if n == 21 else 1, cordoned=False, draining=False) for n in range(1, 23))
     before = empty_table(16)
     for count in range(len(hosts)):
@@ -89,7 +85,7 @@ def test_join_may_move_several_slots_to_existing_host() -> None:
     assert after.owners.count(21) - before.owners.count(21) == 3
 
 
-def test_seeded_bug_a_join_reassigns_all_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_that_reassigns_all_slots_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep_nothing(_receivers: Sequence[Candidate], keeps: dict[int, int], _slots: int) -> None:
         keeps.update(dict.fromkeys(keeps, 0))
 

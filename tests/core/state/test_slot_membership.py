@@ -46,7 +46,7 @@ def test_a_successor_takes_exactly_its_predecessors_slots(weights: list[int]) ->
 
 
 @pytest.mark.parametrize("mark", [HostMark("g", cordoned=True), HostMark("g", draining=True), HostMark("g", weight=1)])
-def test_unmarked_host_regains_its_share(mark: HostMark) -> None:
+def test_host_regains_slots_when_cordon_drain_or_weight_is_reset(mark: HostMark) -> None:
     log = LogDriver()
     log.batch(*(record(name) for name in "abcdefg"), marks=(mark,))
     assert log.incarnation("g") not in log.owners()
@@ -60,7 +60,7 @@ def test_no_host_exceeds_its_rounded_up_share() -> None:
     assert log.owners().count(log.incarnation("strong")) == SLOTS // 2
 
 
-def test_mark_raises_version_only_if_slots_move() -> None:
+def test_cordon_or_drain_raises_table_version_only_if_slots_move() -> None:
     log = LogDriver()
     log.batch(record("a", "A", "B"), record("b", "A"))
     codes = [log.batch(marks=(mark,)).code for mark in (HostMark("b", cordoned=True), HostMark("b", draining=True))]
@@ -68,7 +68,7 @@ def test_mark_raises_version_only_if_slots_move() -> None:
 
 
 def test_departure_of_host_without_slots_moves_nothing() -> None:
-    """Tables and fencing tokens stay unchanged, even though host a then has 7 slots and a share of 8."""
+    # After the departure, host a has 7 slots although its fair share is 8.
     log = LogDriver()
     log.batch(record("idle"), marks=(HostMark("idle", cordoned=True),))
     assert log.namespace.grants["cart"] == SlotGrants((0,) * SLOTS), "a slot that never had an owner has a grant"
@@ -91,7 +91,7 @@ def test_a_late_removal_removes_no_other_incarnation() -> None:
 
 
 @pytest.mark.parametrize(("policy", "waits_for"), [(Policy.EXCLUSIVE, [EARLIER_HOSTS]), (Policy.EVENTUAL, [])])
-def test_only_exclusive_policy_waits_for_former_generation(policy: Policy, waits_for: list[str]) -> None:
+def test_only_exclusive_policy_waits_for_leases_of_former_generation(policy: Policy, waits_for: list[str]) -> None:
     log = Log(RaiseGeneration(1), CreateHostNamespace("shop", policy, 4))
     assert [each.name for each in log.state.host_namespaces["shop"].tombstones.values()] == waits_for
     assert log.state.next_incarnation == 1 + len(waits_for), "the tombstone's incarnation number was not reserved"
@@ -138,7 +138,7 @@ def test_unserved_actor_types_make_room_for_new_ones(policy: Policy, monkeypatch
 
 
 def test_types_share_table_after_partial_handoff() -> None:
-    """Without a shared table, the cost of each later change would be multiplied by the number of actor types."""
+    """Actor types with the same hosts must share one table, so that each change is computed once, not once per type."""
     log = LogDriver()
     for name in "ab":
         log.batch(record(name, "A", "B"))
@@ -168,7 +168,7 @@ def test_the_actor_to_slot_mapping_is_stable() -> None:
 
 
 def test_the_slot_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An actor type that was evicted from the cache still maps to the same slots."""
+    # An actor type that was evicted from the cache still maps to the same slots.
     monkeypatch.setattr(slot_records, "_KEPT_TYPES_MAX", 3)
     monkeypatch.setattr(slot_records, "_KEYED", kept := slot_records._KeyedHashes())
     sizes, slots = [], []

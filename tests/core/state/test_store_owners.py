@@ -64,8 +64,8 @@ def start_takeover() -> LogDriver:
 
 
 @pytest.mark.parametrize("owner", ["other/r1/n1/3", f"other/r1/n1/3{FAILOVER}1", "r1/n1/3"])
-def test_each_takeover_needs_an_operator(owner: str) -> None:
-    """The last value of `owner` has the old format, without a cluster id."""
+def test_each_takeover_of_another_clusters_store_needs_an_operator(owner: str) -> None:
+    # The last value of `owner` has the old format, without a cluster id.
     log, found = LogDriver(), evolve(OTHER, owner=owner)
     for store_id in ("one", "two"):
         join = CommitHostBatch(1, "shop", (host("a", found, store_id),))
@@ -116,7 +116,7 @@ def test_a_store_of_another_cluster_is_taken_over_once(found: StoreOwnership) ->
 
 
 def test_returning_to_own_store_needs_no_lease_wait() -> None:
-    """Two applications with separate stores take turns using one namespace."""
+    # Two applications with separate stores take turns using one namespace.
     log = LogDriver()
     log.batch(host("a", NONE, "one"))
     one = get_claim(log, "one")
@@ -139,8 +139,8 @@ def test_returning_to_own_store_needs_no_lease_wait() -> None:
     assert min(log.namespace.grants["cart"].fences) > 8 << 32
 
 
-def test_store_stays_foreign_until_claim_is_written() -> None:
-    """The host that took over the store crashes before writing the ownership record, so the takeover is repeated."""
+def test_takeover_is_repeated_if_ownership_was_not_written_to_store() -> None:
+    # The host that took over the store crashes before writing the ownership record, so the takeover is repeated.
     log = start_takeover()
     log.batch(host("a", OTHER, "one"))
     log.batch(host("b", NONE, "two"), removed="a")
@@ -150,7 +150,7 @@ def test_store_stays_foreign_until_claim_is_written() -> None:
 
 
 def test_a_third_cluster_waits_for_the_hosts_of_the_first() -> None:
-    """The second cluster may lose the store while the leases of the first cluster's hosts are still valid."""
+    """If a store is taken over twice in quick succession, its third owner must wait for the first owner's leases."""
     second, third = start_takeover(), start_takeover()
     second.batch(host("a", OTHER))
     found = find_ownership(second.namespace, host("a", OTHER))
@@ -182,7 +182,7 @@ def test_regaining_lost_store_requires_operator() -> None:
 
 @pytest.mark.parametrize("reason", ["", "an operator wants it"])
 def test_takeover_removes_existing_members(reason: str) -> None:
-    """The existing members hold fencing tokens below those in the store, so they must rejoin to get new ones."""
+    """A store takeover must make existing hosts rejoin, because their fencing tokens are below those in the store."""
     log = LogDriver()
     log.batch(host("a", None), host("old", None))
     before = log.namespace
@@ -239,7 +239,7 @@ def test_ownership_records_are_bounded(ownership: StoreOwnership, text: str) -> 
 
 
 def test_every_generation_has_a_successor() -> None:
-    """Each takeover gets an unused generation, even if the store already has the highest possible fencing token."""
+    """Each store takeover must get an unused generation, even if the store has the highest possible fencing token."""
     seen, found, log = {0, (1 << 31) - 1}, StoreOwnership("o", FENCE_MAX), start_takeover()
     for number in range(20):
         assert log.batch(host("a", found, process=f"p{number}")).code is ResultCode.OK
@@ -256,13 +256,13 @@ def test_random_generation_is_stable_across_releases(found: int, own: int) -> No
     assert generation_after(found, own, "r1/n1/7") == 1_057_981_188
 
 
-def test_generations_are_random_only_after_the_maximum() -> None:
+def test_failover_picks_random_generation_when_sequential_ones_run_out() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7") == MAX_NEW_GENERATION
     assert generation_after(MAX_NEW_GENERATION - 1, 0, "r1/n1/7", has_failed_over=True) in RANDOM_GENERATIONS
 
 
-def test_takeover_waits_for_longer_lease() -> None:
-    """The wait starts at the takeover, not with the epoch, because the other cluster's hosts may renew until then."""
+def test_store_takeover_waits_for_the_other_clusters_longer_lease() -> None:
+    # The wait starts at the takeover, not with the epoch, because the other cluster's hosts may renew until then.
     driver = LeaderDriver()
     driver.now_ms += 1_000_000
     driver.join(1, host("a", evolve(OTHER, owner=f"{driver.namespace.cluster_id}/1")))
@@ -297,8 +297,8 @@ def test_rejection_for_a_lost_store_names_the_recovery_command() -> None:
 
 
 @pytest.mark.parametrize("is_set", [True, False])
-def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> None:
-    """`is_set` is whether the ownership record is written between the first and the second failover."""
+def test_cluster_reclaims_its_store_after_each_database_failover(is_set: bool) -> None:
+    # `is_set` is whether the ownership record is written between the first and the second failover.
     log = LogDriver()
     log.batch(host("a", NONE), host("b", NONE))
     stored = get_claim(log)
@@ -320,11 +320,10 @@ def test_a_cluster_takes_its_store_again_after_each_failover(is_set: bool) -> No
 @given(st.lists(st.sampled_from(["fail over", "lose writes", "read"]) | st.integers(0, 3), max_size=30), st.booleans())
 @example(["fail over", "read", "fail over", "read", 1, 0], False)
 @example(["lose writes", "read", "fail over", "read", 1, 0], True)
-def test_late_hellos_need_no_operator(steps: list[str | int], was_foreign: bool) -> None:
-    """Checks FailoversNeedNoOperator and FailoverEndsGeneration.
-
-    A "read" step queues a hello with the store's current ownership record. An integer step delivers a queued hello.
-    """
+def test_delayed_joins_after_database_failovers_need_no_operator(steps: list[str | int], was_foreign: bool) -> None:
+    """A cluster must reclaim its failed-over store with a new generation, in whatever order the hosts' joins arrive."""
+    # Checks FailoversNeedNoOperator and FailoverEndsGeneration. A "read" step queues a hello with the store's current
+    # ownership record. An integer step delivers a queued hello.
     log, standby = start_takeover(), OTHER if was_foreign else NONE
     log.batch(host("a", standby))
     stored, hellos, ended = get_claim(log), list[StoreOwnership](), set[int]()
@@ -352,8 +351,8 @@ def test_old_dumps_and_future_claims_are_rejected() -> None:
         assert "may be an old dump" in str(find_store_owner_problem("shop", namespace, host("b", found)))
 
 
-def test_claims_stay_ordered_across_a_resize() -> None:
-    """The new group's log indexes are lower than the old group's."""
+def test_store_ownership_records_stay_ordered_across_a_cluster_resize() -> None:
+    # The new group's log indexes are lower than the old group's.
     log = LogDriver()
     log.state = log.state.advance_to(1000)
     log.batch(host("a", NONE))
@@ -367,16 +366,16 @@ def test_claims_stay_ordered_across_a_resize() -> None:
     assert "may be an old dump" in str(find_store_owner_problem("shop", log.namespace, host("b", dump)))
 
 
-def test_claim_without_an_epoch_stays_valid() -> None:
-    """A resize can import such a claim from 1.0.0rc2."""
+def test_store_ownership_record_without_an_epoch_stays_valid() -> None:
+    # A resize can import such a claim from 1.0.0rc2.
     log = LogDriver()
     claim = StoreOwnership(f"{log.state.cluster_id}/r1/n1/1000")
     namespace = evolve(log.namespace, stores=(OwnedStore("db", claim),))
     assert find_store_owner_problem("shop", namespace, host("a", claim)) is None
 
 
-def test_eventual_claim_is_repeated_after_a_failover() -> None:
-    """The failover may have lost another cluster's claim on the same generation."""
+def test_eventual_namespace_claims_store_again_if_failover_lost_claim() -> None:
+    # The failover may have lost another cluster's claim on the same generation.
     log = LogDriver(Policy.EVENTUAL)
     log.add(TakeStore("shop"))
     log.batch(host("a", OTHER))
@@ -387,8 +386,8 @@ def test_eventual_claim_is_repeated_after_a_failover() -> None:
     assert get_claim(log).fence > first.fence
 
 
-def test_repeated_hello_cannot_hide_a_failover() -> None:
-    """The host's welcome was lost, and the database failed over before its next hello."""
+def test_host_must_rejoin_if_its_repeated_hello_reports_a_store_failover() -> None:
+    # The host's welcome was lost, and the database failed over before its next hello.
     driver = LeaderDriver()
     driver.join(1, host("a", NONE))
     driver.hello(1, host("a", fail_over(driver.namespace.stores[0].floor, 1)))
@@ -397,7 +396,7 @@ def test_repeated_hello_cannot_hide_a_failover() -> None:
 
 @pytest.mark.slow
 def test_failover_never_reuses_generation() -> None:
-    """A store would accept writes from two clusters with the same generation. All five-step sequences are checked."""
+    """A database failover must never give two clusters the same generation, or the store would let both write."""
     for steps in product(("first takes", "second takes", "replicate", "fail over"), repeat=5):
         logs = {"first takes": LogDriver(), "second takes": LogDriver()}
         logs["second takes"].add(StartEpoch("r2", "n2"))
@@ -415,7 +414,7 @@ def test_failover_never_reuses_generation() -> None:
                 assert takers.setdefault(stored.fence, step) == step, f"two clusters have one generation: {steps}"
 
 
-def test_seeded_bug_failover_skips_no_generation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generation_reuse_after_database_failover_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.core.state.store_owners.FAILOVER_STEPS", (1,))
     with pytest.raises(AssertionError, match="two clusters have one generation"):
         test_failover_never_reuses_generation()
@@ -441,7 +440,7 @@ WITHOUT_STORE = [host("b", None, ""), host("b", NONE, "memory-1"), host("b", Non
 
 
 @pytest.mark.parametrize("other", WITHOUT_STORE)
-def test_durable_store_stays_required(other: HostRecord) -> None:
+def test_namespace_that_had_a_durable_store_rejects_hosts_without_one(other: HostRecord) -> None:
     log = LogDriver()
     log.batch(host("a", NONE))
     log.batch(removed="a")
@@ -461,7 +460,7 @@ def test_hosts_with_and_without_a_store_never_mix(other: HostRecord, order: int)
     log.assert_rejected(CommitHostBatch(1, "shop", hosts[1:], keeps_store=True), ResultCode.CONFLICT, "store")
 
 
-def test_dev_admits_a_host_without_the_store() -> None:
+def test_development_mode_admits_a_host_without_a_store() -> None:
     driver = LeaderDriver(limits=LeaderLimits(stores_may_change=True))
     driver.join(1, host("a", NONE))
     driver.join(2, host("b", None, ""))
@@ -534,7 +533,7 @@ def test_concurrent_join_with_other_store_is_rejected() -> None:
     assert sorted(driver.namespace.members) == ["a", "c"]
 
 
-def test_random_generation_follows_maximum() -> None:
+def test_generations_are_random_once_sequential_ones_run_out() -> None:
     assert generation_after(MAX_NEW_GENERATION - 1, 1, "first") == MAX_NEW_GENERATION
     generated = generation_after(MAX_NEW_GENERATION, 1, "second")
     assert generated in RANDOM_GENERATIONS

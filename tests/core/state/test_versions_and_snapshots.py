@@ -78,7 +78,7 @@ def test_invalid_durations_are_rejected(text: str) -> None:
         parse_duration_ms(text)
 
 
-def test_versions_on_the_wire() -> None:
+def test_version_is_encoded_as_generation_and_counter_in_64_bits() -> None:
     assert Version(0, 1).wire == 1
     assert Version(1, 0).wire == 1 << 32
     assert Version(MAX_GENERATION, MAX_COUNTER).wire == (1 << 64) - 1

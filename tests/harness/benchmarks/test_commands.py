@@ -65,7 +65,7 @@ async def test_durable_calls_share_commits(tmp_path: Path) -> None:
     assert len(plot_throughput(measured).axes) == 2
 
 
-def test_delta_size_compared_with_full_tables() -> None:
+def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:
     found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}
     assert len(changes) == slots.render_table(found).row_count == 2 * (2 + 3)

@@ -159,7 +159,7 @@ def test_no_checker_passes_an_empty_history(policy: Policy) -> None:
     assert {result.verdict for result in run_checkers(History(), policy)} == {Verdict.NOT_EXERCISED}
 
 
-def test_store_timestamps_are_used_only_until_a_clock_fault() -> None:
+def test_fencing_check_distrusts_timestamps_after_a_clock_fault() -> None:
     stale = history(turn("y", 1000, 1010, fence=2), store(1, 1500))
     clocks = evolve(stale, faults=(Fault("clock_rate", "h1", 0, 1),))
     assert check_fences(evolve(stale, faults=LATER_CLOCKS)).verdict is Verdict.INVALID
@@ -247,7 +247,7 @@ def test_later_fault_does_not_excuse_slow_failover(hit: str) -> None:
     assert verdict(15) is Verdict.NOT_EXERCISED
 
 
-def test_zone_loss_is_checked_after_leader_change() -> None:
+def test_failover_is_required_when_replica_and_host_are_both_lost() -> None:
     def explain(hit: str, leader: str = "b", write_s: int = 20) -> str:
         notes = (
             note("failover", within_ms=6500),
@@ -296,7 +296,7 @@ def test_brief_replica_outage_is_not_a_failover(kind: str, what: str) -> None:
     assert check_failover(History(served, faults, (group, half))).stats["lost_minorities"] == 0
 
 
-def test_majority_must_keep_serving() -> None:
+def test_outage_despite_a_healthy_majority_is_a_violation() -> None:
     def explain(*notes: Note, write_s: int = 20, call_s: int = 20, hit: str = "a (leader)", calm_s: int = 1) -> str:
         faults = (Fault("kill", hit, 10 * S * MS, 30 * S * MS, effect="gone"), Fault("kill", "x", 0, calm_s * S * MS))
         writes = (operation("write", at_s * S * MS, at_s * S * MS) for at_s in (2, write_s))
@@ -321,7 +321,7 @@ def test_majority_must_keep_serving() -> None:
     assert explain(write_s=31, calm_s=12).startswith("no mark was written for 16000 ms")
 
 
-def test_successor_must_serve_calls() -> None:
+def test_failover_check_requires_the_new_owner_to_serve_calls() -> None:
     def explain(
         *calls: tuple[int, int, Outcome], hit: str = "x", key: str = "list/k1", by: str = "y"
     ) -> tuple[str, ...]:
@@ -346,7 +346,7 @@ def test_successor_must_serve_calls() -> None:
     assert not explain(failed, key="mark/k1")
 
 
-def test_host_failover_is_checked_under_stable_leader() -> None:
+def test_host_failover_is_required_while_the_leader_is_stable() -> None:
     def verdict(*polls: tuple[int, str, int], written_s: int = 9, faults: tuple[Fault, ...] = ()) -> Verdict:
         kill = Fault("kill", "x", 10 * S * MS, 20 * S * MS, effect="killed")
         notes = [note("failover", within_ms=6500), turn("x", 9500, 9501), settled(30 * S)]
@@ -361,7 +361,7 @@ def test_host_failover_is_checked_under_stable_leader() -> None:
     assert verdict(*stays, written_s=5, faults=(no_quorum,)) is Verdict.NOT_EXERCISED
 
 
-def test_failovers_are_timed() -> None:
+def test_failover_durations_are_measured() -> None:
     notes = (
         note("failover", within_ms=6500),
         note("group", members=["a", "b", "c"], serves_within_ms=14 * S, recovers_within_ms=2 * S),

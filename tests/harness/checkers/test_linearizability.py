@@ -45,7 +45,7 @@ def test_stale_reads_are_found_and_valid_registers_pass() -> None:
     assert found.count(Verdict.INVALID) >= 10
 
 
-def test_an_illegal_key_is_found_among_many_legal_ones() -> None:
+def test_one_nonlinearizable_key_is_found_among_many_valid_ones() -> None:
     keys = {str(seed): generate_register_history(seed, count=40) for seed in range(30)}
     keys["broken"] = [operation("write", 0, 1, 5), operation("read", 2, 3, result=6)]
     result = check(keys, Register(), time_limit_s=LIMIT_S)
@@ -68,7 +68,7 @@ def test_a_failed_operation_must_not_have_happened() -> None:
     assert check({"k": history}, Register(), time_limit_s=LIMIT_S).verdict is Verdict.INVALID
 
 
-def test_list_model() -> None:
+def test_list_model_detects_a_lost_append() -> None:
     appended = [operation("append", 0, 1, 1, [1]), operation("append", 0, 2, 2), operation("read", 3, 4, result=[1, 2])]
     assert Search(appended, AppendList()).run(1000) is Verdict.VALID
     lost = [*appended, operation("read", 5, 6, result=[2])]

@@ -13,7 +13,7 @@ from tests.support.histories import MS, note
 
 
 @pytest.mark.parametrize("name", VALID | INVALID)
-def test_membership_histories_are_checked(name: str) -> None:
+def test_checker_distinguishes_valid_and_invalid_histories(name: str) -> None:
     events = [acked("join", 0), *(VALID | INVALID)[name]]
     operations = tuple(each for each in events if isinstance(each, Operation))
     run = History(operations, notes=tuple(each for each in events if isinstance(each, Note)))
@@ -21,7 +21,7 @@ def test_membership_histories_are_checked(name: str) -> None:
 
 
 @pytest.mark.parametrize("only", [acked("join", 0), listed(0, "")])
-def test_membership_needs_joins_and_lists(only: Operation) -> None:
+def test_history_without_joins_or_listings_is_marked_not_exercised(only: Operation) -> None:
     assert check_membership(History((only,)), 60).verdict is Verdict.NOT_EXERCISED
 
 

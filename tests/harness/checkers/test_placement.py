@@ -58,7 +58,7 @@ def test_convergence_time_is_set_by_slowest_process(samples: list[Note], took_ms
         (healed(version=None), "no leader had a table"),
     ],
 )
-def test_divergence_is_found(run: History, complaint: str) -> None:
+def test_diverging_placement_tables_are_detected(run: History, complaint: str) -> None:
     result = check_convergence(run)
     assert result.verdict is Verdict.INVALID
     assert complaint in " ".join(result.explanation)
@@ -73,13 +73,13 @@ def test_divergence_is_found(run: History, complaint: str) -> None:
     ],
     ids=["missed update", "relapse", "flapping"],
 )
-def test_convergence_must_last(later: list[Note], complaint: str) -> None:
+def test_stale_table_after_convergence_is_a_violation(later: list[Note], complaint: str) -> None:
     result = check_convergence(history(*healed(held("router", 60, 2)).notes, *later))
     assert result.verdict is Verdict.INVALID
     assert complaint in " ".join(result.explanation)
 
 
-def test_static_table_does_not_exercise_convergence() -> None:
+def test_convergence_is_marked_not_exercised_if_table_never_changes() -> None:
     assert check_convergence(healed(held("router", 0, 2), initial_version=2)).verdict is Verdict.NOT_EXERCISED
 
 

@@ -33,7 +33,7 @@ def check(directory: Path, *events: Operation | Note, schedule: Schedule = SCHED
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VALID | INVALID)
-def test_membership_is_rechecked_and_a_violation_is_rendered(name: str, tmp_path: Path) -> None:
+def test_porcupine_rechecks_membership_and_renders_a_violation(name: str, tmp_path: Path) -> None:
     result = check(tmp_path, acked("join", 0), *(VALID | INVALID)[name]).results[-1]
     assert (result.checker, result.verdict) == (CHECKER, Verdict.VALID)
     assert len(list(tmp_path.glob(PAGES))) == result.stats["not linearizable"] == (name in INVALID)
@@ -85,7 +85,9 @@ def test_a_checker_that_accepts_everything_fails_the_run(tmp_path: Path, monkeyp
 
 
 @pytest.mark.slow
-def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expected_violation_does_not_count_if_porcupine_disagrees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(MemberSet, "initial", ("ghost",))
     control = evolve(SCHEDULED, expect=("membership_linearizable",))
     report = check(tmp_path, acked("join", 0), listed(10, "a"), note("phase", phase="before"), schedule=control)
@@ -94,7 +96,7 @@ def test_a_false_alarm_does_not_pass_a_control(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.slow
-def test_recheck_must_cover_same_keys(tmp_path: Path) -> None:
+def test_porcupine_and_builtin_checker_must_cover_the_same_keys(tmp_path: Path) -> None:
     check(tmp_path, operation("write", 0, 1, 7, key="mark/k"))
     result = recheck(tmp_path / HISTORY, [CheckResult("membership_linearizable", Verdict.VALID)], 60)
     assert result.verdict is Verdict.INVALID
@@ -116,7 +118,9 @@ def test_porcupine_failure_is_reported(tmp_path: Path) -> None:
     assert "missing.json" in result.explanation[0]
 
 
-def test_a_run_without_go_reports_it_and_passes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_go_toolchain_is_reported_without_failing_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("harness.cluster.programs.PLACES", ())
     monkeypatch.setenv("PATH", str(tmp_path))
     result = recheck(tmp_path / HISTORY, [], 1)

@@ -70,7 +70,7 @@ async def test_kill_all_continues_past_stuck_process(tmp_path: Path, monkeypatch
     stubborn.kill()
 
 
-def test_leases_never_share_a_port() -> None:
+def test_port_reservations_never_overlap() -> None:
     first, second = PortLease(20), PortLease(20)
     try:
         assert len({*first.ports, *second.ports}) == 40

@@ -22,5 +22,5 @@ from tests.support.claims import catching
 )
 @pytest.mark.slow
 def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
-    """This test seeds one bug per trace specification. `python -m tests.seeded_bugs` tries all bugs."""
+    """Checking simulator traces against the TLA+ specifications must detect one seeded bug for each specification."""
     assert traces(BUGS[name], Limits()).found

@@ -33,11 +33,8 @@ SEEDS_MAX = 100
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SUBJECTS)
-def test_traces_are_accepted(name: str) -> None:
-    """TLC must accept a set of traces that covers every action.
-
-    Any code change alters which seeds reach the rare actions, so the test searches more seeds until none is missing.
-    """
+def test_tlc_accepts_simulator_traces(name: str) -> None:
+    """The simulator's traces must conform to the TLA+ specification, and together cover its actions."""
     subject = SUBJECTS[name]
     gathered = subject.simulate(range(RUNS), 3)
     missing = (
@@ -45,6 +42,7 @@ def test_traces_are_accepted(name: str) -> None:
         - NEVER.get(name, {}).keys()
         - count_actions(gathered.traces).keys()
     )
+    # Any code change alters which seeds reach the rare actions, so search more seeds until none is missing.
     further = (trace for seed in range(RUNS, SEEDS_MAX) for trace in subject.simulate([seed], 3).traces)
     while missing and (trace := next(further, None)):
         if added := missing & count_actions([trace]).keys():

@@ -32,7 +32,7 @@ def find_violations(deliveries: Iterable[Delivery]) -> list[str]:
     return checks.violations
 
 
-def test_rounds_pushes_and_reconnects_are_in_order() -> None:
+def test_valid_lock_update_unlock_sequences_are_accepted() -> None:
     first = deliver(A, 1, "lock 5", "update 5", "unlock 5", "lock 5", "update 5", "unlock 5", "lock 6", "update 6")
     again = deliver(A, 2, "lock 6", "update 6", "unlock 6")
     others = deliver(B, 1, "lock 6", "update 6", "unlock 6") + deliver(ELSEWHERE, 1, "lock 1", "update 1", "unlock 1")
@@ -54,7 +54,7 @@ def test_rounds_pushes_and_reconnects_are_in_order() -> None:
         (("dance 5",), "dance 5 after unlock 0"),
     ],
 )
-def test_barrier_order(orders: tuple[str, ...], fault: str) -> None:
+def test_out_of_order_lock_update_or_unlock_is_a_violation(orders: tuple[str, ...], fault: str) -> None:
     assert find_violations(deliver(A, 1, *orders))[0] == f"BarrierOrder: default/a:1: {fault}"
 
 
@@ -82,5 +82,5 @@ def test_sidecars_must_agree_on_each_table_version() -> None:
     assert checks.violations[0].startswith("TableAgreement: default/b:1: version 5 is table ")
 
 
-def test_violations_are_bounded() -> None:
+def test_number_of_reported_violations_is_limited() -> None:
     assert len(find_violations(deliver(A, 1, *(["unlock 5"] * 1000)))) == 100

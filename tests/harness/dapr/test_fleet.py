@@ -28,7 +28,7 @@ async def test_sidecars_converge_after_joins_and_leaves() -> None:
             fleet.close()
 
 
-def test_split_table_handles_any_size() -> None:
+def test_table_of_any_size_is_extracted_from_an_encoded_message() -> None:
     for size, length in ((0, b"\x00"), (127, b"\x7f"), (128, b"\x80\x01"), (70_000, b"\xf0\xa2\x04")):
         assert split_table(b"\x0a" + length + b"t" * size + b"\x12\x04lock") == (b"t" * size, b"\x12\x04lock")
     assert split_table(b"\x12\x04lock") == (b"", b"\x12\x04lock")

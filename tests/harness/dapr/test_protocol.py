@@ -36,7 +36,7 @@ def run_steps(kind: type[SidecarProtocol], *steps: str) -> tuple[SidecarProtocol
     return protocol, effects
 
 
-def test_a_modern_sidecar_rejects_orders_out_of_turn() -> None:
+def test_modern_sidecar_rejects_out_of_order_barrier_messages() -> None:
     assert run_steps(ModernSidecar, "lock 5", "update 5", "unlock 5")[0].settled
     assert not run_steps(ModernSidecar, "lock 5", "unlock 5")[0].settled
     assert not run_steps(ModernSidecar, "lock 5", "update 5", "unlock 4")[0].settled
@@ -44,7 +44,7 @@ def test_a_modern_sidecar_rejects_orders_out_of_turn() -> None:
     assert CloseSend() in run_steps(ModernSidecar, "dance 5")[1]
 
 
-def test_unbalanced_locks_block_heartbeat_sidecar() -> None:
+def test_unmatched_lock_or_unlock_blocks_a_simulated_sidecar() -> None:
     assert run_steps(HeartbeatSidecar, "lock 5", "update 5", "unlock 5")[0].settled
     twice = ("lock 5", "lock 6", "update 6", "unlock 6", "fail-safe 1")
     assert run_steps(HeartbeatSidecar, *twice)[0].locked

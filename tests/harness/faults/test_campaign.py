@@ -71,7 +71,7 @@ def test_campaign_reports_recovery_times() -> None:
 
 
 @pytest.mark.slow
-def test_only_last_control_run_must_find_bug(tmp_path: Path) -> None:
+def test_seeded_bug_counts_as_caught_if_the_last_run_finds_it(tmp_path: Path) -> None:
     for seed, exit_code in ((1, 1), (2, 0)):
         write_run(run := tmp_path / f"run-{seed}", stale=seed == 2)
         save_schedule(Schedule("stale", seed, 9.0, (), expect=("single_activation",)), run / SCHEDULE)
@@ -101,7 +101,7 @@ def test_directory_with_earlier_runs_is_rejected(tmp_path: Path, earlier: str) -
         pytest_plugin.pytest_configure(config)
 
 
-def test_the_reason_comes_first_when_a_run_did_not_start(tmp_path: Path) -> None:
+def test_failed_start_is_explained_in_the_first_output_line(tmp_path: Path) -> None:
     first, where, again = explain_failure(tmp_path, {"problems": ["r1 does not run"], "results": []}).splitlines()
     assert first == "r1 does not run"
     assert str(tmp_path) in where

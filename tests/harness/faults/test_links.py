@@ -52,7 +52,7 @@ async def test_connections_are_refused_until_the_link_is_healed(link: Link) -> N
     assert await link.is_responsive()
 
 
-async def test_connections_end_with_a_reset(link: Link) -> None:
+async def test_link_can_reset_connections_and_accept_new_ones(link: Link) -> None:
     link.end_by_resets()
     reader, writer = await asyncio.open_connection(*link.address.split(":"))
     writer.write(b"1")

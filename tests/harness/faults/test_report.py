@@ -47,7 +47,7 @@ def test_terminal_timeline_shows_brief_leadership() -> None:
 
 
 def test_the_detail_view_shows_the_operations_of_a_finding() -> None:
-    """Both operations in the finding must appear, even if those between them exceed the row limit."""
+    """The report must show both operations that a violation cites, even if those between them exceed the row limit."""
     appends = (operation("append", ms * MS, (ms + 1) * MS, f"v{ms}", key="list/k1") for ms in range(0, 200, 2))
     finding = {"checker": "lists", "explanation": ["list/k1: [0.000, 1.000] ms, and then [198.000, 199.000] ms"]}
     shown = re.findall(r"append\((v\d+)\)", render_excerpt(View(history(operations=tuple(appends))), finding))
@@ -165,7 +165,7 @@ def test_report_names_bug_and_custom_timeouts(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_control_report_lists_all_failed_checkers(tmp_path: Path) -> None:
+def test_seeded_bug_report_lists_all_failed_checkers(tmp_path: Path) -> None:
     run = tmp_path / "controls" / "stale" / "run-1"
     write_run(run, stale=True)
     save_schedule(Schedule("stale", 1, 9.0, (), expect=("logs", "single_activation")), run / SCHEDULE)

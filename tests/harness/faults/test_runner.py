@@ -32,7 +32,7 @@ from tests.support.histories import history, note, operation, turn
 
 @pytest.mark.slow
 async def test_runner_injects_client_bugs_in_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Callers run in the runner's process. Unless `run` injects their bug, a replay of a control would omit it."""
+    """The runner must inject a seeded client bug into its own process, because the clients run there."""
     correct, used = Client._attempt, []
 
     async def execute(_: _Run) -> None:
@@ -53,7 +53,7 @@ def test_each_worker_of_a_web_server_gets_actors() -> None:
 @pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_long_fault_is_not_timed_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The runner's deadlines cover only startup and settling, so faults may last hours longer than the schedule."""
+    """The runner must let a fault finish, even if it lasts hours longer than the planned run."""
 
     async def long(_: FaultSpec, __: World) -> Course:
         yield "h1"
@@ -185,7 +185,9 @@ def test_coverage_gaps_are_listed() -> None:
     assert f"for 1 of the answered calls, first operation {unseen.number}," in problem
 
 
-async def test_leader_fault_records_missing_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_aimed_at_leader_records_that_there_was_no_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def aimed(spec: FaultSpec, world: World) -> Course:
         yield ",".join(await world.pick(spec.target, world.cluster.replicas))
         yield "an effect"
@@ -237,7 +239,7 @@ def test_run_fails_on_errors_findings_or_coverage_gaps() -> None:
 
 
 @pytest.mark.parametrize("checker", MEANING)
-def test_an_expected_failure_excuses_only_a_late_failover(checker: str) -> None:
+def test_known_failure_setting_tolerates_only_slow_failover(checker: str) -> None:
     run = evolve(report(("failover", Verdict.INVALID), (checker, Verdict.INVALID)), unexercised=[])
     assert "failover" in run.problems
     run.schedule = evolve(run.schedule, expected_failure="slow leader")
@@ -245,17 +247,17 @@ def test_an_expected_failure_excuses_only_a_late_failover(checker: str) -> None:
 
 
 @pytest.mark.parametrize("checker", ["failover", "minority_unavailable", "placement_converges"])
-def test_a_schedule_can_require_a_fault_dependent_checker(checker: str) -> None:
+def test_run_fails_if_a_required_checker_was_not_exercised(checker: str) -> None:
     run = evolve(report((checker, Verdict.NOT_EXERCISED)), unexercised=[])
     assert run.passed
     run.schedule = evolve(run.schedule, require=(checker,), expected_failure="slow leader")
     assert run.problems == [checker]
 
 
-def test_control_requires_expected_finding() -> None:
+def test_seeded_bug_counts_as_caught_only_with_the_expected_finding() -> None:
     def passes(line: str, *notes: Note) -> bool:
         run = history(*notes, note("log", process="h1", line=f"Traceback (most recent call last): {line}"))
-        control = next(each for each in CONTROLS if each.name == "a_task_is_lost")
+        control = next(each for each in CONTROLS if each.name == "task_exception_is_not_retrieved")
         return RunReport(Path("run"), control, run, run_checkers(run), []).passed
 
     started = note("phase", phase="before")
@@ -290,7 +292,7 @@ async def test_a_run_fails_if_an_observer_dies(tmp_path: Path, monkeypatch: pyte
         await _Run(tmp_path, draw(1), Recorder(), print).execute()
 
 
-async def test_recovery_bound_includes_election(tmp_path: Path) -> None:
+async def test_measured_recovery_time_includes_the_leader_election(tmp_path: Path) -> None:
     cluster, recorder = AsyncMock(hosts={}, replicas={}, etcd={}), Mock()
     cluster.group.wait_ready.side_effect = TimeoutError
     collaborators = patch.multiple(

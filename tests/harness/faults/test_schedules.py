@@ -111,14 +111,14 @@ def test_invalid_schedule_is_rejected(changes: dict[str, Any], complaint: str, t
 
 
 @pytest.mark.parametrize("kind", ["pause", "host_removed", "clock_rate"])
-def test_host_process_faults_reject_web_server(kind: str) -> None:
+def test_host_process_faults_are_rejected_for_web_server_workers(kind: str) -> None:
     fault = FaultSpec(kind, 1, 9, "hosts", "h1", {"ppm": 9500} if kind == "clock_rate" else {})
     check(Schedule("web", 1, 10, (FaultSpec("pause", 1, 9, "replicas"),), web_server="uvicorn"))
     with pytest.raises(ValueError, match=f"{kind} does not apply to web_server workers"):
         check(Schedule("web", 1, 10, (fault,), web_server="uvicorn"))
 
 
-def test_link_and_disk_fault_constraints() -> None:
+def test_parallel_link_faults_and_etcd_disk_faults_are_rejected() -> None:
     cut = FaultSpec("partition", 1, 9, "a", "h1")
     check(Schedule("two", 1, 10, (cut, cut, evolve(cut, kind="pause", lane="b"))))
     with pytest.raises(ValueError, match="need one lane, not a, b"):
@@ -162,7 +162,7 @@ def test_generated_schedules_start_with_leader_fault() -> None:
         assert first.at_s + first.duration_s < min(each.at_s for each in others)
 
 
-def test_each_checker_has_a_control() -> None:
+def test_each_checker_has_a_schedule_that_must_make_it_fail() -> None:
     checkers = {name for policy in Policy for name in list_checkers(policy)} - {"exactly_one"}
     assert checkers <= {checker for control in CONTROLS for checker in control.expect}
 

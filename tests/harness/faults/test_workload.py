@@ -46,7 +46,7 @@ from harness.faults.workload_host import Journal, State, Trace, TracedHost, real
 @pytest.mark.process
 @pytest.mark.slow
 async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
-    """Otherwise an early fault could freeze a host without actors, and the run would never test a stale owner."""
+    """Every host must start with actors, so that freezing any host early in a run produces a stale owner."""
     async with FaultCluster(tmp_path, Schedule("dealt", 1, 1, (), replicas=1, hosts=2)) as cluster:
         for host in cluster.hosts.values():
             host.start()
@@ -64,8 +64,8 @@ async def test_initial_actors_are_spread_over_all_hosts(tmp_path: Path) -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-async def test_wait_members_ignores_killed_incarnation(tmp_path: Path) -> None:
-    """Otherwise a run could settle before the restarted host regains its actors, and `exactly_one` would fail."""
+async def test_waiting_for_members_ignores_a_killed_incarnation(tmp_path: Path) -> None:
+    """After a host restarts, the harness must wait for it to rejoin, or the final checks could run too early."""
     async with FaultCluster(tmp_path, Schedule("short", 1, 1, (), replicas=1, hosts=1)) as cluster:
         host, incarnations = cluster.hosts["h1"], []
         for _ in range(2):
@@ -132,7 +132,7 @@ async def test_run_settles_after_every_caller_succeeds(monkeypatch: pytest.Monke
     assert [each.args[1] for each in read_mark.call_args_list] == ["c1", "c2"]
 
 
-async def test_eventual_final_read_sees_all_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_final_read_sees_all_writes_under_eventual_policy(monkeypatch: pytest.MonkeyPatch) -> None:
     stored, cached = [7], list[int]()
 
     async def call(_callers: Callers, _source: str, _key: str, method: str, *_: object) -> list[int]:
@@ -173,7 +173,7 @@ async def test_a_router_that_drops_its_table_is_detected() -> None:
 
 
 @pytest.mark.parametrize(("damage", "held"), [({}, [1, 3]), ({"from_version": 2}, [1]), ({"digest": b"other"}, [1])])
-async def test_a_watch_holds_only_tables_whose_deltas_apply(damage: dict[str, Any], held: list[int]) -> None:
+async def test_table_watcher_does_not_record_invalid_deltas(damage: dict[str, Any], held: list[int]) -> None:
     first, last = (make_view(version, 8, {}, {}) for version in (1, 3))
     deltas = diff(None, first), evolve(diff(first, last), **damage)
     updates = [host_pb2.WatchUpdate(table=encode_delta(each)).SerializeToString() for each in deltas]
@@ -184,7 +184,7 @@ async def test_a_watch_holds_only_tables_whose_deltas_apply(damage: dict[str, An
     assert [each.fields["version"] for each in recorder.history().iter_notes("placement")] == held
 
 
-def test_only_eventual_allows_version_conflicts(tmp_path: Path) -> None:
+def test_logged_version_conflicts_are_allowed_only_under_eventual(tmp_path: Path) -> None:
     turn, task = "WARNING an actor raised an exception: turn='a'\n", "a task failed\n"
     traceback = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\n'
     conflict = f"{traceback}callboard.host.common.errors.VersionConflictError: a has version 2, not 1\n"
@@ -231,7 +231,7 @@ def test_definite_replica_rejections_are_classified(error: StatusError, *, not_d
 
 
 @pytest.mark.parametrize("ended", ["", "right", "lease", "incarnation"])
-async def test_a_cancelled_turn_counts_if_its_grant_was_valid(
+async def test_cancelled_turn_is_recorded_only_if_its_grant_was_valid(
     ended: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grant = SimpleNamespace(actor_type="Journal", slot=7)
@@ -259,7 +259,7 @@ async def test_a_cancelled_turn_counts_if_its_grant_was_valid(
         assert (line["actor"], line["host"], line["incarnation"], line["token"]) == ("Journal/k", "h1", 3, "7")
 
 
-def test_a_slot_released_with_retained_actors_counts_as_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slot_with_retained_actors_is_recorded_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[tuple[str, dict[str, Any]]] = []
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     monkeypatch.setattr(TracedHost, "_write", lambda _, kind, **fields: written.append((kind, fields)))
@@ -267,7 +267,7 @@ def test_a_slot_released_with_retained_actors_counts_as_ended(monkeypatch: pytes
     assert written == [("ended", {"reason": "released", "first": 7, "count": 1})], "the report would show 2 owners"
 
 
-def test_a_grant_ends_under_the_incarnation_that_held_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_end_of_grant_is_recorded_with_the_incarnation_that_held_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Host, "apply_effect", lambda *_: None)
     host: Any = object.__new__(TracedHost)
     monkeypatch.setattr(Host, "runner", SimpleNamespace(protocol=SimpleNamespace(incarnation=3)))
@@ -303,7 +303,7 @@ def test_a_power_cut_discards_unsynced_writes(tmp_path: Path) -> None:
     assert lose_tail(journal, witness.synced_bytes(seen, journal)) == 0
 
 
-def test_clock_rate_ignores_earlier_processes(tmp_path: Path) -> None:
+def test_measured_clock_rate_ignores_samples_from_before_a_restart(tmp_path: Path) -> None:
     host = HostProcess("h1", 1, tmp_path, module=[], options={})
 
     def write(first_ns: int, last_ns: int, rate: float) -> None:

@@ -46,7 +46,9 @@ def write_model(path: Path, definitions: str, config: str) -> None:
         ("Placement_small", "Placement_Small"),
     ],
 )
-def test_no_other_model_is_checked_instead(tmp_path: Path, arguments: str, complaint: str) -> None:
+def test_invalid_arguments_fail_instead_of_checking_another_model(
+    tmp_path: Path, arguments: str, complaint: str
+) -> None:
     done = check(tmp_path, *arguments.split())
     assert (done.returncode, done.stdout) == (2, "")
     assert complaint in done.stderr
@@ -63,7 +65,7 @@ def test_the_plain_command_in_the_readme_works(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_checkout_is_not_checked_instead_of_a_copy(tmp_path: Path) -> None:
+def test_check_in_a_copied_spec_fails_instead_of_using_the_original(tmp_path: Path) -> None:
     copy = shutil.copytree(CHECK.parent, tmp_path / "copy")
     cases = {"Placement_Small": "", "MCLeases": "", "MCLeases_Renewed": "leases", "Leases": "leases"}
     runs = [check(copy / directory, name) for name, directory in cases.items()]
@@ -163,7 +165,7 @@ def test_shipped_model_passes_without_warnings() -> None:
 
 
 @pytest.mark.slow
-def test_view_advice_refers_to_copied_spec(tmp_path: Path) -> None:
+def test_model_with_tlc_view_gets_advice_to_recheck_without_it(tmp_path: Path) -> None:
     write_model(tmp_path / "MCLeases", "Init == x = 0\nNext == x' = x\nView == x", "INIT Init NEXT Next VIEW View")
     assert check(tmp_path, "MCLeases.tla").stdout.endswith("--spec COPY --tier all --only MCLeases_WithoutView\n")
 
@@ -203,7 +205,7 @@ def test_list_shows_every_module(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_tutorial_breaks_each_verdict(tmp_path: Path) -> None:
+def test_tutorial_edits_produce_the_documented_violations(tmp_path: Path) -> None:
     tutorial = (CHECK.parents[1] / "spec" / "guide" / "model-checking.md").read_text()
     copy = re.findall(r"```sh\n(mkdir.*?)```", tutorial, re.DOTALL)[0]
     exercises = re.findall(r"\$ (sed .*)\n\$ (.*)\n\.\.\.\n(Result: .*)\nSteps: ([^.]*)", tutorial)
@@ -219,7 +221,7 @@ def test_tutorial_breaks_each_verdict(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_summary_follows_edits_without_python(tmp_path: Path) -> None:
+def test_check_script_reflects_spec_edits_without_needing_python(tmp_path: Path) -> None:
     tla, tools = shutil.copytree(CHECK.parent, tmp_path / "tla", symlinks=True), find_tools()
     (tmp_path / "harness").mkdir()
     for name, old, new in (
@@ -257,7 +259,9 @@ def test_summary_follows_edits_without_python(tmp_path: Path) -> None:
         ("LongerLeases", "Replicas = {1, 2, 4}", "without gaps"),
     ],
 )
-def test_unusable_bound_is_rejected(tmp_path: Path, model: str, constants: str, advice: str) -> None:
+def test_invalid_model_constants_are_rejected_with_advice(
+    tmp_path: Path, model: str, constants: str, advice: str
+) -> None:
     config = load_suite(CHECK.parent).config(model).read().override(f"CONSTANTS {constants}")
     (tmp_path / "Own.tla").write_text(f"---- MODULE Own ----\nEXTENDS {model}\n====\n")
     (tmp_path / "Own.cfg").write_text(config.render_file())

@@ -15,7 +15,7 @@ DUPLICATE = "MCUpstreamBarrier_BadDoubleActivation"
 MOVE = "MCExclusiveHandoff_Small"
 
 
-def test_each_tour_names_a_model_that_yields_a_trace() -> None:
+def test_each_guided_tour_uses_a_model_with_a_counterexample() -> None:
     suite = load_suite(REPOSITORY / "tla")
     mutants = {f"{each.module}.{each.name}" for each in suite.mutants}
     assert TOURS.keys() <= {each.name for each in suite.configs if each.violates} | mutants

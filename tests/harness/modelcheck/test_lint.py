@@ -65,7 +65,7 @@ def lint_edited(old: str, new: str) -> list[str]:
     return lint_text(GOOD.replace(old, new), "Good.tla")
 
 
-def test_a_good_module_has_no_faults() -> None:
+def test_valid_module_has_no_lint_errors() -> None:
     assert lint_text(GOOD, "Good.tla") == []
 
 
@@ -120,7 +120,7 @@ def test_definitions_in_a_let_may_be_indented_or_infix() -> None:
         ("  \\* @owner: server\n", "", "variable table has no @owner"),
     ],
 )
-def test_a_seeded_fault_is_reported(old: str, new: str, message: str) -> None:
+def test_seeded_lint_error_is_reported(old: str, new: str, message: str) -> None:
     assert any(message in fault for fault in lint_edited(old, new)), lint_edited(old, new)
 
 
@@ -140,7 +140,7 @@ View == <<table, Kept, now>>
 """
 
 
-def test_a_view_drops_no_variable_permanently() -> None:
+def test_tlc_view_that_always_hides_a_variable_is_reported() -> None:
     assert list(lint_view(VIEW, "View")) == []
     (fault,) = lint_view(VIEW.replace("OTHER -> TRUE", "OTHER -> FALSE"), "View")
     assert fault == "view View: Useful hides state unconditionally: -> FALSE"
@@ -183,14 +183,14 @@ def test_ignored_condition_in_next_is_reported(old: str, new: str, ignored: str)
 @pytest.mark.parametrize(
     "line", [r"\E m \in msgs: Admit(m)", r"\E S \in SUBSET msgs : Admit(S)", "Admit(Deregistration(1))"]
 )
-def test_disjunct_in_both_next_and_mcnext_is_accepted(line: str) -> None:
+def test_action_added_to_both_spec_and_model_is_accepted(line: str) -> None:
     path = REPOSITORY / "tla" / "leases" / "MCLeases.tla"
     changed = read_whole_text(path).replace("Next ==\n", f"Next ==\n    \\/ {line}\n")
     assert changed.count(line) == 2
     assert not list(lint_next(read_module(path), changed))
 
 
-def test_wrapper_guard_does_not_excuse_narrowed_next() -> None:
+def test_condition_in_spec_next_that_the_model_lacks_is_reported() -> None:
     path = REPOSITORY / "tla" / "handoff" / "MCExclusiveHandoff.tla"
     changed = replace_once(
         read_whole_text(path), "\nNext ==\n    \\/ \\E i \\in Incarnations", "\nNext ==\n \\E i \\in members"
@@ -206,7 +206,7 @@ def test_a_step_outside_next_is_reported() -> None:
     assert fault == r"Spec has the step `Next \/ Evil`, which no model reads: put its actions into Next"
 
 
-def test_a_view_that_is_not_defined_is_reported() -> None:
+def test_undefined_tlc_view_is_reported() -> None:
     assert list(lint_view(GOOD, "MyView")) == ["a config names the VIEW MyView, which is not defined"]
 
 
@@ -247,14 +247,14 @@ def test_config_must_check_something(tmp_path: Path) -> None:
     assert "checks nothing" in lint_user_model(tmp_path, "VARIABLE x", "CHECK_DEADLOCK FALSE")[0]
 
 
-def test_only_constants_and_definitions_take_values(tmp_path: Path) -> None:
+def test_config_value_for_a_variable_or_unknown_name_is_reported(tmp_path: Path) -> None:
     text = "CONSTANTS F(_, _), \\* Delay\n  Text\nVARIABLE wait\nWait == 1"
     faults = lint_user_model(tmp_path, text, 'CONSTANT h1 = h1 Wait = 1 Text = "a = b" Nat = {0} wait\n= 0 Delay=0')
     assert [fault.split()[2] for fault in faults] == ["wait", "Delay"]
 
 
 @pytest.mark.parametrize("text", [r"MySpec == Init /\ [][MCNext /\ members' = members]_vars", "CalmNext == MCLose"])
-def test_a_model_of_a_user_may_leave_out_steps(tmp_path: Path, text: str) -> None:
+def test_user_model_may_omit_actions(tmp_path: Path, text: str) -> None:
     assert lint_user_model(tmp_path, f"EXTENDS MCExclusiveHandoff\n{text}") == []
 
 
@@ -276,6 +276,6 @@ def test_end_marker_in_comment_is_ignored(tmp_path: Path) -> None:
     assert not lint_user_model(tmp_path, "(*\nMy model\n========\n*)\nCONSTANT N", "CONSTANT N = 1")
 
 
-def test_find_calls_includes_domains_but_not_fields() -> None:
+def test_operator_search_covers_function_domains_but_not_field_names() -> None:
     module = parse_module("Peers == {}\nField == 0\n")
     assert [name for name, *_ in module.find_calls(r"[Field |-> [j \in Peers |-> 0]]")] == ["Peers"]

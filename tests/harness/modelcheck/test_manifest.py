@@ -90,7 +90,7 @@ def test_a_cfg_in_no_manifest_is_rejected(tmp_path: Path) -> None:
 
 
 def test_counterexample_files_match_the_manifests() -> None:
-    """To update a file, run `python -m harness.modelcheck --cfg NAME`."""
+    # To update a file, run `python -m harness.modelcheck --cfg NAME`.
     configs = [each for each in load_suite(TLA).configs if each.kind == "counterexample"]
     expected = {each.source.with_name(f"{each.name}.cfg"): each.read().render_file() for each in configs}
     assert {path: path.read_text(encoding="utf-8") for path in TLA.rglob("*_*.cfg")} == expected
@@ -106,28 +106,29 @@ def test_counterexamples_in_readmes_have_files() -> None:
 
 
 def test_no_cfg_needs_a_newer_tlc() -> None:
-    """TLC before August 2020 rejects CHECK_DEADLOCK. Use the line in `cfgfile.NO_DEADLOCK` instead."""
+    """Configs must use `cfgfile.NO_DEADLOCK` instead of CHECK_DEADLOCK, which TLC rejected before August 2020."""
     assert [path for path in TLA.rglob("*.cfg") if "CHECK_DEADLOCK" in path.read_text(encoding="utf-8")] == []
 
 
 def test_every_property_can_fail() -> None:
-    """Each property needs a mutant that violates it. Liveness configs rely on their run without fairness instead."""
+    """Each safety property must be violated by some mutant of the specification, to show that it is not vacuous."""
     suite = load_suite(TLA)
     broken = {(mutant.source.parent, mutant.killed_by) for mutant in suite.mutants}
     for config in suite.configs:
         idle = {each for each in config.properties if (config.source.parent, each) not in broken}
+        # Liveness configs rely on their run without fairness instead.
         assert config.violates or config.kind == "liveness" or not idle, (
             f"{config.name}: nothing can break {sorted(idle)}"
         )
 
 
-def test_the_projects_own_manifests_and_mutants_apply() -> None:
+def test_project_manifests_load_and_their_mutants_apply() -> None:
     suite = load_suite(TLA)
     tasks = plan(suite, tiers=frozenset({"quick", "full", "simulation"}))
     assert len(tasks) >= len(suite.configs) + len(suite.mutants)
 
 
-def test_properties_are_also_checked_without_view() -> None:
+def test_properties_are_also_checked_without_tlc_view() -> None:
     checked: dict[bool, set[tuple[str, str]]] = {True: set(), False: set()}
     for config in load_suite(TLA).configs:
         if not config.violates and config.simulate is None:

@@ -71,7 +71,7 @@ def test_errors_of_the_checker_are_collected() -> None:
     assert output.errors == ["1000: Out of memory"]
 
 
-def test_a_value_over_several_lines_is_one_value() -> None:
+def test_multiline_value_is_parsed_as_one_value() -> None:
     assert parse_variables("/\\ a = (1 :> {} @@\n  2 :> {3})\n/\\ b = 1") == {"a": "(1 :> {} @@ 2 :> {3})", "b": "1"}
 
 
@@ -104,11 +104,11 @@ def test_invalid_values_are_rejected(text: str) -> None:
         ("[a |-> 1]", "[b |-> 1]", ["v: [a |-> 1] -> [b |-> 1]"]),
     ],
 )
-def test_differences_are_minimal(before: str, after: str, changes: list[str]) -> None:
+def test_state_diff_shows_only_the_changed_parts(before: str, after: str, changes: list[str]) -> None:
     assert [str(c) for c in find_differences("v", parse_value(before), parse_value(after))] == changes
 
 
-def test_cfg_sections_comments_and_overrides() -> None:
+def test_tlc_config_is_parsed_and_rewritten() -> None:
     cfg = parse_cfg(
         "\\* a comment with INVARIANT in it\nINIT Init NEXT Next\nCONSTANTS A = 1\n Timeout <- MCTimeout (* x *)\n"
         "INVARIANTS One Two\nPROPERTIES Three\nSYMMETRY Perms\n"
@@ -136,7 +136,7 @@ def config() -> Config:
 GOOD_OUTPUT = Output(finished=True, generated=9, distinct=8, depth=8)
 
 
-def test_success_needs_the_message_the_exit_code_and_no_error(config: Config) -> None:
+def test_tlc_run_passes_only_with_success_message_and_clean_exit(config: Config) -> None:
     assert check_run(config, CFG, run(0, GOOD_OUTPUT)).ok
     assert not check_run(config, CFG, run(0, attrs.evolve(GOOD_OUTPUT, finished=False))).ok
     assert not check_run(config, CFG, run(1, GOOD_OUTPUT)).ok
@@ -147,7 +147,7 @@ def test_success_needs_the_message_the_exit_code_and_no_error(config: Config) ->
 
 
 @pytest.mark.parametrize("field", ["generated", "distinct", "depth"])
-def test_a_changed_state_count_is_unexpected(config: Config, field: str) -> None:
+def test_state_count_that_differs_from_the_manifest_is_reported(config: Config, field: str) -> None:
     output = attrs.evolve(GOOD_OUTPUT)
     setattr(output, field, 7)
     verdict = check_run(config, CFG, run(0, output))
@@ -162,7 +162,7 @@ def test_coverage_must_be_reported_and_complete(config: Config) -> None:
     assert not check_run(watched, CFG, run(0, attrs.evolve(GOOD_OUTPUT, coverage={"Send": 1, "Overflow": 1}))).ok
 
 
-def test_the_right_property_must_be_violated() -> None:
+def test_expected_violation_is_not_satisfied_by_another_property() -> None:
     violated = Output(violated="Bounded")
     assert check_violation("Bounded", CFG, run(12, violated)).ok
     assert not check_violation("Agree", CFG, run(12, violated)).ok

@@ -75,8 +75,8 @@ def test_tlc_error_and_unknown_module_are_reported(run: Run, specs: Path) -> Non
 
 
 @pytest.mark.slow
-def test_only_unexpected_results_fail(run: Run, specs: Path, tmp_path: Path) -> None:
-    """Both cases share one test so that the second can reuse cached TLC results."""
+def test_run_fails_only_if_results_differ_from_the_manifest(run: Run, specs: Path, tmp_path: Path) -> None:
+    # The passing and the failing run share one test, so that the second can reuse cached TLC results.
     result = run("--tier", "all", "-o", "json")
     assert result.exit_code == 0, result.output
     document = json.loads(result.stdout)
@@ -113,7 +113,7 @@ def test_only_unexpected_results_fail(run: Run, specs: Path, tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-def test_a_property_that_holds_without_fairness_is_unexpected(run: Run, specs: Path) -> None:
+def test_liveness_property_that_holds_without_fairness_is_reported(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Returns == []<>(count = 0)", "Returns == []<>(count <= 3)")
     result = run("--only", "MCCounter_Live*", "-o", "json")
     assert result.exit_code == 1
@@ -133,7 +133,7 @@ def test_deadlock_is_found_when_enabled(run: Run, specs: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_parse_failure_is_unexpected(run: Run, specs: Path) -> None:
+def test_parse_error_fails_the_run(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "Bounded == count <= 3", "Bounded == count <= ")
     result = run("--only", "MCCounter", "-o", "json")
     assert result.exit_code == 1
@@ -181,7 +181,7 @@ def test_edit_during_run_invalidates_cache(step: str, run: Run, specs: Path, mon
     assert run("--only", "MCCounter").exit_code == 1
 
 
-def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) -> None:
+def test_lint_error_prevents_model_checking(run: Run, specs: Path, tmp_path: Path) -> None:
     change(specs, "counter/Counter.tla", "Send == /\\ wire = 0", "Send == /\\ wire = 0 /\\ count < 3")
     result = run()
     assert result.exit_code == 2
@@ -190,7 +190,7 @@ def test_a_lint_fault_stops_everything(run: Run, specs: Path, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_counts_are_written_on_request_only(run: Run, specs: Path) -> None:
+def test_state_counts_in_manifest_are_updated_only_on_request(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.toml", "distinct = 8\ngenerated = 9\ndepth = 8\n", "")
     change(specs, "counter/Counter.toml", 'name = "MCCounter"', "name='MCCounter'")
     manifest = specs / "counter" / "Counter.toml"
@@ -229,7 +229,7 @@ def test_a_glob_that_matches_nothing_is_an_error(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_stale_mutant_does_not_block_configs(run: Run, specs: Path) -> None:
+def test_outdated_mutant_does_not_prevent_checking_other_models(run: Run, specs: Path) -> None:
     change(specs, "counter/Counter.tla", "count < Limit", "Limit > count")
     result = run("--only", "MCCounter", "--only", "no_limit", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)["ok"], parse_runs(result)["MCCounter"]["ok"]) == (
@@ -243,7 +243,7 @@ def test_stale_mutant_does_not_block_configs(run: Run, specs: Path) -> None:
 @pytest.mark.parametrize(
     ("file", "old"), [("MCCounter.cfg", "CHECK_DEADLOCK FALSE"), ("Counter.toml", "INVARIANT Bounded")]
 )
-def test_a_misspelled_constant_stops_everything(run: Run, specs: Path, file: str, old: str) -> None:
+def test_misspelled_constant_prevents_model_checking(run: Run, specs: Path, file: str, old: str) -> None:
     change(specs, f"counter/{file}", old, f"{old} CONSTANT Limits = 4")
     result = run()
     assert (result.exit_code, "TLC ignores Limits" in result.stderr) == (2, True)

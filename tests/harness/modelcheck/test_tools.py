@@ -19,7 +19,7 @@ def fake_java(directory: Path, version: str) -> Path:
 
 
 @pytest.mark.parametrize(("version", "major"), [("17.0.15", 17), ("11", 11), ("1.8.0_292", 8), ("25-ea", 25)])
-def test_the_major_version_is_read(tmp_path: Path, version: str, major: int) -> None:
+def test_java_major_version_is_parsed(tmp_path: Path, version: str, major: int) -> None:
     assert tools.java_major_version(fake_java(tmp_path, version)) == major
 
 
@@ -53,7 +53,7 @@ def test_tlc_override_is_used_with_warning(tmp_path: Path) -> None:
         tools.find_tlc({"TLA2TOOLS_JAR": str(tmp_path / "none.jar")})
 
 
-def test_the_wheels_jar_must_be_the_pinned_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tlc_jar_from_the_wheel_must_match_the_pinned_one(monkeypatch: pytest.MonkeyPatch) -> None:
     assert tools.find_tlc({})[1] == ()
     monkeypatch.setattr(tools, "PINNED_TLC_SHA256", "0" * 64)
     with pytest.raises(TlaError, match="is pinned"):

@@ -195,7 +195,7 @@ def try_to_prove(toy: Theory) -> list[str]:
         return [str(error)]
 
 
-def test_prover_agrees_with_tlc_on_state_claims(tmp_path: Path) -> None:
+def test_prover_and_tlc_agree_on_which_invariants_hold(tmp_path: Path) -> None:
     names = [f"Claim{at}" for at in range(len(CLAIMS))]
     claims = "\n".join(f"{name} ==\n      {claim}" for name, claim in zip(names, CLAIMS, strict=True))
     asked = "\n".join(f'    /\\ {name} \\/ PrintT("{name} fails")' for name in names)
@@ -426,7 +426,7 @@ def test_a_module_that_tlc_rejects_has_no_proof(tmp_path: Path) -> None:
         prove(make_theory(tmp_path, text, NUMBERS))
 
 
-def test_a_local_definition_does_not_replace_the_claim(tmp_path: Path) -> None:
+def test_second_definition_of_a_theorem_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "Base.tla").write_text("---- MODULE Base ----\nLOCAL Claim == TRUE\n====\n")
     toy = make_theory(
         tmp_path, "VARIABLES x, y\nInit == x = 0 /\\ y = 0\nNext == UNCHANGED <<x, y>>\nClaim == FALSE", NUMBERS

@@ -28,7 +28,7 @@ def run_z3(text: str) -> list[str]:
     return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
 
-def test_a_dropped_rule_is_detected() -> None:
+def test_proof_fails_if_grant_does_not_wait_for_earlier_owners() -> None:
     text = PAGE.read_text()
     assert run_z3(text) == ["unsat"] * 9
     has_stopped = "(= (serves s h) 0)) (not (lease s h))"  # Grant's condition on earlier owners
@@ -37,7 +37,7 @@ def test_a_dropped_rule_is_detected() -> None:
 
 
 def test_the_proof_has_the_same_steps_as_the_specification() -> None:
-    """In every sixtieth state of a small model, z3 finds each step that TLC takes, and no other one."""
+    """In sampled states of a small model, the z3 proof must allow exactly the steps that TLC takes."""
     graph = build_state_graph(make_config_task(load_suite(TLA, ["Placement"]).config("Placement_Small")).job)
     queries = [
         PAGE.read_text().split("; The questions")[0],

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_prover_and_tlc_agree_on_successors() -> None:
-    """The test compares the successors of every fourth state of a small model."""
+    """In sampled states of a small model, the prover must compute the same next states as TLC."""
     config = load_suite(TLA, ["ExclusiveHandoff"]).config("MCExclusiveHandoff_Small")
     graph = build_state_graph(make_config_task(config).job)
     path = config.file.with_name(f"{config.module}.tla")
@@ -38,10 +38,10 @@ def test_prover_and_tlc_agree_on_successors() -> None:
             "ExclusiveHandoff.tla:222:39: no declared element kind",
         ),
         ("RetainedActors", "log_forgets_retained_actors", "OthersAreClear after Confirm"),
-        ("Leases", "removed_host_answered", "AnsweredBeforeTheStamp after SendReply"),
+        ("Leases", "removed_host_can_renew", "AnsweredBeforeTheStamp after SendReply"),
     ],
 )
-def test_proof_fails_if_rule_is_dropped(module: str, mutant: str, gap: str) -> None:
+def test_proof_fails_if_a_protocol_rule_is_removed(module: str, mutant: str, gap: str) -> None:
     theory = THEORIES[module]()
     (dropped,) = (each for each in list_mutants(module, theory) if each.name == mutant)
     assert (find_gap_after(theory, dropped) or "").startswith(gap)

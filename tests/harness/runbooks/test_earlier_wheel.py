@@ -8,7 +8,7 @@ from pathlib import Path
 from harness.runbooks.earlier_wheel import FIXTURES, find_oldest_compatible_commit
 
 
-def test_the_commit_has_the_same_data_format_and_protocols(tmp_path: Path) -> None:
+def test_oldest_compatible_commit_has_current_format_and_protocol(tmp_path: Path) -> None:
     def git(*arguments: str) -> str:
         identity = ("-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
         return subprocess.check_output(["git", *identity, *arguments], cwd=tmp_path, text=True).strip()

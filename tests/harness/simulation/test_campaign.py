@@ -12,7 +12,7 @@ from harness.simulation.plan import draw
 from harness.simulation.run import Result, run_plan
 
 
-def test_goals_that_no_run_has_met_are_reported() -> None:
+def test_coverage_goals_that_no_run_reached_are_reported() -> None:
     summary = Totals(
         results=[Result(7, rare={Goal.TWIN.value: 5}), Result(8, "TurnBased", "two concurrently")]
     ).summary()

@@ -31,7 +31,7 @@ def test_callbacks_keep_order_and_timers_are_not_early() -> None:
     assert loop.perturbations.effective[Perturbation.WAKE_UP]
 
 
-def test_a_caller_is_cancelled_just_as_its_wait_completes() -> None:
+def test_simulator_can_cancel_a_caller_just_as_its_reply_arrives() -> None:
     loop = PerturbedLoop()
     loop.perturbations.cancel_percent = 100
 

@@ -80,8 +80,8 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "ReplicaAgreement: r. has a different state",
             evolve(IDLE, faults=CRASHES, log=LogTimes(snapshot_entries=10)),
         ),
-        catching("replies_are_forgotten", "ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
-        catching("retries_have_no_number", "ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+        catching("replies_are_not_cached", "ApplyOnce: request", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
+        catching("retries_omit_request_id", "ApplyOnce: a retry", evolve(IDLE, log=LogTimes(replies_lost_percent=40))),
         catching(
             "journal_not_synced",
             "DurableMembership",
@@ -116,22 +116,22 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "MinimalMovement: .* of the same name",
             evolve(IDLE, faults=(Fault(500, "kill_host"),)),
         ),
-        catching("joins_get_only_what_is_free", "Balance", IDLE),
-        catching("fences_fall", "FenceMonotonic: fence of .* falls", IDLE),
+        catching("new_hosts_get_only_free_slots", "Balance", IDLE),
+        catching("fencing_tokens_decrease", "FenceMonotonic: fence of .* falls", IDLE),
         # -- what operators and routers see
         catching(
-            "reads_ask_no_quorum",
+            "admin_reads_skip_quorum",
             "LinearizableMembership: key mark/",
             evolve(IDLE, duration_ms=8000, faults=(Fault(500, "isolate_replica", 0, 0, 7000),)),
         ),
         catching(
-            "unknown_changes_are_said_not_to_be_made",
+            "unknown_change_reported_as_not_executed",
             "DefiniteOrUnknown: an operator was told",
             evolve(IDLE, faults=MARKS_AT_ELECTIONS, log=LogTimes(commit_ms=(20, 40), inherited_percent=100)),
         ),
         catching("lookups_count_slots_wrongly", "OwnerAgreement", IDLE),
         catching(
-            "watch_goes_back",
+            "router_accepts_older_table",
             "TableMonotonic: c. installs",
             evolve(
                 IDLE,
@@ -141,12 +141,10 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
         ),
         catching("ranges_are_lost", "TableAgreement", IDLE),
         catching("routers_keep_their_first_table", "Convergence: c. lacks the newest table", IDLE),
-        catching(
-            "hosts_that_are_out_keep_their_table", "Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)
-        ),
+        catching("removed_hosts_keep_their_table", "Convergence: .* lacks the newest table", evolve(IDLE, faults=TWIN)),
         # -- grants and leases
         catching("grant_ignores_pending", "SingleActivation: .* both may serve", evolve(BUSY, faults=JOINS)),
-        catching("fences_do_not_rise", "FenceMonotonic: .* gets", IDLE),
+        catching("moved_slot_keeps_its_token", "FenceMonotonic: .* gets", IDLE),
         catching(
             "tombstone_removed_immediately",
             "GoneImpliesLeaseExpired",
@@ -157,7 +155,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "GoneImpliesLeaseExpired",
             evolve(BUSY, handoff=LONG_TIMEOUTS, faults=(cut(2600), Fault(520, "elect"), Fault(1000, "remove"))),
         ),
-        catching("answered_without_a_round", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
+        catching("renewal_skips_quorum_check", "GoneImpliesLeaseExpired: .* after the last quorum check", BUSY),
         catching(
             "an_earlier_entry_confirms_the_leader",
             "GoneImpliesLeaseExpired: .* after the last quorum check",
@@ -168,12 +166,12 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "deregisters_while_serving", "GoneImpliesLeaseExpired: .* declared gone", evolve(BUSY, hosts=1, faults=TWIN)
         ),
         catching(
-            "every_deregistration_believed",
+            "any_process_can_deregister_host",
             "GoneImpliesLeaseExpired",
             evolve(BUSY, faults=(Fault(500, "lie", 0, 0, 2400),)),
         ),
         catching(
-            "leaders_serve_after_the_end_of_their_group",
+            "old_group_renews_leases",
             "GoneImpliesLeaseExpired",
             evolve(BUSY, duration_ms=8000, faults=(Fault(500, "move_cluster"),)),
         ),
@@ -189,12 +187,12 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
         ),
         catching("admits_up_to_the_cancel_deadline", "DrainIsGiven", evolve(BUSY, faults=(cut(2400),))),
         catching(
-            "leases_have_no_end",
+            "leases_never_expire",
             "DuplicateWindow",
             evolve(BUSY, policy=Policy.EVENTUAL, handoff=evolve(TIMES, max_isolation_ms=2000), faults=(cut(2400),)),
         ),
         catching(
-            "reads_pass_under_any_fence",
+            "reads_ignore_fencing_token",
             "StoreHasOneCluster",
             evolve(BUSY, faults=(Fault(500, "lose_store", 0, 0, 2000),)),
         ),
@@ -204,10 +202,10 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             evolve(BUSY, faults=(Fault(500, "reuse_address", 0, 0, 2500),)),
         ),
         # -- liveness
-        catching("the_silent_stay", "Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
-        catching("installed_tables_are_not_noted", "Convergence: .* after recovery, without any fault", IDLE),
+        catching("silent_hosts_are_not_evicted", "Convergence: members .* are not running", evolve(IDLE, faults=LOST)),
+        catching("leader_ignores_table_acks", "Convergence: .* after recovery, without any fault", IDLE),
         catching("tombstones_stay", "EventuallyServed: slot", evolve(IDLE, faults=LOST)),
-        catching("leaving_hosts_wait_for_ever", "EventuallyServed: .* have not left", IDLE),
+        catching("leaving_hosts_wait_forever", "EventuallyServed: .* have not left", IDLE),
         catching(
             "grace_without_end",
             "Convergence: members are",
@@ -219,9 +217,9 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             evolve(IDLE, handoff=LONG_TIMEOUTS, faults=(Fault(2800, "lose_host", 0, 1), Fault(2850, "join"))),
         ),
         # -- actors and their callers
-        catching("always_the_turn", "TurnBased", BUSY),
+        catching("calls_skip_the_turn_lock", "TurnBased", BUSY),
         catching(
-            "late_turns_are_said_not_to_have_run",
+            "late_turn_reported_as_not_executed",
             "DefiniteOrUnknown: .* had a turn",
             evolve(BUSY, duration_ms=6000, faults=(Fault(500, "slow_store", 0, 899, 5000),)),
         ),
@@ -250,7 +248,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
                     ),
                 ),
             )
-            for bug in ("writes_pass_under_any_fence", "stores_compare_only_versions")
+            for bug in ("writes_ignore_fencing_token", "stores_compare_only_versions")
         ),
         catching(
             "the_runtime_skips_the_lease_check",
@@ -265,7 +263,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             ),
         ),
         catching(
-            "leaving_is_said_once",
+            "new_leader_misses_leave_request",
             "PlannedChanges: .* could not hand off its actors",
             evolve(IDLE, faults=(Fault(500, "stop_replica", 0, 1, 300), Fault(550, "leave"))),
         ),
@@ -276,7 +274,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             evolve(BUSY, faults=(Fault(500, "store_rejects", 0, 1, 2000),)),
         ),
         catching(
-            "only_the_first_owner_reminds", "RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))
+            "new_owner_ignores_reminders", "RemindersFire: .* was due", evolve(BUSY, faults=(Fault(2000, "leave"),))
         ),
         catching("keys_move_before_functions_return", "SingleActivation: .* starts key", evolve(IDLE, faults=JOINS)),
         catching("only_the_first_grant_starts_keys", "EventuallyServed: key", evolve(IDLE, hosts=2, faults=LOST)),
@@ -296,13 +294,13 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             "NoUnexpectedErrors: .* version conflict with itself",
             evolve(BUSY, faults=(Fault(500, "store_loses_replies", 0, 1, 2000),)),
         ),
-        catching("results_leave_before_the_save", "SeenIsStored", BUSY),
+        catching("results_are_sent_before_save", "SeenIsStored", BUSY),
         catching(
             "activations_begin_with_an_empty_state",
             "SeenIsStored: .* lost at the end",
             evolve(BUSY, duration_ms=1500, faults=JOINS[:1]),
         ),
-        catching("results_come_twice", "DefiniteOrUnknown: operation .* repeats", BUSY),
+        catching("streamed_results_are_duplicated", "DefiniteOrUnknown: operation .* repeats", BUSY),
         catching(
             "ended_streams_keep_their_connections",
             "NothingLeft: .* several connections",
@@ -347,11 +345,11 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
             ),
         ),
         # -- processes
-        catching("a_task_is_lost", "NoUnexpectedErrors: .* never retrieved", IDLE),
+        catching("task_exception_is_not_retrieved", "NoUnexpectedErrors: .* never retrieved", IDLE),
         catching(
             "only_the_first_leader_starts_an_epoch", "NoUnexpectedErrors: r. logs", evolve(IDLE, faults=ELECTIONS)
         ),
-        catching("a_replica_stops_without_its_watch", "NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
+        catching("stopped_replica_leaks_task", "NoUnexpectedErrors: .* leaves 1 tasks behind", IDLE),
     ],
 )
 def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
@@ -364,5 +362,5 @@ def test_seeded_bug_is_found(bug: str, finding: str, plan: Plan) -> None:
 
 
 def test_excessive_clock_drift_is_detected() -> None:
-    """Hosts time their leases with their own clocks, and the settings tolerate a rate error of only 1%."""
+    """The simulator must report a lease violation when clocks drift far beyond the tolerated 1%."""
     find_failing_seed("GoneImpliesLeaseExpired", evolve(BUSY, clock_error_ppm=300_000, faults=(cut(4000),)), first=3)

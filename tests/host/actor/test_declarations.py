@@ -147,7 +147,7 @@ def test_classes_that_cannot_be_called_are_rejected(actors: Sequence[type[Actor]
 
 
 def test_sync_method_is_rejected() -> None:
-    """Type checkers must reject the method too: otherwise mypy reports the unused ignore comment below."""
+    # Type checkers must reject the method too: otherwise mypy reports the unused ignore comment below.
     with pytest.raises(TypeError, match="add is not async: declare it with"):
 
         @method  # type: ignore[type-var]
@@ -310,7 +310,7 @@ def test_a_host_reports_invalid_arguments(given: dict[str, Any], text: str, monk
         (ReminderSettings, {"page": 0}, "^page: 0 is not a whole number of at least 1"),
     ],
 )
-def test_invalid_setting_is_named(settings: Any, given: dict[str, Any], text: str) -> None:
+def test_invalid_setting_error_names_the_setting(settings: Any, given: dict[str, Any], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         settings(**given)
 
@@ -331,10 +331,8 @@ def test_startup_failure_exits_with_one_line_error() -> None:
 
 
 def test_unused_annotations_are_not_evaluated() -> None:
-    """Annotations outside `@method` may use names that are imported only for type checking.
-
-    Python 3.14 evaluates annotations lazily, so there the source is compiled without the `__future__` import.
-    """
+    """Annotations outside `@method` may use names that are imported only for type checking."""
+    # Python 3.14 evaluates annotations lazily, so there the source is compiled without the `__future__` import.
     source = """
 class Job(Actor):
     pool: Pool

@@ -145,7 +145,7 @@ async def test_a_failed_turn_changes_nothing() -> None:
 
 
 async def test_cancelled_turn_rolls_back() -> None:
-    """An interleaving call, however, sees the uncommitted changes of a turn that is still running."""
+    """A cancelled turn's changes must be undone. While a turn is running, interleaving calls must see its changes."""
     async with ActorTestCluster(actors=[Slow]) as cluster:
         with pytest.raises(CallError):
             await cluster.client.actor(Slow, "a", timeout_ms=1000).add_slowly()
@@ -171,7 +171,7 @@ class SlowAccessStore(MemoryStore):
 
 
 async def test_actor_recovers_from_timeouts_under_load() -> None:
-    """A cancelled commit forces the next turn to reload. That delay must not make every later turn time out too."""
+    """The state reload that follows a cancelled commit must not make every later call time out too."""
     async with ActorTestCluster(actors=[Cart], store=SlowAccessStore()) as cluster:
         cart = cluster.client.actor(Cart, "a", timeout_ms=1000)
         await cart.add("tea")
@@ -203,7 +203,7 @@ class Job(Actor):
             await asyncio.sleep(4)
 
 
-async def test_abandoned_stream_keeps_background_changes() -> None:
+async def test_abandoning_stream_keeps_state_changes_of_background_task() -> None:
     async with ActorTestCluster(actors=[Job]) as cluster:
         job = cluster.client.actor(Job, "a")
         await job.start()
@@ -402,7 +402,7 @@ class Bought(Event):
 
 
 async def test_fields_that_a_reload_would_lose_are_rejected() -> None:
-    """A set that changes its order, or an int in a float field, does not count as data loss."""
+    # A set that changes its order, or an int in a float field, does not count as data loss.
 
     @dataclass
     class History:
@@ -450,8 +450,8 @@ class Purchase(msgspec.Struct):
     stage: Draft | Order | None = None
 
 
-def test_unchanged_items_are_rechecked_in_union() -> None:
-    """Items that were valid for one union member may be invalid for another. No host could load such a state."""
+def test_unchanged_items_are_revalidated_when_union_member_changes() -> None:
+    """A save must reject items that fit only the previous union member, because no host could load that state."""
     texts: Any = ["tea"]
     for former, value in (
         (Uniform(values=[1]), Uniform.model_construct(values=[1, *texts])),
@@ -462,7 +462,7 @@ def test_unchanged_items_are_rechecked_in_union() -> None:
             declared.check(value, declared.encode(value), declared.encode(former))
 
 
-def test_state_errors_are_raised_where_they_occur() -> None:
+def test_misuse_of_persistent_attribute_raises_clear_error() -> None:
     @dataclass
     class Needy:
         name: str
@@ -542,7 +542,7 @@ class Queued:
     item: InDataclass | None = field(default=None, compare=False)
 
 
-async def test_subclass_in_uncompared_field_is_rejected() -> None:
+async def test_lossy_subclass_is_rejected_in_field_excluded_from_equality() -> None:
     class Queue(Actor):
         first = persistent(Queued)
 

@@ -280,7 +280,7 @@ class Batch(Actor):
 
 
 @pytest.mark.parametrize(("reentrant", "reports"), [(False, 3), (True, 1)])
-async def test_parallel_callbacks_overlap_only_if_reentrant(
+async def test_parallel_calls_back_to_actor_overlap_only_if_it_is_reentrant(
     reentrant: bool, reports: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Batch, "reentrant", reentrant)
@@ -288,7 +288,7 @@ async def test_parallel_callbacks_overlap_only_if_reentrant(
         assert await cluster.client.actor(Batch, "all").fan_out() == reports
 
 
-async def test_exit_after_graceful_shutdown_raises_nothing() -> None:
+async def test_exiting_host_context_after_shutdown_raises_nothing() -> None:
     async with ActorTestCluster(actors=[Batch], hosts=2) as cluster:
         host = cluster.hosts["host-1"]
         await cluster.stop("host-1")
@@ -340,7 +340,7 @@ async def test_mailbox_limits_interleaving_calls_during_activation() -> None:
         assert max(each for each in results if isinstance(each, int)) == Hall.mailbox_max
 
 
-async def test_frozen_activation_exception_reaches_caller() -> None:
+async def test_frozen_dataclass_exception_from_on_activate_reaches_caller() -> None:
     @dataclass(frozen=True)
     class ClosedError(Exception):
         pass

@@ -97,7 +97,7 @@ def test_dropped_attributes_are_listed_in_note(value: object) -> None:
 
 @pytest.mark.parametrize("name", ["http:HTTPStatus", "nowhere:Status", "builtins:bytearray"])
 def test_unknown_enum_member_arrives_as_plain_value(name: str) -> None:
-    """A class name in the message must not let the sender instantiate an arbitrary class."""
+    """A value that is not a known enum member must stay plain, so that senders cannot instantiate arbitrary classes."""
     state = msgspec.msgpack.encode([[msgspec.msgpack.Ext(0, msgspec.msgpack.encode([name, 7]))], {}])
     assert repr(SerializedException("builtins:ValueError", state).to_exception()) == "ValueError(7)"
 
@@ -235,7 +235,7 @@ def test_unprintable_exception_is_not_rebuilt() -> None:
     assert serialize_exception(RequestError(), "failed").to_exception() is None
 
 
-def test_script_does_not_shadow_module_with_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exception_class_is_found_if_script_has_same_name_as_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
     script = types.ModuleType("__main__")
     script.__file__ = "/usr/bin/queue"
     monkeypatch.setitem(sys.modules, "__main__", script)
@@ -278,14 +278,14 @@ def test_exception_keeps_dataclasses_and_models(kind: type) -> None:
 
 
 @pytest.mark.parametrize("name", ["Unknown", "Leaver", "Shortage", "SlottedShortage", "ShortageStruct"])
-def test_unknown_record_arrives_as_dict(name: str) -> None:
+def test_object_that_cannot_be_rebuilt_arrives_as_dict(name: str) -> None:
     record = msgspec.msgpack.Ext(0, msgspec.msgpack.encode([f"{__name__}:{name}", {"sku": 7}]))
     arrived = SerializedException("builtins:ValueError", msgspec.msgpack.encode([[record], {}])).to_exception()
     assert repr(arrived) == "ValueError({'sku': 7})"
 
 
 @pytest.mark.parametrize("in_arguments", [False, True])
-def test_large_records_do_not_displace_small_attributes(*, in_arguments: bool) -> None:
+def test_oversized_exception_keeps_its_small_attributes(*, in_arguments: bool) -> None:
     large = Shortage("x" * (STATE_BYTES_MAX * 2 // 3))
     error = ValueError(large if in_arguments else "sold out")
     vars(error).update(first=large, second=large, status=409)
@@ -295,7 +295,7 @@ def test_large_records_do_not_displace_small_attributes(*, in_arguments: bool) -
     assert arrived.__notes__[0].endswith("first, second" if in_arguments else ": second")
 
 
-def test_a_set_of_unknown_records_arrives_as_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_set_of_objects_of_unknown_class_arrives_as_list(monkeypatch: pytest.MonkeyPatch) -> None:
     sent = raise_and_serialize(ValueError({Shortage("tea")}))
     monkeypatch.delitem(globals(), "Shortage")
     assert repr(sent.to_exception()) == "ValueError([{'item': 'tea'}])"

@@ -261,7 +261,7 @@ async def check_case_with_retries(client: Client, expected: FailureCase) -> str:
 
 
 @pytest.mark.parametrize("place", [in_test_cluster, in_one_host, between_processes])
-async def test_call_errors_match_on_every_transport(place: Callable[[], Any]) -> None:
+async def test_call_errors_are_the_same_on_every_transport(place: Callable[[], Any]) -> None:
     Shop.began, Shop.door = set(), asyncio.Event()
     async with place() as client:
         held = [asyncio.ensure_future(client.actor(Shop, each.actor_id, timeout_ms=60_000).hold()) for each in HELD]

@@ -28,7 +28,8 @@ class Order:
     item: Any
 
 
-async def test_reference_supports_copies_and_unusual_names() -> None:
+async def test_proxy_can_be_copied_and_does_not_shadow_actor_names() -> None:
+    """An actor proxy must work after being copied, and allow a method named `_call` or a parameter named `method`."""
     async with ActorTestCluster(actors=[Odd]) as cluster:
         odd = cluster.client.actor(Odd, "a")
         assert await odd.both(called=1, method=2) == 3

@@ -8,7 +8,7 @@ from callboard.host import HostSettings
 from callboard.host.common.validation import NAME_BYTES_MAX, SettingError, find_name_problem
 
 
-def test_name_length_limits() -> None:
+def test_empty_and_overlong_names_are_rejected() -> None:
     accepted = [find_name_problem("name", "n" * size) is None for size in (0, 1, NAME_BYTES_MAX, NAME_BYTES_MAX + 1)]
     assert accepted == [False, True, True, False]
 

@@ -96,7 +96,8 @@ async def run_rolling_deploy(cluster: ActorTestCluster) -> list[asyncio.Task[boo
 
 @pytest.mark.slow
 async def test_long_turns_survive_rolling_deploy() -> None:
-    """Other actors are not delayed. The shutdown timeout is raised, because the default would cancel these turns."""
+    """A rolling deploy must let long turns finish, without delaying calls to other actors."""
+    # The shutdown timeout is raised, because the default would cancel these turns.
     async with ActorTestCluster(actors=[Export], hosts=3, replicas=3, leave_timeout_ms=2 * TURN_MS) as cluster:
         client, waits = cluster.client, list[int]()
         turns = [
@@ -168,7 +169,7 @@ async def test_a_slow_deactivation_loses_no_state(change: str) -> None:
 
 @both_kinds_of_methods
 async def test_shutdown_timeout_cancels_turn(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    """The actor then moves without waiting for the lease to expire."""
+    """A turn that outlasts the shutdown timeout must be cancelled, and its actor must move without a lease wait."""
     async with ActorTestCluster(actors=[Export], hosts=2, leave_timeout_ms=MINUTE_MS) as cluster:
         turn = await start_export(cluster, "a", name)
         began_ms = cluster.clock.now_ms()
@@ -328,10 +329,8 @@ async def test_call_reaches_actor_retained_for_interleaving_turn() -> None:
 
 @pytest.mark.parametrize(("names", "seconds"), [(["poll"], 15), (["poll", "poll_too"], 1.5)])
 async def test_overlapping_calls_do_not_prolong_shutdown(names: list[str], seconds: float) -> None:
-    """A continuous series of interleaving calls must not keep the actor on its host until the 20 s shutdown timeout.
-
-    With two methods, each call starts while only the other method is running.
-    """
+    """A continuous series of interleaving calls must not keep the actor on its host until the shutdown timeout."""
+    # With two methods, each call starts while only the other method is running.
     async with ActorTestCluster(actors=[Talk], hosts=2) as cluster:
         talk, polls = cluster.client.actor(Talk, "a", timeout_ms=MINUTE_MS), list[asyncio.Task[bool]]()
 

@@ -34,7 +34,7 @@ class Job(Actor):
 
 
 @pytest.mark.parametrize(("restart", "runs"), [(False, 3), (True, 0)])
-async def test_unchanged_period_keeps_its_due_time(restart: bool, runs: int) -> None:
+async def test_setting_reminder_again_with_same_period_keeps_its_due_time(restart: bool, runs: int) -> None:
     async with ActorTestCluster([Job]) as cluster:
         for _ in range(4):
             await cluster.client.actor(Job, "a").plan(restart=restart)

@@ -117,11 +117,11 @@ def check_exact_values(value: Any, *, stored: bool) -> None:
 
 @pytest.mark.parametrize("stored", [True, False])
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_exact_values_round_trip(library: str, stored: bool) -> None:
+def test_values_that_pass_the_fast_type_check_round_trip(library: str, stored: bool) -> None:
     check_exact_values(make_state(LIBRARIES[library]), stored=stored)
 
 
-def test_fast_check_ignoring_stray_attributes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_type_check_that_misses_undeclared_attributes_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exact, "_LOOP", f"len = lambda _: {len(FIELDS)}{exact._LOOP}")
     with pytest.raises(AssertionError, match="stray` would be lost"):
         check_exact_values(make_state(LIBRARIES["dataclass"]), stored=True)

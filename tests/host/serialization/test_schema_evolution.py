@@ -184,7 +184,7 @@ def forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("callboard.host.serialization.unknown_fields._warned", set())
 
 
-def test_retained_objects_are_released_and_bounded(
+def test_objects_tracked_for_unknown_fields_are_bounded_and_released(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("callboard.host.serialization.unknown_fields.RETAINED_MAX", 2)
@@ -368,7 +368,7 @@ class NewerUser(User):
     iban: str = ""
 
 
-async def test_a_new_user_inherits_nothing_from_a_removed_user(caplog: pytest.LogCaptureFixture) -> None:
+async def test_new_list_item_inherits_no_unknown_fields_from_removed_item(caplog: pytest.LogCaptureFixture) -> None:
     class Team(Actor):
         users = persistent(list[User])
 
@@ -434,14 +434,16 @@ KEYLESS = {"name": "Ann", "secret": 1}
         (Order, {"id": 1, "open": [LINE]}, lambda old: Order(1, old.open, [Line(1)]), 1),
     ],
 )
-def test_unknown_fields_need_same_object_or_unique_id(kind: Any, stored: Any, change: Any, kept: int) -> None:
+def test_unknown_fields_are_kept_only_for_same_object_or_unique_id(
+    kind: Any, stored: Any, change: Any, kept: int
+) -> None:
     assert encode(simulate_turn(kind, stored, change)).count(b"secret") == kept
 
 
 @pytest.mark.slow
 @given(st.lists(st.booleans(), min_size=1, max_size=5), st.data())
-def test_unknown_fields_never_reach_another_entity(keyed: list[bool], data: st.DataObject) -> None:
-    """Over several saves, items that differ at most in their id are kept, copied, replaced, removed and shuffled."""
+def test_unknown_fields_never_move_to_another_list_item(keyed: list[bool], data: st.DataObject) -> None:
+    """Fields from a newer release must stay with their item as items are copied, replaced, removed or shuffled."""
     declared, raw = Persistent(list[Line], 1, None), Persistent(list[Any], 1, None)
     stored = raw.encode([{"id": at if has_key else None, "owner": at} for at, has_key in enumerate(keyed)])
     lines, fresh = declared.decode(stored), count(100)
@@ -457,7 +459,7 @@ def test_unknown_fields_never_reach_another_entity(keyed: list[bool], data: st.D
         assert [each.get("owner") for each in raw.decode(stored)] == [owner for owner, _ in model]
 
 
-def test_object_replaced_by_hook_inherits_no_fields() -> None:
+def test_object_replaced_by_hook_inherits_no_unknown_fields() -> None:
     class Seat(msgspec.Struct):
         holder: Person
 
@@ -467,7 +469,7 @@ def test_object_replaced_by_hook_inherits_no_fields() -> None:
     assert simulate_turn(Seat, {"holder": KEYLESS}) == {"holder": {"name": "Bob"}}
 
 
-def test_referring_to_object_inherits_no_fields() -> None:
+def test_item_inherits_no_unknown_fields_from_item_it_refers_to() -> None:
     item = make_dataclass("Item", [("id", str), ("reply_to", str, "")])
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
@@ -481,7 +483,7 @@ def test_referring_to_object_inherits_no_fields() -> None:
 
 @pytest.mark.parametrize("title", ["", "a title that only one item has"])
 @pytest.mark.parametrize(("before", "after", "note"), [("p", "q", ""), ("p", "p", "a"), ("", "p", ""), ("", "", "")])
-def test_replacement_with_other_id_inherits_no_fields(title: str, before: str, after: str, note: str) -> None:
+def test_replacement_with_other_id_inherits_no_unknown_fields(title: str, before: str, after: str, note: str) -> None:
     item = make_dataclass("Item", [("id", str), ("title", str)])
     newer_item = make_dataclass("Item", [("note", str, "")], bases=(item,))
     old, new = (Persistent(list.__class_getitem__(each), 1, None) for each in (item, newer_item))
@@ -502,7 +504,7 @@ class Logged:
     log: list[dict[str, Any]] = field(default_factory=list)
 
 
-def test_copy_to_plain_dict_keeps_original_fields() -> None:
+def test_item_keeps_unknown_fields_after_being_copied_to_a_dict() -> None:
     declared, items = Persistent(Logged, 1, None), [{"id": "t1", "due": 1}, {"id": "t2", "due": 2}]
     stored = declared.encode({"items": items})
     value = declared.decode(stored)
@@ -574,7 +576,7 @@ def simulate_turn(kind: Any, plain: Any, change: Callable[[Any], Any] = lambda v
         (str, "a"),
     ],
 )
-def test_shared_interned_value_does_not_transfer_fields(kind: Any, shared: Any) -> None:
+def test_objects_sharing_interned_value_do_not_share_unknown_fields(kind: Any, shared: Any) -> None:
     user = pydantic.create_model("User", name=(str, ...), shared=(kind, ...))
     stored = [{"name": "Ann", "shared": shared, "admin": True}]
     after = simulate_turn(list.__class_getitem__(user), stored, lambda users: [*users, user(name="Bob", shared=shared)])
@@ -621,7 +623,7 @@ def test_unknown_fields_survive_in_set_of_tuples() -> None:
     assert sorted(simulate_turn(set[tuple[int, Ranked]], stored)) == stored
 
 
-def test_replacement_is_matched_by_id() -> None:
+def test_replacement_with_same_id_inherits_unknown_fields() -> None:
     swapped = simulate_turn(list[Ranked], RANKED, lambda _: [Ranked(2, 1), Ranked(1, 2)])
     assert [each.get("Note") for each in swapped] == ["a", "b"]
     assert "Note" not in simulate_turn(Ranked, RANKED[0], lambda _: Ranked(1, 3))
@@ -629,7 +631,7 @@ def test_replacement_is_matched_by_id() -> None:
     assert [each.get("Note") for each in kept.values()] == ["a", "a"]
 
 
-def test_default_id_does_not_match_moved_object() -> None:
+def test_new_object_with_default_id_inherits_no_unknown_fields() -> None:
     stored = {"now": {"Rank": 1, "Id": 0, "Note": "a"}}
     after = simulate_turn(dict[str, Ranked], stored, lambda it: {"now": Ranked(0, 0), "before": it["now"]})
     assert [each.get("Note") for each in after.values()] == [None, "a"]
@@ -660,7 +662,7 @@ def test_unknown_fields_survive_sorting_and_normalizing() -> None:
     assert [each.get("note") for each in simulate_turn(board, {"items": stored})["items"]] == ["a", "b", "c"]
 
 
-def test_renamed_id_field_matches_rebuilt_items() -> None:
+def test_rebuilt_item_keeps_unknown_fields_if_id_field_has_an_alias() -> None:
     class Board(msgspec.Struct):
         items: list[Ranked]
 
@@ -671,7 +673,7 @@ def test_renamed_id_field_matches_rebuilt_items() -> None:
 
 
 @pytest.mark.parametrize(("former_id", "note"), [(0, "a"), (1, None), (2, "a")])
-def test_new_state_inherits_fields_unless_id_differs(former_id: int, note: str | None) -> None:
+def test_replacement_state_inherits_unknown_fields_unless_id_differs(former_id: int, note: str | None) -> None:
     stored, codec = encode({"Rank": 1, "Id": former_id, "Note": "a"}), Codec(Ranked, stored=True)
     unknown, new = find_unknown_fields(codec.decode(stored), stored, codec), Ranked(5, 2)
     assert unknown is not None
@@ -708,7 +710,7 @@ class Pair(msgspec.Struct, array_like=True):
     second: int
 
 
-def test_array_with_extra_fields_is_rejected() -> None:
+def test_array_encoded_struct_with_unknown_fields_is_rejected() -> None:
     assert find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2]]), Codec(list[Pair])) is None
     with pytest.raises(ValueError, match="Pair has 3 fields; this host knows 2"):
         find_unknown_fields([Pair(1, 2)], msgspec.msgpack.encode([[1, 2, 3]]), Codec(list[Pair]))

@@ -225,13 +225,13 @@ async def test_renamed_field_fails_activation_and_keeps_state(kind: Any) -> None
     assert (await store.load(CATALOG, 0)).value == stored
 
 
-async def test_mixed_releases_are_not_mistaken_for_rename() -> None:
+async def test_state_from_mixed_releases_is_not_mistaken_for_field_rename() -> None:
     store = MemoryStore()
     await store.commit(Commit(CATALOG, encode_state([{}, {"cents": 1, "newer": 2}]), expected_version=0, fence=0))
     assert await read_prices(Price, store) == [0, 1]
 
 
-async def test_adding_field_requires_declaring_rolled_back_field() -> None:
+async def test_new_field_is_rejected_until_rolled_back_field_is_declared_again() -> None:
     def release(*added: str) -> type:
         return make_dataclass("Price", [(name, int, 0) for name in ("cents", *added)])
 

@@ -28,7 +28,7 @@ class Database:
         return response
 
 
-async def test_requests_wait_only_under_load() -> None:
+async def test_requests_are_batched_only_when_all_connections_are_busy() -> None:
     database, responses = Database(connections=3), []
     for request in "azb":
         reply = database.batcher.submit(request)

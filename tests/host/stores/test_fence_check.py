@@ -30,7 +30,7 @@ from tests.host.stores.databases import make_context
 STALE_OWNER_ERROR = "another host serves the actor now"
 
 
-async def test_fence_check_in_postgres(database_server: PostgresServer) -> None:
+async def test_fence_check_aborts_postgres_transaction_of_stale_owner(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store, hasty = PostgresStore(dsn), PostgresStore(dsn, timeout_ms=1_000)
     await store.open()
@@ -102,7 +102,7 @@ async def test_a_lock_waiter_sees_the_newest_ownership_record(database_server: P
         await each.close()
 
 
-async def test_fence_check_rejects_stale_snapshot(database_server: PostgresServer) -> None:
+async def test_fence_check_aborts_transaction_with_stale_snapshot(database_server: PostgresServer) -> None:
     dsn = database_server.new_database()
     store = PostgresStore(dsn)
     await store.open()
@@ -136,7 +136,7 @@ async def test_store_overrides_default_isolation_level(database_server: Postgres
         await each.close()
 
 
-async def test_fence_check_in_sqlite(tmp_path: Path) -> None:
+async def test_fence_check_aborts_sqlite_transaction_of_stale_owner(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "state.db", timeout_ms=20)
     await store.open()
     with closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as application:
@@ -171,7 +171,7 @@ async def test_fence_check_in_sqlite(tmp_path: Path) -> None:
 
 
 async def test_a_pooler_that_ignores_settings_is_detected(database_server: PostgresServer) -> None:
-    """Behind an undetected pooler, statements that asyncpg prepared in one session would be missing in the next."""
+    """The store must detect a PgBouncer that ignores startup parameters, or its prepared statements would fail."""
     ignored = "lock_timeout, idle_in_transaction_session_timeout, callboard.session"
     with PgBouncer(database_server, f"ignore_startup_parameters = {ignored}") as pooler:
         store = PostgresStore(pooler.dsn(database_server.new_database()), timeout_ms=60_000)

@@ -230,7 +230,9 @@ async def check_each_job_commits_once(cluster: ActorTestCluster, period_ms: int 
 @pytest.mark.slow
 @pytest.mark.parametrize("period_ms", [None, HOUR_MS])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
-async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
+async def test_reminder_finished_in_application_transaction_takes_effect_once(
+    cluster: ActorTestCluster, period_ms: int | None
+) -> None:
     await check_each_job_commits_once(cluster, period_ms)
     with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which test/Job/a"):
         await cluster.client.actor(Job, "a").finish()
@@ -238,7 +240,9 @@ async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: 
 
 @pytest.mark.parametrize("kind", ["sqlite"])
 @pytest.mark.parametrize("bug", ["the host does not ask what is stored", "the host believes in each commit"])
-async def test_seeded_bugs_are_detected(cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_that_assumes_outcome_of_application_transaction_is_detected(
+    cluster: ActorTestCluster, bug: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if "ask" in bug:
         monkeypatch.setattr(ActivationTransaction, "resolve_finish", lambda *_: asyncio.sleep(0))
     else:

@@ -78,7 +78,7 @@ async def write_in_every_way(dsn: str) -> None:
         await store.commit(Commit(KEY, expected_version=1, fence=1, delete=True))
 
 
-async def test_new_store_is_private(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_new_store_is_inaccessible_to_other_database_roles(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
     owner, anon = as_role(dsn, "migrator"), as_role(dsn, "anon")
     for kind in ("TABLES", "FUNCTIONS"):
         await run_sql(owner, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO anon, PUBLIC")
@@ -143,7 +143,7 @@ async def test_existing_grants_are_kept_and_reported(dsn: str, caplog: pytest.Lo
     ],
     ids=["revoked", "disabled", "no control file", "owner only"],
 )
-async def test_restart_without_wal_functions_counts_as_failover(
+async def test_database_restart_counts_as_failover_if_wal_position_is_unreadable(
     server: PostgresServer, dsn: str, restriction: str, is_failover: bool
 ) -> None:
     app, eventual = as_role(dsn, "app"), ActorKey("blog", "Post", "a")
@@ -166,7 +166,9 @@ async def test_restart_without_wal_functions_counts_as_failover(
 
 
 @pytest.mark.parametrize("has_pooler", [False, True])
-async def test_losing_wal_functions_counts_as_failover(server: PostgresServer, dsn: str, has_pooler: bool) -> None:
+async def test_losing_access_to_postgres_wal_functions_counts_as_failover(
+    server: PostgresServer, dsn: str, has_pooler: bool
+) -> None:
     await write_in_every_way(dsn)
     await run_sql(dsn, DISABLE_WAL)
     with ExitStack() as stack:
@@ -180,10 +182,8 @@ async def test_losing_wal_functions_counts_as_failover(server: PostgresServer, d
 async def test_commits_are_synchronous(
     server: PostgresServer, dsn: str, default: str, expected: str, has_pooler: bool
 ) -> None:
-    """The store overrides `synchronous_commit = off`, but keeps a stricter setting.
-
-    A deferred trigger records the setting at each commit.
-    """
+    """The store must override `synchronous_commit = off`, but keep a stricter setting."""
+    # A deferred trigger records the setting at each commit.
     server.run_sql(f"ALTER DATABASE {dsn.rpartition('/')[2]} SET synchronous_commit = {default}")
     async with open_store(dsn):
         await run_sql(
@@ -202,10 +202,8 @@ async def test_commits_are_synchronous(
 
 @pytest.mark.parametrize("patience_s", [None, 1])
 async def test_silent_first_server_is_skipped(dsn: str, patience_s: int | None) -> None:
-    """The store reaches the second server even if callers give up before the first server times out.
-
-    The first server drops packets because its accept queue is full.
-    """
+    """The store must reach the second server in its URL, even if callers give up before the first server times out."""
+    # The first server drops packets because its accept queue is full.
     with socket.create_server(("127.0.0.1", 0), backlog=0) as silent, socket.create_connection(silent.getsockname()):
         store = PostgresStore(dsn.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout_ms=2_000)
 

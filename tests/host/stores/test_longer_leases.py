@@ -62,7 +62,7 @@ async def join(store: MemoryStore, found: StoreOwnership, claim: StoreOwnership)
 
 
 @given(st.lists(st.integers(1, 100_000), max_size=4), st.sampled_from(["db", "memory-1", ""]))
-def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
+def test_lengthening_lease_changes_settings_as_the_model_specifies(leases_ms: list[int], store_id: str) -> None:
     log = LogDriver()
     log.batch(host("a", StoreOwnership(), store_id))
     first = log.namespace.settings
@@ -76,7 +76,7 @@ def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
         assert model.is_valid(times)
 
 
-def test_longer_lease_requires_claimed_store() -> None:
+def test_lease_can_be_lengthened_only_after_cluster_claims_store() -> None:
     log, longer = LogDriver(), ConfigureNamespace("shop", 30_000)
     for _ in range(2):
         log.assert_rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
@@ -87,8 +87,8 @@ def test_longer_lease_requires_claimed_store() -> None:
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("kind", ["durable", "memory", "none"])
-async def test_restore_keeps_one_owner(kind: str) -> None:
-    """A cluster restored from a backup with 6 s leases must not overlap a partitioned host that got a 30 s lease."""
+async def test_restore_of_backup_with_shorter_lease_keeps_one_owner(kind: str) -> None:
+    """A restored cluster must wait for a partitioned host's lease, even if leases were lengthened after the backup."""
     stores = {"none": None, "memory": MemoryStore(), "durable": DurableStore()}
 
     async def start_host(name: str, store: MemoryStore | None) -> HostProtocol:
@@ -150,7 +150,9 @@ async def test_failover_waits_for_the_longer_lease() -> None:
 
 
 @pytest.mark.slow
-async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_keeps_short_replica_timeouts_until_it_holds_the_longer_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4, store=DurableStore()) as cluster:
         replicas = {each.runner.connection.address.partition(":")[0]: each.runner for each in cluster.hosts.values()}
         replicas.pop(cluster.log.leader or "", None)
@@ -170,7 +172,7 @@ async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest
         assert runner.protocol.settings.lease_ms == 30_000
 
 
-async def test_lease_is_unused_until_recorded() -> None:
+async def test_longer_lease_is_not_used_until_recorded_in_store() -> None:
     class ReadOnly(DurableStore):
         is_read_only = False
 
@@ -191,7 +193,7 @@ async def test_lease_is_unused_until_recorded() -> None:
 
 
 async def test_successor_waits_for_the_longer_lease() -> None:
-    """The new cluster has the original short lease, as if restored from an old backup, but must still wait 30 s."""
+    """A cluster that takes over a store must wait for the previous cluster's lease, even if its own is shorter."""
     store = DurableStore()
     async with ActorTestCluster(actors=[Cart], store=store) as cluster:
         await lengthen(cluster, 30_000)
@@ -200,7 +202,7 @@ async def test_successor_waits_for_the_longer_lease() -> None:
     assert start_ms > 30_000
 
 
-async def test_takeover_fails_if_the_lease_grew() -> None:
+async def test_store_takeover_fails_if_lease_was_lengthened_meanwhile() -> None:
     store = MemoryStore()
     await store.set_ownership("shop", FIRST, replaces="")
     assert await record_lease(store, "shop", LONGER)
@@ -208,7 +210,7 @@ async def test_takeover_fails_if_the_lease_grew() -> None:
     assert await store.get_ownership("shop") == LONGER
 
 
-def test_takeover_is_repeated_for_a_longer_lease() -> None:
+def test_take_store_must_be_repeated_if_previous_owner_lengthened_lease() -> None:
     log = LogDriver()
     log.add(TakeStore("shop"))
     log.batch(host("a", FIRST))

@@ -75,7 +75,7 @@ async def test_dev_server_announces_takeover_wait_once(capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("in_postgres", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_test_cluster_reuses_store_without_waiting(
+def test_actor_test_cluster_reuses_store_without_lease_wait(
     in_postgres: bool, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     dsn = request.getfixturevalue("database_server").new_database() if in_postgres else None
@@ -196,8 +196,8 @@ async def test_host_joins_after_reading_stale_ownership(apart_ms: int) -> None:
         assert await cluster.client.actor(Cart, "a").add() == 1
 
 
-async def test_failovers_can_use_up_the_generations(caplog: pytest.LogCaptureFixture) -> None:
-    """The log reports that no generation is left, and the recovery procedure in the guide restores service."""
+async def test_cluster_can_recover_after_failovers_exhaust_generations(caplog: pytest.LogCaptureFixture) -> None:
+    """Running out of fencing token generations must be logged, and the documented recovery must restore service."""
     store = LateStore()
     async with ActorTestCluster([Cart], store=store) as cluster:
         cart, owner = cluster.client.actor(Cart, "a"), store.fail_over(1).owner

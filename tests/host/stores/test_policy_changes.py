@@ -41,7 +41,7 @@ class Counter(Actor):
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("policy", [Policy.EVENTUAL, Policy.EXCLUSIVE])
-async def test_leftover_host_cannot_commit(policy: Policy) -> None:
+async def test_host_from_before_policy_change_cannot_commit(policy: Policy) -> None:
     store, name = MemoryStore(), "host-1"
     async with ActorTestCluster([Counter], store=store, policy=policy) as cluster:
         _, fence = await cluster.hosts[name].client.actor(Counter, "a").add()
@@ -66,14 +66,14 @@ async def test_leftover_host_cannot_commit(policy: Policy) -> None:
 
 @pytest.mark.virtual_time
 @pytest.mark.catches("tokenless_writes_always_pass")
-async def test_the_bug_tokenless_writes_always_pass_is_caught() -> None:
+async def test_store_that_accepts_writes_without_fencing_token_is_detected() -> None:
     with inject_bug(BUGS["tokenless_writes_always_pass"]), pytest.raises(pytest.fail.Exception):
-        await test_leftover_host_cannot_commit(Policy.EVENTUAL)
+        await test_host_from_before_policy_change_cannot_commit(Policy.EVENTUAL)
 
 
 @given(st.lists(st.tuples(st.integers(0, 1), st.booleans(), st.booleans()), min_size=4))
 @example([(0, True, False), (0, False, True), (1, False, True), (0, False, False)])  # take-store was not needed
-def test_claims_of_two_clusters_match_the_model(steps: list[tuple[int, bool, bool]]) -> None:
+def test_store_claims_of_two_clusters_match_the_model(steps: list[tuple[int, bool, bool]]) -> None:
     record, store = StoreOwnership(), model.Store()
     clusters = [(LogDriver(), model.Cluster()) for _ in range(2)]
     for number, (log, _) in enumerate(clusters):

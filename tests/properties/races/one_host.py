@@ -47,8 +47,11 @@ class OneHost(Machine):
         if fence and not (ends_delivery and not arguments["reminder"].unfinished):
             held = self.host.runner.protocol._held_grants
             grants = [*held.live.get(self.actor.__name__, {}).values(), *held.retained]
-            self.require(any(each.fence == fence for each in grants), f"{name} begins without a grant")
-            self.require(self.loop.now_ms() < self.host.leased_ms + SETTINGS.lease_ms, f"{name} begins without a lease")
+            self.require(
+                any(each.fence == fence for each in grants), f"{name} begins without a grant for token {fence}"
+            )
+            now_ms, expiry_ms = self.loop.now_ms(), self.host.leased_ms + SETTINGS.lease_ms
+            self.require(now_ms < expiry_ms, f"{name} begins without a lease at {now_ms} ms (expiry: {expiry_ms} ms)")
 
     def open_calls(self) -> list[int]:
         return [number for number, call in self.calls.items() if not call.done()]
@@ -83,13 +86,16 @@ class OneHost(Machine):
         return False
 
     async def check(self) -> None:
-        assert self.not_run.isdisjoint(self.turns), "a call ran despite a definite error"
+        assert self.not_run.isdisjoint(self.turns), (
+            f"calls {self.not_run.intersection(self.turns)} ran despite a definite error"
+        )
 
     async def end(self) -> None:
         await advance(600)
         assert not self.open_calls(), f"calls {self.open_calls()} never completed"
         await self.check()
-        assert self.host.runtime.stats.types[self.actor.__name__].waiting == 0, "completed calls still count as waiting"
+        waiting = self.host.runtime.stats.types[self.actor.__name__].waiting
+        assert waiting == 0, f"{waiting} completed calls still count as waiting"
         await self.check_released()
         await self.check_reuse()
         await self.stop()

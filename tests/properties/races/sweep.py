@@ -193,8 +193,8 @@ async def _disrupt(adapter: Adapter, disruption: Disruption, caller: asyncio.Tas
 
 async def _check_outcome(caller: asyncio.Task[None], errors: tuple[type[Exception], ...]) -> None:
     await asyncio.wait([caller], timeout=LONG_MS / 2000)
-    assert caller.done(), "an operation hangs"
-    assert caller.cancelling() or not caller.cancelled(), "a caller got CancelledError without being cancelled"
+    assert caller.done(), f"an operation hangs after {LONG_MS // 2} ms: {caller}"
+    assert caller.cancelling() or not caller.cancelled(), f"{caller} got CancelledError without being cancelled"
     if not caller.cancelled() and not isinstance(caller.exception(), errors):
         caller.result()
 

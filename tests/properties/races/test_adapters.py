@@ -77,12 +77,14 @@ class GrpcAdapter(TcpAdapter):
 @pytest.mark.slow
 @each_disruption
 @pytest.mark.parametrize("tls", [False, True])
-async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
+async def test_grpc_transport_recovers_from_a_disruption_at_any_await(
+    disruption: Disruption, tls: bool, tmp_path: Path
+) -> None:
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
 @pytest.mark.catches("shared_dial_is_not_shielded")
-async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
+async def test_timeout_that_cancels_a_shared_dial_is_detected(tmp_path: Path) -> None:
     with (
         inject_bug(BUGS["shared_dial_is_not_shielded"]),
         pytest.raises(AssertionError, match="without being cancelled"),
@@ -182,7 +184,7 @@ class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
 @pytest.mark.process
 @each_disruption
 @pytest.mark.parametrize("adapter", [EtcdClientAdapter, EtcdEngineAdapter])
-async def test_etcd_sweep(
+async def test_etcd_adapters_recover_from_a_disruption_at_any_await(
     adapter: type[EtcdClientAdapter | EtcdEngineAdapter], disruption: Disruption, etcd: EtcdCluster
 ) -> None:
     await sweep(adapter(etcd), disruption)
@@ -210,17 +212,18 @@ class RaftAdapter(EngineAdapter):
 
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_sweep(disruption: Disruption) -> None:
+async def test_raft_engine_recovers_from_a_disruption_at_any_await(disruption: Disruption) -> None:
     await sweep(RaftAdapter(), disruption)
 
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_dial_sweep(disruption: Disruption) -> None:
-    """Replicas dial in background tasks, so this sweep counts messages instead of awaits. r2 dials r1."""
+async def test_replicas_reconnect_after_an_interrupted_handshake(disruption: Disruption) -> None:
+    """Replicas must end up with one stable connection per pair, whichever handshake message is interrupted."""
     async with EngineCluster(handshake_ms=1000, silence_ms=1000, reconnect_ms=100) as cluster:
         await cluster.leader()
+        # Replicas dial in background tasks, so this sweep counts messages instead of awaits. r2 dials r1.
         for messages, direction in product(range(5), (("r1", "r2"), ("r2", "r1"))):
             cluster.tcp.reset("r1", "r2")
             cluster.links.cut_after(messages, *direction)

@@ -21,7 +21,7 @@ from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
 from callboard.util.changes import ChangeNotifier
 from tests.support.call_handlers import TaskHandler
-from tests.support.races.held import Event, nothing
+from tests.support.races.held import Event, do_nothing
 from tests.support.races.machine import Machine, make_race_test
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
@@ -91,7 +91,7 @@ class Callers(Machine):
                 assert results is not None
                 await results.wait_until_read(lambda: None)
                 await results.put(request.arguments)
-            await self.gate.access("turn", nothing)
+            await self.gate.run("turn", do_nothing)
         finally:
             self.running.remove(number)
         return request.arguments
@@ -129,7 +129,7 @@ class Callers(Machine):
     async def _read(self, results: Results | None, read: list[bytes]) -> None:
         while results is not None and (result := await results.take()) is not None:
             read.append(result)
-            await self.gate.access("reader", nothing)
+            await self.gate.run("reader", do_nothing)
 
     def has_cause(self, number: int, error: CallError) -> bool:
         """Return whether an injected fault explains why a call failed before its deadline."""
@@ -141,7 +141,9 @@ class Callers(Machine):
             yield "cancelled", number, self.calls[number].cancel
 
     async def check(self) -> None:
-        assert self.ran.isdisjoint(self.not_run), "a call ran despite a definite error"
+        assert self.ran.isdisjoint(self.not_run), (
+            f"calls {self.ran.intersection(self.not_run)} ran despite a definite error"
+        )
 
     def check_at_rest(self) -> None:
         self.broken = False
@@ -203,7 +205,7 @@ class OneStream(Callers):
             assert self.running <= set(self.open_calls()), "a turn continues after its caller gave up"
 
 
-test_calls_on_one_stream = make_race_test(OneStream, scripts=400)
+test_calls_tolerate_a_stream_that_stalls_closes_or_breaks = make_race_test(OneStream, scripts=400)
 
 
 class Redirections(Callers):
@@ -291,14 +293,14 @@ async def test_expired_call_is_not_sent() -> None:
     await settle()
     compute(200)
     await asyncio.sleep(0)
-    machine.gate.free()  # the writer resumes after the call's timer, and before its caller
+    machine.gate.release()  # the writer resumes after the call's timer, and before its caller
     await settle()
     assert (machine.ran, machine.not_run) == ({0, 1}, {2})
     await machine.end()
 
 
 @pytest.mark.virtual_time
-async def test_call_abandoned_before_start() -> None:
+async def test_call_can_be_cancelled_before_the_host_starts_it() -> None:
     machine = OneStream()
     await machine.begin()
     machine.call()
@@ -308,15 +310,15 @@ async def test_call_abandoned_before_start() -> None:
     await settle()
     machine.calls[1].cancel()
     await settle()
-    machine.gate.free()  # the host reads the call and its end in one iteration
+    machine.gate.release()  # the host reads the call and its end in one iteration
     await machine.end()
 
 
 @pytest.mark.virtual_time
-async def test_stream_aborted_before_start() -> None:
+async def test_stream_can_be_aborted_before_it_starts() -> None:
     machine = OneStream()
     await machine.begin()
-    machine.gate.free()
+    machine.gate.release()
     machine.call()
     while not machine.client.pool._open:  # noqa: ASYNC110
         await asyncio.sleep(0)

@@ -148,7 +148,7 @@ class EtcdCalls(Machine):
             self.ran.add(request.key)
             return reply()
 
-        return lambda request, **_: self.gate.access(
+        return lambda request, **_: self.gate.run(
             "attempt",
             partial(run, request),
             rejection=failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
@@ -167,10 +167,13 @@ class EtcdCalls(Machine):
             if not error.may_have_run:
                 self.not_run.add(key)
             if isinstance(error, EtcdUnreachable) and self.loop.time() < deadline_s - 0.001:
-                raise AssertionError("a call is abandoned before its deadline") from error
+                early_s = deadline_s - self.loop.time()
+                raise AssertionError(f"call {key!r} was abandoned {early_s:.3f} s before its deadline") from error
 
     async def check(self) -> None:
-        assert self.ran.isdisjoint(self.not_run), "a call ran despite a definite error"
+        assert self.ran.isdisjoint(self.not_run), (
+            f"calls {self.ran.intersection(self.not_run)} ran despite a definite error"
+        )
 
     async def reuse(self) -> None:
         await self.client.range(b"again", timeout_ms=200)

@@ -28,7 +28,7 @@ from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.support.consensus.etcd_store import KEYS, Store
 from tests.support.consensus.state_machine import ListMachine
-from tests.support.races.held import Event, Gate, nothing
+from tests.support.races.held import Event, Gate, do_nothing
 from tests.support.races.machine import Machine, fixed_scripts, make_race_test, play
 
 pytestmark = pytest.mark.slow
@@ -61,8 +61,8 @@ class HeldClient:
 
     async def send(self, work: Any) -> Any:
         unknown = EtcdUnreachable("no response", may_have_run=True)
-        response = await self.gate.access(f"{self.name} request", work, rejection=EtcdRejected("busy"), unknown=unknown)
-        await self.gate.access(f"{self.name} response", nothing)
+        response = await self.gate.run(f"{self.name} request", work, rejection=EtcdRejected("busy"), unknown=unknown)
+        await self.gate.run(f"{self.name} response", do_nothing)
         return response
 
     async def txn(self, compare: Iterable[Any], success: Iterable[Any], failure: Iterable[Any] = (), **_: int) -> Any:
@@ -84,7 +84,7 @@ class HeldClient:
         while True:
             async with self.etcd.changed:
                 unseen = await self.etcd.changed.wait_for(list_unseen)
-            await self.gate.access("watch", nothing, rejection=EtcdUnreachable("the watch broke"))
+            await self.gate.run("watch", do_nothing, rejection=EtcdUnreachable("the watch broke"))
             yield rpc.WatchResponse(events=[EtcdEvent(kv=kv) for kv in unseen])
             revision = unseen[-1].mod_revision + 1
 
@@ -131,7 +131,7 @@ class EtcdLog(Machine):
         self.loops.append(self.start(self.leader.proposer.run()))
         self.applied = dict.fromkeys(self.replicas, 0)
         self.proposed, self.rejected = 0, set[bytes]()
-        self.snapshot = self.start(nothing())
+        self.snapshot = self.start(do_nothing())
         self.gate.held.add("watch")
 
     def events(self) -> Iterator[Event]:
@@ -187,10 +187,10 @@ class EtcdLog(Machine):
             loop.cancel()
 
 
-test_outcomes_are_true = make_race_test(EtcdLog, scripts=300)
+test_proposals_report_their_actual_outcome = make_race_test(EtcdLog, scripts=300)
 
 
 @pytest.mark.catches("etcd_read_joins_earlier_read")
-def test_finds_etcd_read_joins_earlier_read() -> None:
+def test_stale_read_from_a_shared_etcd_request_is_detected() -> None:
     with inject_bug(BUGS["etcd_read_joins_earlier_read"]), pytest.raises(AssertionError, match="a stale read"):
         list(map(partial(play, EtcdLog), fixed_scripts(300)))

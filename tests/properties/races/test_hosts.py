@@ -12,12 +12,12 @@ from callboard.host import Host, HostSettings, MemoryStore
 from callboard.testing.virtual_time import advance
 from tests.support.cart import Cart
 from tests.support.races.group import Group
-from tests.support.races.held import Event, Gate, nothing
+from tests.support.races.held import Event, Gate, do_nothing
 from tests.support.races.machine import make_race_test
 
 
 class SharedStore(MemoryStore):
-    """Opens and closes immediately, but returns only when the test releases the access."""
+    """Opens and closes immediately, but returns only when the test releases the operation."""
 
     def __init__(self, gate: Gate) -> None:
         super().__init__()
@@ -25,12 +25,12 @@ class SharedStore(MemoryStore):
 
     async def open(self) -> str:
         self.is_open = True
-        await self.gate.access("store", nothing)
+        await self.gate.run("store", do_nothing)
         return self.store_id
 
     async def close(self) -> None:
         self.is_open = False
-        await self.gate.access("store", nothing)
+        await self.gate.run("store", do_nothing)
 
 
 class Lifecycles(Group):
@@ -112,5 +112,5 @@ async def test_stopping_host_leaves_shared_store_open() -> None:
     machine._start("h1")
     machine.serving["h0"].set()
     await advance(10_000)
-    machine.gate.free()
+    machine.gate.release()
     await machine.end()

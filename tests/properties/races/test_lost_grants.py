@@ -156,7 +156,7 @@ def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> b
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_disruption_at_each_access(operation: str) -> None:
+def test_store_is_not_accessed_after_grant_is_lost_mid_operation(operation: str) -> None:
     callers = ("in_turn",) if operation == "delete" else CALLERS  # a task may not delete
     for caller, disruption in product(callers, DISRUPTIONS):
         accesses = next(each for each in count() if not disrupt_at(each, caller, operation, disruption))
@@ -164,9 +164,9 @@ def test_disruption_at_each_access(operation: str) -> None:
 
 
 @pytest.mark.catches("save_checks_the_lease_before_the_lock")
-def test_finds_save_checks_the_lease_before_the_lock() -> None:
+def test_queued_save_that_runs_after_losing_the_grant_is_detected() -> None:
     with (
         inject_bug(BUGS["save_checks_the_lease_before_the_lock"]),
         pytest.raises(AssertionError, match="commit begins without"),
     ):
-        test_disruption_at_each_access("save")
+        test_store_is_not_accessed_after_grant_is_lost_mid_operation("save")

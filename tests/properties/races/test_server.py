@@ -95,10 +95,10 @@ class Proposals(Machine):
             if confirmed:
                 self.require(
                     self.state_machine.state.applied_index > asked_at,
-                    "an entry older than the quorum check confirmed it",
+                    f"a quorum check requested at index {asked_at} was confirmed without a later entry",
                 )
             else:
-                self.require(self.gate.failed, "a quorum check failed without a fault")
+                self.require(self.gate.failed, f"a quorum check requested at index {asked_at} failed without a fault")
 
         self.unanswered += 1
         self.checks.request(answered)
@@ -118,7 +118,7 @@ class Proposals(Machine):
         assert len(session.answers) == 1, f"the session caches {len(session.answers)} responses; expected 1"
 
 
-test_proposal_outcomes = make_race_test(Proposals, scripts=150)
+test_acknowledged_proposals_apply_once_and_rejected_ones_never = make_race_test(Proposals, scripts=150)
 
 
 # -- operators' changes ----------------------------------------------------------------------------------------------
@@ -163,10 +163,10 @@ class Changes(Group):
 
     async def _fail_attempts(self, how: str) -> None:
         for _ in range(ProposalLimits().attempts_max):
-            for access in list(self.gate.waiting):
-                error = access.unknown if how == "times out" or access.outcome else access.rejection
+            for suspended in list(self.gate.waiting):
+                error = suspended.unknown if how == "times out" or suspended.outcome else suspended.rejection
                 if error is not None:
-                    self.gate.fail(access, error)
+                    self.gate.fail(suspended, error)
             await advance(ProposalLimits().pause_ms)
 
     def _request(self, replica: str, number: int, timeout_ms: int) -> asyncio.Task[None]:
@@ -222,7 +222,7 @@ class Changes(Group):
         assert self.requests - 1 in self.replies, "the leader did not acknowledge a request after recovery"
 
 
-test_admin_change_outcomes = make_race_test(Changes, scripts=70)
+test_admin_responses_match_the_changes_that_were_applied = make_race_test(Changes, scripts=70)
 
 
 # -- the streams of hosts --------------------------------------------------------------------------------------------
@@ -387,35 +387,35 @@ test_hosts_reach_each_leader = pytest.mark.usefixtures("_small_relays")(make_rac
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("committed", [False, True])
-async def test_epoch_ends_during_namespace_creation(committed: bool) -> None:
+async def test_host_joins_despite_leader_loss_during_namespace_creation(committed: bool) -> None:
     machine = HostStreams()
     await machine.begin()
     machine.gate.held.add("proposal")
     await machine.hosts[2].connect("r1")
     await settle()
     if committed:
-        for access in machine.gate.waiting:
-            access.apply_effect()
+        for suspended in machine.gate.waiting:
+            suspended.apply_effect()
         await settle()
     machine.engines["r1"].lose_contact()
-    machine.gate.free()
+    machine.gate.release()
     await machine.end()
     assert machine.hosts[2].incarnation
 
 
 @pytest.mark.virtual_time
-async def test_overtaken_epoch_is_restarted() -> None:
+async def test_leader_starts_a_new_epoch_if_a_late_entry_supersedes_its_own() -> None:
     machine = HostStreams()
     await machine.begin()
     machine.gate.held.add("proposal")
     machine.log.elect("r1")
     await settle()
-    for access in list(machine.gate.waiting):
-        machine.gate.reply(access)
+    for suspended in list(machine.gate.waiting):
+        machine.gate.reply(suspended)
     await settle()  # r1's epoch has started in the log, but its session is not open yet
     late = encode_request(Request(StartEpoch("r2", "late"), UNPROTECTED))
     await machine.engines["r1"]._engine.propose(late, timeout_ms=1000)
-    machine.gate.free()
+    machine.gate.release()
     await settle()
     assert machine.state.epoch == (await machine.replicas["r1"].wait_for_leader_epoch()).number
     await machine.end()

@@ -78,4 +78,4 @@ class Sidecars(Group):
         self.check_at_rest()
 
 
-test_only_a_leader_gives_orders = make_race_test(Sidecars, scripts=30)
+test_only_a_leader_sends_lock_update_and_unlock = make_race_test(Sidecars, scripts=30)

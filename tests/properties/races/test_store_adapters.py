@@ -119,12 +119,12 @@ class PostgresAdapter(StoreAdapter, TcpAdapter):
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_sqlite_sweep(disruption: Disruption, tmp_path: Path) -> None:
+async def test_sqlite_store_recovers_from_a_disruption_at_any_await(disruption: Disruption, tmp_path: Path) -> None:
     await sweep(SqliteAdapter(tmp_path), disruption)
 
 
 @pytest.mark.parametrize("disruption", Disruption)
-async def test_postgres_sweep(
+async def test_postgres_store_recovers_from_a_disruption_at_any_await(
     disruption: Disruption, database_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sweep(PostgresAdapter(database_server, monkeypatch), disruption)
@@ -132,6 +132,6 @@ async def test_postgres_sweep(
 
 @pytest.mark.slow
 @pytest.mark.catches("failed_access_keeps_its_permit")
-async def test_finds_failed_access_keeps_its_permit(tmp_path: Path) -> None:
+async def test_permit_leak_after_a_failed_store_access_is_detected(tmp_path: Path) -> None:
     with inject_bug(BUGS["failed_access_keeps_its_permit"]), pytest.raises(AssertionError, match="permits for store"):
         await sweep(SqliteAdapter(tmp_path), Disruption.CLOSE)

@@ -106,7 +106,7 @@ test_streams_release_their_resources = make_race_test(Streams, scripts=30)
 
 
 @pytest.mark.catches("rejected_watch_keeps_its_permit")
-def test_finds_rejected_watch_keeps_its_permit() -> None:
+def test_permit_leak_after_a_rejected_watch_is_detected() -> None:
     with (
         inject_bug(BUGS["rejected_watch_keeps_its_permit"]),
         pytest.raises(AssertionError, match="permits for watches"),

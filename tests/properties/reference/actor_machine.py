@@ -20,6 +20,7 @@ from callboard.host import Actor, CallError, method
 from callboard.host.common.invocation import Chain, Invocation
 from callboard.host.common.limits import RuntimeLimits
 from callboard.testing.virtual_time import VirtualLoop, advance, settle
+from harness.checkers.violation import PropertyViolation
 from spec.model import leases
 from spec.model.actors import DONE, NOT_RUN, UNKNOWN, Call, DefiniteOrUnknown, Host, TurnBased
 from spec.model.exclusive import RETAIN_AFTER_MS
@@ -212,7 +213,9 @@ class ActorMachine(SideBySide):
             if actor.inside
         }
         agree("TurnBased", "running calls by actor", found, expected)
-        require("TurnBased", TurnBased(self.model), "turns of one actor overlap")
+        if not TurnBased(self.model):
+            text = f"turns of different call chains overlap; running calls by actor: {expected}"
+            raise PropertyViolation("TurnBased", text)
         self.aim("calls that wait", sum(len(actor.waiting) for actor in self.model.actors.values()))
         self.aim("early calls", len(self.model.early))
         self.aim("calls of unknown outcome", sum(call.outcome == UNKNOWN for call in self.model.calls))

@@ -35,7 +35,6 @@ from harness.checkers.violation import PropertyViolation
 from spec.model.barrier import BarrierOrder, Host, Leader, Output
 from tests.support.barrier.network import BarrierNetwork
 from tests.support.barrier.walk import walk
-from tests.support.models import require
 
 WALK_STEPS = 400
 
@@ -100,7 +99,9 @@ class ShadowedNetwork(BarrierNetwork):
             if each[0] == "order":
                 orders = self.orders.setdefault(int(str(each[1])), [])
                 orders.append((str(each[2]), int(str(each[3]))))
-                require("BarrierOrder", BarrierOrder(orders), f"stream {each[1]} received {each[2:]} out of sequence")
+                if not BarrierOrder(orders):
+                    text = f"stream {each[1]} received {each[2:]} out of sequence, after {orders[-4:-1]}"
+                    raise PropertyViolation("BarrierOrder", text)
 
     def finish_batch(self, how: str) -> None:
         """See `BarrierNetwork`. The model does not specify which change caused a batch to be rejected."""

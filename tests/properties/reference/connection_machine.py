@@ -105,7 +105,7 @@ class ConnectionMachine(SideBySide):
                 require(
                     "Convergence",
                     is_heard or last == ["down"] * len(REPLICAS),
-                    "the host gave up although a replica is up",
+                    f"the host gave up deregistering although a replica is up; the last ones dialed were {last}",
                 )
                 self.leave_confirmed = is_heard
         return []
@@ -202,17 +202,22 @@ class ConnectionMachine(SideBySide):
         self.time_passes(HEALED_MS)
         host = self.connection.host
         if self.connection.is_stopping:
-            require("Convergence", self.connection.has_left, "the host did not finish leaving")
+            require(
+                "Convergence",
+                self.connection.has_left,
+                f"the host has not left after {HEALED_MS} ms; its phase is {host.phase}",
+            )
             require(
                 "Convergence",
                 not (self.leave_confirmed and host.incarnation in self.members),
-                "a confirmed leave left the host a member",
+                f"the leave of incarnation {host.incarnation} was confirmed, but the members are {self.members}",
             )
         else:
             agree("Convergence", "members", self.members, {host.incarnation: host.record.process})
         pauses = [later - earlier for (earlier, _), (later, _) in zip(self.dialled, self.dialled[1:], strict=False)]
+        short = [pause for pause in pauses if pause < FIRST_PAUSE_MS // 2]
         require(
-            "Convergence", sum(pause < FIRST_PAUSE_MS // 2 for pause in pauses) <= 1, "the host redials without pausing"
+            "Convergence", len(short) <= 1, f"the host redialed after {short} ms, less than {FIRST_PAUSE_MS // 2} ms"
         )
 
 

@@ -83,7 +83,9 @@ class DrainMachine(RuleBasedStateMachine):
             assert is_drained == (self.healthy_for[name] < probation), f"{name} must return after {probation} periods"
         elif is_drained:
             assert self.faulty_for[name] >= CONFIRM_PERIODS, f"{name} was drained for a brief fault"
-            assert namespace.get_drain_fault(name) is faults[name]
+            assert namespace.get_drain_fault(name) is faults[name], (
+                f"{name} was drained for {namespace.get_drain_fault(name)}, expected {faults[name]}"
+            )
             self.drains[name] += 1
         else:
             assert self.faulty_for[name] <= CONFIRM_PERIODS, f"{name} keeps its slots despite a lasting fault"

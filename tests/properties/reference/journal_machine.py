@@ -126,7 +126,9 @@ class JournalMachine(RuleBasedStateMachine):
         assert self.current in possible, f"DurableMembership: a restart recovered {self.current}, not one of {possible}"
         # The commit index is a hint. It may fall back to the snapshot, but must never cover an uncommitted entry.
         base, committed = self.current.base.index, self.journal.getRaftCommitIndex()
-        assert max(base, 1) <= committed <= max(base, self.committed)
+        assert max(base, 1) <= committed <= max(base, self.committed), (
+            f"the commit index is {committed}, expected {max(base, 1)} to {max(base, self.committed)}"
+        )
         self.committed = committed
 
     @invariant()
@@ -135,7 +137,9 @@ class JournalMachine(RuleBasedStateMachine):
         found, expected = (astuple(each, recurse=False) for each in (read_content(journal), self.current))
         agree_on_fields("DurableMembership", "the journal in memory", ("base", "entries", "vote"), found, expected)
         agree("DurableMembership", "commit index", journal.getRaftCommitIndex(), self.committed)
-        assert journal.dirty or self.current == self.durable
+        assert journal.dirty or self.current == self.durable, (
+            f"the journal reports no unsynced change, but {self.current} differs from the durable {self.durable}"
+        )
         assert journal.durable_vote in {None, self.durable.vote}, (
             f"durable vote: {journal.durable_vote} was never synced"
         )

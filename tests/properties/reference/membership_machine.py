@@ -40,9 +40,10 @@ from callboard.core.state.commands import (
 from callboard.core.state.feature_levels import KNOWN_FEATURE_LEVEL
 from callboard.core.state.records import CommandResult, ReplicatedState
 from callboard.core.state.sidecar_records import SidecarNamespace, SidecarRecord
+from harness.checkers.violation import PropertyViolation
 from spec.model.membership import GenerationExact, Host, IncarnationsUnique, Log, Version, wire
 from spec.model.membership import Namespace as ModelNamespace
-from tests.support.models import SideBySide, agree, agree_on_fields, require
+from tests.support.models import SideBySide, agree, agree_on_fields
 
 NAMES = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
 NAMESPACES = ("default", "other")
@@ -373,7 +374,7 @@ class MembershipMachine(SideBySide):
                 fields = ("record", "incarnation")
                 agree_on_fields("LinearizableMembership", f"{name}/{host}", fields, member, expected_members[host])
             agree("GenerationExact", f"version of {name}", namespace.version.wire, wire(expected.version))
-        assert IncarnationsUnique(model)
+        assert IncarnationsUnique(model), f"an incarnation was issued twice: {model}"
 
     @invariant()
     def apply_once(self) -> None:
@@ -401,7 +402,9 @@ class MembershipMachine(SideBySide):
             known = self.history.setdefault(name, [])
             if not known or known[-1] != (version, table):
                 known.append((version, table))
-                require("GenerationExact", GenerationExact(known), "versions and tables do not correspond")
+                if not GenerationExact(known):
+                    text = f"the version of {name} decreased, skipped or was reused: {known[-1]} follows {known[-2]}"
+                    raise PropertyViolation("GenerationExact", text)
 
     @invariant()
     def replica_agreement(self) -> None:

@@ -67,7 +67,8 @@ class OwnedMachine(RuleBasedStateMachine):
             self.runner.run(self.cluster.advance(REFRESH_MS + 1))
             self.failing.clear()
         running = self.find_running()
-        assert all(running.get(at) is key for at, key in unaffected.items()), "a key stopped although it stayed listed"
+        stopped = [at for at, key in unaffected.items() if running.get(at) is not key]
+        assert not stopped, f"keys stopped although they stayed listed: {stopped}"
 
     @rule(host=st.integers(0, 1), how=st.sampled_from(["stop", "kill"]))
     def replace_host(self, host: int, how: str) -> None:

@@ -33,8 +33,9 @@ from callboard.core.state.versions import Policy
 from callboard.host import Commit
 from callboard.host.common.errors import StaleFenceError, StoreTakenError
 from callboard.host.stores.base import ActorKey, MemoryStore
+from harness.checkers.violation import PropertyViolation
 from spec.model.stores import Cluster, Store, StoreHasOneCluster
-from tests.support.models import SideBySide, agree, require
+from tests.support.models import SideBySide, agree
 
 Result = TypeVar("Result")
 CLUSTERS_MAX = 3
@@ -48,7 +49,7 @@ def run_sync(access: Coroutine[Any, Any, Result]) -> Result:
     except StopIteration as done:
         result: Result = done.value
         return result
-    raise AssertionError("a memory store operation suspended unexpectedly")
+    raise AssertionError(f"memory store operation {access} suspended unexpectedly")
 
 
 @define(eq=False)
@@ -130,11 +131,9 @@ class StoreMachine(SideBySide):
         ownership = find_ownership(log.namespace, host)
         if not may or ownership is None:
             return
-        require(
-            "StoreHasOneCluster",
-            run_sync(at.store.set_ownership("shop", ownership, replaces=found.owner)),
-            "the store rejected its new owner",
-        )
+        if not run_sync(at.store.set_ownership("shop", ownership, replaces=found.owner)):
+            text = f"store {store_id} rejected {ownership} as the successor of {found.owner}"
+            raise PropertyViolation("StoreHasOneCluster", text)
         added = log.namespace.tombstones.keys() - tombstones
         former = tuple(key for key in added if log.namespace.tombstones[key].name == EARLIER_HOSTS)
         agree("StoreHasOneCluster", "tombstone added for the former cluster", bool(former), log.cluster.life > life)
@@ -150,7 +149,9 @@ class StoreMachine(SideBySide):
         """Check that no slot is granted until the other cluster's leases have expired."""
         pending = log.namespace.grants["Cart"].pending
         waiting = all(set(former) & set(pending.get(slot, ())) for slot in range(log.namespace.slots))
-        require("SingleActivation", waiting, "a slot does not wait for the other cluster's leases")
+        if not waiting:
+            text = f"every slot must wait for the other cluster's leases {former}, but the slots wait for {pending}"
+            raise PropertyViolation("SingleActivation", text)
         log.apply(RemoveTombstones("shop", former))
 
     def try_all_tokens(self, actor: str) -> None:

@@ -10,6 +10,6 @@ from tests.support.machines import assert_finds
 TestDrains = DrainMachine.TestCase
 
 
-@pytest.mark.catches("recovery_keeps_the_evidence")
-def test_finds_recovery_keeps_the_evidence() -> None:
-    assert_finds(DrainMachine, "recovery_keeps_the_evidence", "drained for a brief fault")
+@pytest.mark.catches("recovery_keeps_fault_history")
+def test_premature_drain_of_a_recovered_host_is_detected() -> None:
+    assert_finds(DrainMachine, "recovery_keeps_fault_history", "drained for a brief fault")

@@ -11,5 +11,5 @@ TestJournal = JournalMachine.TestCase
 
 
 @pytest.mark.catches("sync_starts_at_first_change")
-def test_finds_sync_starts_at_first_change() -> None:
+def test_lost_journal_truncation_is_detected() -> None:
     assert_finds(JournalMachine, "sync_starts_at_first_change", "DurableMembership")

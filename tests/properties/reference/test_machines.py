@@ -25,7 +25,7 @@ __all__ = ["TestActors", "TestConnection", "TestMembership", "TestStores", "Test
 
 
 @pytest.mark.parametrize("name", WALKS)
-def test_walks_match_the_model(name: str) -> None:
+def test_random_protocol_runs_match_the_reference_model(name: str) -> None:
     for seed in range(settings().max_examples):
         try:
             WALKS[name](seed)

@@ -33,8 +33,8 @@ settings_ = st.builds(
 
 @pytest.mark.slow
 @given(HOSTS, HOSTS)
-def test_rings_match_the_model(before: list[str], after: list[str]) -> None:
-    """The implementation agrees with the model, so the model's MinimalMovement holds for both."""
+def test_hash_ring_matches_the_reference_model(before: list[str], after: list[str]) -> None:
+    """The ring must choose the same owners as the model, which must move the fewest actors when hosts change."""
     for actor in ACTORS:
         assert ring.OwnerAgreement(
             actor, before, [Ring(before).lookup(actor), Ring(sorted(before)[::-1]).lookup(actor)]
@@ -42,7 +42,7 @@ def test_rings_match_the_model(before: list[str], after: list[str]) -> None:
     assert ring.MinimalMovement(ACTORS, before, after)
 
 
-def test_the_model_ring_matches_the_protocol() -> None:
+def test_model_hash_ring_matches_known_dapr_values() -> None:
     assert ring.place("123") == 13625949068923063526
     assert ring.place("192.168.1.83:609920") == 11414427053803968138
     hosts = ("10.0.0.1:50002", "10.0.0.2:50002", "10.0.0.3:50002")
@@ -63,7 +63,7 @@ def test_deadlines_match_the_model(settings: HandoffSettings, base_ms: int | Non
 
 
 @given(settings_)
-def test_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
+def test_lease_waits_match_exact_arithmetic(settings: HandoffSettings) -> None:
     times = as_times(settings)
     assert settings.wait_ms() == leases.wait_ms(times)
     assert overdue_after_ms(settings) == leases.overdue_after_ms(times)
@@ -87,15 +87,17 @@ def histories(draw: st.DrawFn) -> tuple[Times, Clock, Clock, Fraction, Fraction,
 
 @pytest.mark.slow
 @given(histories())
-def test_gone_implies_lease_expired(history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction]) -> None:
+def test_lease_has_expired_when_the_leader_considers_a_host_gone(
+    history: tuple[Times, Clock, Clock, Fraction, Fraction, Fraction],
+) -> None:
     times, host, leader, sent, answered, believed = history
     assume(believed >= answered)
     assert gone_implies_lease_expired(times, host, leader, sent=sent, answered=answered, believed=believed)
 
 
 @pytest.mark.parametrize("wrong", ["rates ignored", "rounding ignored"])
-def test_shorter_wait_is_unsafe(wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bound is tight: some lease outlives any shorter wait."""
+def test_shorter_lease_wait_is_unsafe(wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the leader's wait ignored clock drift or rounding, it could end while a host's lease is still valid."""
     rho, exact = Fraction(1, 10), leases.wait_ms
     times = Times(900, 0, 0, 1, rho, 1)  # 900 x 1.1 / 0.9 is an integer
     host, leader = Clock(Fraction(0), 1 - rho), Clock(Fraction(0), 1 + rho)

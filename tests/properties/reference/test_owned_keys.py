@@ -13,5 +13,5 @@ TestOwnedKeys = OwnedMachine.TestCase
 
 
 @pytest.mark.catches("key_lists_are_compared_by_length")
-def test_finds_key_lists_are_compared_by_length() -> None:
+def test_host_that_overlooks_a_replaced_owned_key_is_detected() -> None:
     assert_finds(OwnedMachine, "key_lists_are_compared_by_length", "EventuallyServed")

@@ -13,5 +13,5 @@ TestTlsFiles = TlsMachine.TestCase
 
 
 @pytest.mark.catches("only_the_certificate_is_watched")
-def test_finds_only_the_certificate_is_watched() -> None:
+def test_failure_to_reload_a_changed_ca_bundle_is_detected() -> None:
     assert_finds(TlsMachine, "only_the_certificate_is_watched", "in use is not")

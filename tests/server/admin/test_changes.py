@@ -79,7 +79,7 @@ async def test_cordon_drain_and_weight_apply_and_are_listed(replica: Replica) ->
     assert "h2 has its configured weight" in await run_ok(replica, "weight", "h2", "0", "--namespace=carts")
 
 
-async def test_concurrent_marks_are_all_kept() -> None:
+async def test_concurrent_cordon_drain_and_weight_changes_all_apply() -> None:
     changes: list[dict[str, Any]] = [{"cordoned": True}, {"weight": 7}, {"draining": True}]
     requests = [admin_pb2.MarkHostRequest(namespace=NAMESPACE, host="h1", **each) for each in changes]
     async with ActorTestCluster([Cart], log_times=LogTimes()) as cluster:
@@ -89,7 +89,7 @@ async def test_concurrent_marks_are_all_kept() -> None:
 
 
 @pytest.mark.parametrize("error", [NotApplied("full"), OutcomeUnknown("no answer")])
-async def test_only_definite_failure_reports_no_change(
+async def test_error_claims_nothing_changed_only_if_failure_is_definite(
     replica: Replica, error: ProposalError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def propose(_: bytes, *, timeout_ms: int) -> ApplyResult:
@@ -104,7 +104,7 @@ async def test_only_definite_failure_reports_no_change(
 
 
 async def test_a_whole_zone_is_drained_in_one_change(replica: Replica) -> None:
-    """Draining the hosts one by one would move some slots twice: first within the zone, and then out of it."""
+    """A zone's hosts must be drained together, because draining them one by one would move some slots twice."""
     await run_ok(replica, "namespace", "create", "carts")
     await join(replica, "h1", "h2", zone="a")
     await join(replica, "h3", "h4", zone="b")

@@ -103,7 +103,9 @@ async def test_resize_tolerates_wrong_clock(tmp_path: Path, monkeypatch: pytest.
         assert code == 0, text
 
 
-async def test_resize_write_failure_reports_if_group_retired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_to_write_resize_file_reports_whether_group_retired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with run_replica() as former, run_replica(evolve(memory_settings(), await_restore=True)) as new:
         leader_epoch = await former.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("default", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
@@ -117,7 +119,7 @@ async def test_resize_write_failure_reports_if_group_retired(tmp_path: Path, mon
 
 
 async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> None:
-    """If the new group loses all disks, a restore from the resize file must not reuse versions or fencing tokens."""
+    """Restoring the state that a cluster resize saved must not reuse table versions or fencing tokens."""
     awaiting = evolve(memory_settings(), await_restore=True)
     async with run_replica() as former, run_replica(awaiting) as new, run_replica(awaiting) as third:
         leader_epoch = await former.wait_for_leader_epoch()
@@ -136,10 +138,9 @@ async def test_restoring_resize_file_starts_new_generation(tmp_path: Path) -> No
 
 
 async def test_interrupted_resize_resumes_only_in_successor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The resize completes from its file after the response to `EndGroup` is lost and the former replicas stop.
-
-    All namespaces were deleted beforehand, so the state is empty but not new.
-    """
+    """An interrupted resize must be resumable from its saved state, but only on the replicas that it was moving to."""
+    # The response to `EndGroup` is lost, and the former replicas stop. All namespaces were deleted beforehand, so the
+    # state is empty but not new.
     end, asked, file = AdminChanges.end_group, [], tmp_path / "state"
 
     async def lose_first_reply(self: AdminChanges, successor: str, addresses: tuple[str, ...]) -> None:
@@ -168,7 +169,7 @@ async def test_interrupted_resize_resumes_only_in_successor(tmp_path: Path, monk
 
 @pytest.mark.slow
 async def test_resize_to_remote_group_rejects_loopback_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replicas on other machines would reject every host that advertises a loopback address."""
+    """A resize to remote replicas must fail if a host advertises a loopback address, which they would reject."""
     monkeypatch.setattr(resize, "_wait_for_successor", lambda _: "new")
     for remote_step in ("_require_all", "_require_level", "restore_from"):
         monkeypatch.setattr(resize, remote_step, lambda *_, **__: None)

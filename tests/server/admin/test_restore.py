@@ -80,7 +80,7 @@ async def test_long_member_list_is_paginated(monkeypatch: pytest.MonkeyPatch) ->
     assert [each["name"] for each in listed["marked"]] == ["x"]
 
 
-async def test_inspect_reports_how_hosts_are_marked() -> None:
+async def test_inspect_reports_cordons_drains_and_weights() -> None:
     async with run_replica() as replica:
         leader_epoch = await replica.wait_for_leader_epoch()
         await leader_epoch.proposer.propose(CreateHostNamespace("carts", Policy.EXCLUSIVE, 4, LONG_TIMEOUTS))
@@ -151,7 +151,7 @@ async def test_new_leader_warns_about_missing_sidecars() -> None:
     assert min(each.name for each in HOSTS) in warned[0]["hosts"]
 
 
-async def test_only_same_restore_can_be_repeated(tmp_path: Path) -> None:
+async def test_restore_can_be_repeated_only_with_the_same_backup(tmp_path: Path) -> None:
     async with run_replica() as source:
         await fill(source)
         content = encode_state(source.state)
@@ -176,8 +176,8 @@ async def test_a_damaged_file_is_rejected_and_changes_nothing(damage: bytes | No
         assert target.state == before
 
 
-async def test_out_of_range_generation_error_names_source(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stores keep fencing tokens as signed 64-bit numbers, with the generation in the upper half."""
+async def test_too_high_generation_error_names_the_flag_or_clock_as_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Stores keep fencing tokens as signed 64-bit numbers, with the generation in the upper half.
     async with run_replica() as target:
         with pytest.raises(RestoreRejectedError, match="generation 2147483648, from --at-least-generation, exceeds"):
             await target.admin.restorer.restore(encode_state(ReplicatedState()), 1 << 31)
@@ -238,7 +238,7 @@ async def test_restored_namespace_remembers_its_store() -> None:
 
 
 async def test_no_host_joins_during_a_restore_even_across_elections(tmp_path: Path) -> None:
-    """Runs the whole recovery from the loss of all replicas, while a host and a sidecar keep trying to connect."""
+    # Runs the whole recovery from the loss of all replicas, while a host and a sidecar keep trying to connect.
     async with run_replica(disk_settings(tmp_path / "one")) as source:
         await fill(source)
         leader_epoch = await source.wait_for_leader_epoch()

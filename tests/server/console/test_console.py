@@ -100,7 +100,7 @@ async def test_the_console_and_lookup_count_owned_keys() -> None:
 
 
 @pytest.mark.slow
-async def test_move_is_shown_and_counted() -> None:
+async def test_manual_actor_move_appears_in_console_and_metrics() -> None:
     store = MemoryStore()
     async with (
         run_replica() as replica,
@@ -186,7 +186,7 @@ async def test_cross_origin_requests_are_rejected(headers: dict[str, str]) -> No
 
 
 async def test_advertised_name_is_case_insensitive() -> None:
-    """Browsers send host names in lower case."""
+    """The console must accept its advertised host name in lower case, because browsers send host names that way."""
     async with run_replica(evolve(memory_settings(), advertise_host="Placement.Example")) as replica:
         headers = {"Origin": "http://placement.example", "Host": "placement.example"}
         assert (await post_request(get_console_url(replica), "state", {}, headers))[0] == 200

@@ -72,7 +72,7 @@ async def test_waiting_slots_are_listed_per_actor_type() -> None:
     assert [view._render_table(namespace, kind, waiting)["waiting"] for kind in ("Cart", "Lamp")] == [[3, 4], []]
 
 
-async def test_member_pagination_and_lookup_without_owner() -> None:
+async def test_members_are_paginated_and_lookup_reports_a_missing_owner() -> None:
     leader = await start_leader("a", "b", "c")
     namespace = leader.state.host_namespaces["first"]
     assert [each.name for each in views.list_members("first", namespace, None, after="b")] == ["c"]
@@ -107,7 +107,7 @@ async def test_leader_exports_every_namespace_gauge() -> None:
     assert empty <= {"vanished_seconds", "recent_losses", "failing_work"}, f"gauges without a value: {empty}"
 
 
-async def test_a_rejected_request_reports_its_own_error() -> None:
+async def test_invalid_admin_request_is_rejected_with_a_specific_error() -> None:
     with pytest.raises(StatusError, match="malformed message"):
         decode_message(admin_pb2.MarkHostRequest, b"\xff")
     with pytest.raises(StatusError, match="host"):

@@ -75,7 +75,7 @@ async def test_sidecars_survive_full_outage_and_leader_crash(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.process
 async def test_half_close_ends_stream_during_write(tmp_path: Path) -> None:
-    """A half-close right after the first report races with the server's first orders. Every stream must still end."""
+    """A stream that a sidecar half-closes must end, even if the replica is writing to it at that moment."""
     flags = ("--disseminate-timeout", f"{DEADLINE_S:g}s")  # on a busy machine, 100 first messages take long
     async with Cluster(1, "memory", directory=tmp_path, flags=flags) as cluster:
         connector = Connector(tuple(cluster.addresses))

@@ -150,7 +150,8 @@ async def test_a_silent_sentry_times_out(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 async def test_dropped_connection_raises_sentry_error(tmp_path: Path) -> None:
-    """Sentry drops connections when it restarts. Any exception but `SentryError` would stop renewals permanently."""
+    """A dropped connection must raise `SentryError`, because other exceptions permanently stop certificate renewal."""
+    # Sentry drops connections when it restarts.
 
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
@@ -213,7 +214,8 @@ async def test_a_sidecar_cannot_impersonate_a_replica(part: str, other: str, tmp
 
 
 async def test_sentry_certificate_grants_no_operator_access(tmp_path: Path) -> None:
-    """The certificate is valid for a replica, even with an engine that has no links between replicas."""
+    """A certificate from Dapr's Sentry must be valid for a replica, but must not authorize admin commands."""
+    # The memory engine has no links between replicas, and the certificate must be valid nevertheless.
     files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
     async with replicas.run_replica(settings.with_certificates(files)) as replica:

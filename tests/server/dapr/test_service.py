@@ -98,7 +98,7 @@ async def test_a_message_over_the_limit_is_rejected() -> None:
 
 
 async def test_a_silent_host_is_disconnected_at_the_round_timeout() -> None:
-    """Checks SlowHostIsolation over gRPC. The error message matches that of Dapr's placement service."""
+    # Checks SlowHostIsolation over gRPC. The error message matches that of Dapr's placement service.
     first, silent = make_report("10.0.0.1:50002", "Cart"), make_report("10.0.0.2:50002", "Cart")
     async with (
         run_replica(memory_settings(round_timeout_ms=2000)) as replica,
@@ -136,7 +136,8 @@ async def test_stopping_ends_streams_and_keeps_members() -> None:
 
 
 async def test_leader_without_quorum_pushes_no_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A deposed leader's table may be stale (TableMonotonic), so a push needs a quorum check or a committed batch."""
+    """A leader must confirm its quorum before it sends a table to a sidecar, because its table may be stale."""
+    # Checks TableMonotonic. A committed batch also confirms the quorum.
     member, caller = make_report("10.0.0.1:50002", "Cart"), make_report("10.0.0.9:50002")
 
     async def read_barrier(*, timeout_ms: int) -> int:
@@ -194,7 +195,7 @@ async def test_placement_state_matches_dapr_json() -> None:
 
 @pytest.mark.slow
 async def test_replica_survives_fuzzed_input() -> None:
-    """Sends random bytes and protocol prefixes with garbage to both ports, and corrupt reports on gRPC streams."""
+    # Sends random bytes and protocol prefixes with garbage to both ports, and corrupt reports on gRPC streams.
     noise = random.Random(20)
     report = make_report("10.0.0.1:50002", "Cart")
     async with run_replica() as replica, connect_sidecar(replica.grpc_port, report) as dapr:
@@ -268,7 +269,7 @@ async def test_stalled_stream_is_closed_to_free_send_window() -> None:
 
 
 async def test_an_unexpected_log_error_does_not_stall_a_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error starts a new epoch, in which the sidecar reconnects and is served."""
+    """An unexpected consensus error must start a new epoch, in which sidecars reconnect and are served."""
     report = make_report("10.0.0.1:50002", "Cart")
     async with run_replica() as replica, connect_sidecar(replica.grpc_port) as dapr:
         original, failures = replica.engine.propose, [ZeroDivisionError("a bug")]

@@ -87,7 +87,7 @@ VIOLATIONS: dict[str, Callable[[int], dict[str, Any]]] = {
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("relayed", [False, True])
 @pytest.mark.parametrize("expected", VIOLATIONS)
-async def test_violation_closes_only_its_stream(expected: str, relayed: bool) -> None:
+async def test_protocol_violation_closes_only_the_offending_stream(expected: str, relayed: bool) -> None:
     async with ActorTestCluster([Cart], hosts=4, replicas=3) as cluster, join(cluster, relayed=relayed) as guest:
         before = count_disconnects(cluster)
         with suppress(StatusError):
@@ -185,7 +185,9 @@ def test_largest_reports_are_within_the_limits() -> None:
     st.sampled_from([0, 1]),
     st.sets(st.integers(0, 9), max_size=2),
 )
-def test_split_renewal_applies_atomically(changes: list[str], base_number: int, lost: set[int]) -> None:
+def test_renewal_split_into_several_messages_applies_atomically(
+    changes: list[str], base_number: int, lost: set[int]
+) -> None:
     renewal = Renewal(
         *(2, 1, 1, 1, 2, base_number),
         dropped=tuple(SlotRun("Cart", slot, 1) for slot, each in enumerate(changes) if each == "d"),

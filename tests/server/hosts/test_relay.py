@@ -48,7 +48,7 @@ def make_hello(name: str = "h1") -> relays_pb2.RelayedMessage:
     return relays_pb2.RelayedMessage(message=host_pb2.HostMessage(hello=convert.encode_hello(hello)))
 
 
-async def test_relay_exceeds_per_connection_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_relay_carries_more_host_streams_than_the_grpc_stream_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LeaderRunner, "receive", lambda *_, **__: None)  # open streams without creating members
     count = STREAMS_PER_CONNECTION_MAX + 100
     async with run_replica() as replica:
@@ -81,7 +81,7 @@ async def test_relay_exceeds_per_connection_stream_limit(monkeypatch: pytest.Mon
         await relay.close()
 
 
-async def test_repeated_messages_are_sent_as_a_number() -> None:
+async def test_unchanged_renewal_is_relayed_as_only_its_sequence_number() -> None:
     settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=4, handoff=LONG_TIMEOUTS))
     async with run_replica(settings) as replica, open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         stream = await open_stream(channel, RELAY)

@@ -122,7 +122,7 @@ async def test_host_is_not_redirected_again_after_returning(monkeypatch: pytest.
 
 
 @pytest.mark.slow
-async def test_silent_replica_costs_one_connection_per_host(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hosts_leave_a_frozen_replica_with_one_new_connection_each(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quorum_probe, "HEAD_START_PER_HOST_S", 0.05)
     async with make_cluster() as cluster:
         await cluster.advance(8000)

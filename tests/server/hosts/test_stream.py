@@ -62,10 +62,8 @@ def make_cart_host(replica: Replica, name: str, store_id: str = "store", **optio
 
 
 async def test_removed_host_rejoins_as_new_incarnation() -> None:
-    """The host's slots are granted again without waiting for its lease to expire.
-
-    Closing the old stream often loses the deregistration, so the host repeats it on the next stream.
-    """
+    """A removed host that is still running must rejoin and get its slots back before its old lease would expire."""
+    # Closing the old stream often loses the deregistration, so the host repeats it on the next stream.
     async with ActorTestCluster([Cart]) as cluster:
         began_ms, runner = cluster.clock.now_ms(), cluster.hosts["host-1"].runner
         for _ in range(5):
@@ -162,7 +160,7 @@ async def read_table(watch: StreamCall) -> TableDelta:
 async def test_leaderless_replica_does_not_report_missing_namespace(
     replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The replica's log may be empty after a disk loss, so it cannot know whether the namespace exists."""
+    """A replica without a leader must not claim that a namespace is missing, because its own log may be incomplete."""
     request = host_pb2.WatchRequest(namespace="unknown", protocol_version=convert.PROTOCOL_VERSION)
     async with open_channel(f"127.0.0.1:{replica.grpc_port}") as channel:
         with monkeypatch.context() as patch:
@@ -199,7 +197,7 @@ def make_hello(address: str = "h:1", **changes: Any) -> host_pb2.HostMessage:
 
 
 async def test_replicas_preserve_unknown_host_fields(replica: Replica) -> None:
-    """A field that a newer host adds to its description is stored in the log and returned to operators."""
+    """Fields that a newer host adds to its description must be stored in the log and returned unchanged."""
     unknown = b"\xfa\x7f\x03new"  # field 2047, three bytes
     newer = make_hello().hello
     newer.host.MergeFromString(unknown)

@@ -27,7 +27,7 @@ async def test_stale_or_crashed_proposal_ends_epoch_once(outcome: object) -> Non
 
 
 @pytest.mark.virtual_time
-async def test_volatile_engine_raises_generation_only_once() -> None:
+async def test_in_memory_engine_keeps_its_generation_across_elections() -> None:
     settings = ServerSettings(healthz_port=None, metrics_enabled=False, engine=MemorySettings())
     replica = Replica(settings, Group().system("r1"))
     await replica.start()

@@ -105,7 +105,7 @@ async def test_a_uniformly_slow_cluster_keeps_a_leader_and_backs_off(bug: str) -
         assert await cluster.client.actor(Cart, "a").add() == 1
 
 
-async def test_quorum_checks_do_not_wait_for_fitness_retests() -> None:
+async def test_quorum_checks_are_not_delayed_by_slow_leaders_health_checks() -> None:
     async with ActorTestCluster([Cart], hosts=1, replicas=1) as cluster:
         await cluster.stop("host-1")
         await cluster.advance(3000)
@@ -129,7 +129,7 @@ async def test_elections_stop_when_all_ports_are_unreachable() -> None:
 
 
 @pytest.mark.parametrize("is_blocked", [False, True])
-async def test_load_neither_causes_nor_hides_a_port_fault(is_blocked: bool) -> None:
+async def test_busy_leader_steps_down_only_if_its_port_is_blocked(is_blocked: bool) -> None:
     async with make_cluster() as cluster:
         work = keep_busy(cluster.processes[FIRST], Random(1))
         await cluster.advance(5000)

@@ -87,7 +87,7 @@ async def test_upgrade_waits_for_last_replica_and_names_it(
 
 
 async def test_a_feature_level_report_expires(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The replica that sent the report may since have been downgraded."""
+    """The leader must forget which feature level a replica reported long ago, because replicas can be downgraded."""
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         leader, *followers = sorted(cluster.replicas.values(), key=Replica.leads, reverse=True)
         monkeypatch.setattr(leader.upgrade, "_settings", evolve(leader.settings, feature_level=PRESENT + 1))

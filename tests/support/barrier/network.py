@@ -116,11 +116,13 @@ class Sidecar:
         if order.phase is Phase.LOCK:
             self.locks += 1
             if self.locks > 1:
-                raise PropertyViolation("BarrierOrder", f"{self.name} received a lock while already locked")
+                raise PropertyViolation(
+                    "BarrierOrder", f"{self.name} received lock {order.version} while already locked"
+                )
         elif order.phase is Phase.UPDATE:
             self.install(order)
         elif self.locks == 0:
-            raise PropertyViolation("BarrierOrder", f"{self.name} got an unlock without a lock")
+            raise PropertyViolation("BarrierOrder", f"{self.name} received unlock {order.version} without a lock")
         else:
             self.locks -= 1
 
@@ -177,7 +179,9 @@ class BarrierNetwork:
 
     def _note_table(self) -> None:
         table = table_of(self.namespace.members)
-        assert self.tables.setdefault(self.namespace.version.wire, table) == table
+        assert self.tables.setdefault(self.namespace.version.wire, table) == table, (
+            f"version {self.namespace.version} has two tables: {self.tables[self.namespace.version.wire]} and {table}"
+        )
 
     def _commit(self, batch: ProposeBatch) -> BatchCommitted:
         committed = self.log.commit(batch)
@@ -316,9 +320,11 @@ class BarrierNetwork:
     def _apply_effect(self, effect: Effect) -> None:
         match effect:
             case ProposeBatch():
-                assert self.batch is None, "two batches in flight"
-                assert effect.upserts or effect.removals
-                assert len(effect.upserts) + len(effect.removals) <= self.settings.batch_items_max
+                assert self.batch is None, f"{effect} was proposed while {self.batch} is in flight"
+                assert effect.upserts or effect.removals, f"the batch is empty: {effect}"
+                assert len(effect.upserts) + len(effect.removals) <= self.settings.batch_items_max, (
+                    f"the batch exceeds {self.settings.batch_items_max} items: {effect}"
+                )
                 self.batch = effect
             case SendOrder():
                 self._send(effect)
@@ -377,10 +383,10 @@ class BarrierNetwork:
         for link in list(self.links.values()):
             if link.sidecar.gone and not link.hung_up:
                 self.hang_up(link)
-            moved = self.flow(link) or bool(link.unwritten) or moved
+            moved = self.deliver_pending(link) or bool(link.unwritten) or moved
         return moved
 
-    def flow(self, link: Link) -> bool:
+    def deliver_pending(self, link: Link) -> bool:
         """Deliver a stream's pending messages, except to a silent sidecar. Return whether any were pending."""
         moved = bool(link.unwritten or link.transport or link.uplink)
         while link.unwritten and link.stream_id in self.links:

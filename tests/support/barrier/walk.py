@@ -17,11 +17,11 @@ def _pick_link(network: BarrierNetwork, random: Random) -> Link | None:
     return random.choice(list(network.links.values())) if network.links else None
 
 
-def _start(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _start_sidecar(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     network.start_sidecar(random.choice(NAMES), random.choice(TYPE_SETS), heartbeats=random.random() < 0.4)
 
 
-def _stop(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
+def _stop_sidecar(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
     network.stop_sidecar(sidecar)
 
 
@@ -44,7 +44,7 @@ def _reconnect(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
         network.connect(sidecar)
 
 
-def _heartbeat(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
+def _send_heartbeat(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
     network.heartbeat(sidecar)
 
 
@@ -61,43 +61,43 @@ def _raise_generation(network: BarrierNetwork, _random: Random, _: Sidecar) -> N
     network.raise_generation()
 
 
-def _advance(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _advance_time(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     network.advance(random.choice([10, 100, 500, 1000]))
 
 
-def _flow(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _deliver_pending(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     link = _pick_link(network, random)
     if link is not None:
-        network.flow(link)
+        network.deliver_pending(link)
 
 
-def _move(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _move_one_message(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     link = _pick_link(network, random)
     if link is not None:
         move_one_message(network, link, random.randrange(3))
 
 
 STEPS: dict[Step, int] = {
-    _start: 20,
-    _stop: 2,
+    _start_sidecar: 20,
+    _stop_sidecar: 2,
     _change_types: 20,
     _set_silent: 20,
     _hang_up: 20,
     _reconnect: 70,
-    _heartbeat: 50,
+    _send_heartbeat: 50,
     _finish_batch: 200,
     _change_leader: 3,
     _raise_generation: 3,
-    _advance: 90,
-    _flow: 150,
-    _move: 450,
+    _advance_time: 90,
+    _deliver_pending: 150,
+    _move_one_message: 450,
 }
 
 
 def walk(network: BarrierNetwork, random: Random, steps: int) -> None:
     """Take random steps, then check convergence. Raises PropertyViolation."""
     for _ in range(steps):
-        step = _start if not network.sidecars else random.choices(list(STEPS), list(STEPS.values()))[0]
+        step = _start_sidecar if not network.sidecars else random.choices(list(STEPS), list(STEPS.values()))[0]
         sidecar = random.choice(network.sidecars) if network.sidecars else Sidecar("", (), heartbeats=False)
         step(network, random, sidecar)
     network.settle()

@@ -275,7 +275,7 @@ class EngineConformance:
             indexes = await asyncio.gather(*(engine.read_barrier(timeout_ms=TIMEOUT_MS) for _ in range(200)))
             assert len(indexes) == 200
 
-    async def test_raising_command_counts_as_applied(self, cluster: Cluster) -> None:
+    async def test_command_that_raises_an_exception_counts_as_applied(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         bad = await engine.propose(RAISE + b"on purpose", timeout_ms=TIMEOUT_MS)
         assert isinstance(bad.result, RuntimeError)
@@ -283,7 +283,7 @@ class EngineConformance:
         assert good.index > bad.index
         assert await wait_for_agreement(cluster) == [RAISE + b"on purpose", b"after"]
 
-    async def test_command_size_limit(self, cluster: Cluster) -> None:
+    async def test_oversized_command_is_rejected(self, cluster: Cluster) -> None:
         engine = cluster.engines[await cluster.leader()]
         assert engine.limits == LIMITS
         with pytest.raises(NotApplied):
@@ -316,7 +316,7 @@ class EngineConformance:
         assert observed[-1] == engine.leadership()
         assert [leadership.term for leadership in observed] == sorted(leadership.term for leadership in observed)
 
-    async def test_followers_reject_and_name_the_leader(self, cluster: Cluster) -> None:
+    async def test_followers_reject_proposals_and_name_the_leader(self, cluster: Cluster) -> None:
         skip_unless_supported(cluster, replicas=3)
         leader = await cluster.leader()
         followers = [name for name in cluster.replica_ids if name != leader]
@@ -457,7 +457,7 @@ class EngineConformance:
         if Ability.COMPACT in cluster.abilities:
             assert cluster.state_machines[away].restores > 0, f"{away} caught up without a snapshot"
 
-    async def test_restart_from_snapshot_and_log(self, cluster: Cluster) -> None:
+    async def test_restart_recovers_commands_from_snapshot_and_log(self, cluster: Cluster) -> None:
         skip_unless_supported(cluster, Ability.DURABLE, Ability.COMPACT)
         before = [b"%d" % number for number in range(10)]
         for command in before[:6]:

@@ -173,7 +173,7 @@ class EngineCluster(ProcessCluster):
         await super().close()
         if self.violations:
             raise self.violations[0]
-        assert not self.failures
+        assert not self.failures, f"engines failed: {self.failures}"
 
     def engine(self, replica_id: str) -> PysyncobjEngine:
         """Return the engine with its real type."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from attrs import define, field
 
-from callboard.consensus.interface import Peer
+from callboard.consensus import interface
 from callboard.consensus.pysyncobj_engine.codec import BadMessage
 from callboard.consensus.pysyncobj_engine.environment import Environment
 from callboard.consensus.pysyncobj_engine.identity import Directory
@@ -47,7 +47,7 @@ class Recorder:
 
 
 @define
-class Side:
+class Peer:
     """One replica's links and directory, without a Raft core."""
 
     links: RaftLinks
@@ -70,19 +70,19 @@ class Group:
             for other in IDS:
                 if one != other:
                     self.directories[one].register_peer(self.directories[other].build_hello())
-        self.sides: dict[str, Side] = {}
-        self.callers: list[Caller] = []
+        self.peers: dict[str, Peer] = {}
+        self.connections: list[RawConnection] = []
 
     def files(self, *names: Name, ca: CertificateAuthority | None = None) -> TlsFiles:
         directory = self.tmp_path / f"certificates-{len(list(self.tmp_path.iterdir()))}"
         return (ca or self.ca).write(directory, *names)
 
     def options(self, replica: str) -> PysyncobjOptions:
-        ports = {other: side.links.port for other, side in self.sides.items()}
+        ports = {other: peer.links.port for other, peer in self.peers.items()}
         return PysyncobjOptions(
             data_dir=self.tmp_path,
             replica_id=replica,
-            peers=tuple(Peer(other, "127.0.0.1", ports.get(other, 1)) for other in IDS if other != replica),
+            peers=tuple(interface.Peer(other, "127.0.0.1", ports.get(other, 1)) for other in IDS if other != replica),
             tls=CertificateReloader(self.files(replica_identity(replica))) if self.tls else None,
             reconnect_ms=20,
             silence_ms=60_000,
@@ -91,42 +91,42 @@ class Group:
 
     async def start(
         self, replica: str, change: Callable[[PysyncobjOptions], PysyncobjOptions] = lambda options: options
-    ) -> Side:
+    ) -> Peer:
         events = Recorder()
         links = RaftLinks(change(self.options(replica)), self.directories[replica], events, Environment())
         await links.start()
-        side = Side(links, events, self.directories[replica])
-        self.sides[replica] = side
-        return side
+        peer = Peer(links, events, self.directories[replica])
+        self.peers[replica] = peer
+        return peer
 
-    async def call(self, replica: str, context: ssl.SSLContext | None = None) -> Caller:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self.sides[replica].links.port, ssl=context)
-        caller = Caller(reader, writer)
-        self.callers.append(caller)
-        return caller
+    async def call(self, replica: str, context: ssl.SSLContext | None = None) -> RawConnection:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.peers[replica].links.port, ssl=context)
+        connection = RawConnection(reader, writer)
+        self.connections.append(connection)
+        return connection
 
-    async def greet(self, context: ssl.SSLContext | None = None, **changes: str) -> Caller:
+    async def send_hello(self, context: ssl.SSLContext | None = None, **changes: str) -> RawConnection:
         """Connect to replica a and send replica b's hello, with `changes` applied."""
-        caller = await self.call("a", context)
-        caller.send(msgspec.msgpack.encode(msgspec.structs.replace(self.directories["b"].build_hello(), **changes)))
-        return caller
+        connection = await self.call("a", context)
+        connection.send(msgspec.msgpack.encode(msgspec.structs.replace(self.directories["b"].build_hello(), **changes)))
+        return connection
 
-    async def complete_handshake(self) -> Caller:
+    async def complete_handshake(self) -> RawConnection:
         """Complete a handshake with replica a, posing as replica b."""
-        caller = await self.greet()
-        await caller.frame()
-        return caller
+        connection = await self.send_hello()
+        await connection.read_frame()
+        return connection
 
     async def close(self) -> None:
-        for caller in self.callers:
-            caller.writer.transport.abort()
-        for side in self.sides.values():
-            await side.links.close()
+        for connection in self.connections:
+            connection.writer.transport.abort()
+        for peer in self.peers.values():
+            await peer.links.close()
 
 
 @define
-class Caller:
-    """A raw connection."""
+class RawConnection:
+    """A connection to a replica's Raft port on which the test sends and reads frames itself."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -134,11 +134,11 @@ class Caller:
     def send(self, payload: bytes) -> None:
         self.writer.write(encode_frame(payload))
 
-    async def frame(self) -> bytes:
+    async def read_frame(self) -> bytes:
         length, _ = struct.unpack("<II", await self.reader.readexactly(8))
         return await self.reader.readexactly(length)
 
-    async def is_cut_off(self) -> bool:
+    async def wait_until_closed(self) -> bool:
         """Return True once the peer has closed the connection. Raises TimeoutError if it stays open."""
         async with asyncio.timeout(DEADLINE_S):
             try:

@@ -75,7 +75,8 @@ def _check_no_member_is_removed(network: ProtocolNetwork) -> None:
     if not _converges_within(network, LONGER_THAN_FAILURE_MS):
         for problem in _list_served_twice(network):
             raise PropertyViolation("ExactlyOneAfterHeal", problem)
-        raise PropertyViolation("Convergence", f"not converged {LONGER_THAN_FAILURE_MS} ms after a join")
+        problems = [*_list_unconverged(network), *_list_unserved(network)]
+        raise PropertyViolation("Convergence", f"not converged {LONGER_THAN_FAILURE_MS} ms after a join: {problems}")
     network.advance(LONGER_THAN_FAILURE_MS, settle=True)
     if before - network.members:
         text = f"healthy members {sorted(before - network.members)} were removed"

@@ -145,7 +145,9 @@ class ProtocolNetwork:
         if NAMESPACE in self.state.host_namespaces:
             namespace = self.namespace
             digest = build_view(namespace).digest
-            assert self.digests.setdefault(namespace.version.wire, digest) == digest
+            assert self.digests.setdefault(namespace.version.wire, digest) == digest, (
+                f"version {namespace.version} has two digests: {self.digests[namespace.version.wire]!r} and {digest!r}"
+            )
             members = {member.incarnation for member in namespace.members.values()}
             self.removed |= self.members - members
             self.members = members
@@ -255,7 +257,7 @@ class ProtocolNetwork:
             if path.process is process:
                 path.up.append(None)
 
-    def deliver_up(self, path: Path) -> None:
+    def deliver_to_leader(self, path: Path) -> None:
         event = path.up.popleft()
         if event is None:
             self.dispatch_to_leader(path.leader, StreamEnded(path.stream_id))
@@ -264,14 +266,14 @@ class ProtocolNetwork:
         else:
             self.dispatch_to_leader(path.leader, event)
 
-    def deliver_down(self, path: Path) -> None:
+    def deliver_to_host(self, path: Path) -> None:
         event = path.down.popleft()
         process = path.process
         if process.crashed:
             return
         self.dispatch_to_host(process, Disconnected(path.connection) if event is None else event)
 
-    def corrupt_down(self, path: Path) -> None:
+    def corrupt_message_to_host(self, path: Path) -> None:
         """Corrupt the next message to the host, if it is a table delta."""
         event = path.down[0] if path.down else None
         if isinstance(event, TableReceived) and event.delta.changes:
@@ -285,7 +287,7 @@ class ProtocolNetwork:
         while self.true_ms < until_ms:
             self.true_ms = self._next_ms(until_ms)
             if settle:
-                self.flow_all()
+                self.deliver_all()
             for leader_epoch in self.leader_epochs:
                 due_ms = leader_epoch.protocol.next_deadline_ms()
                 if due_ms is not None and leader_epoch.clock.read(self.true_ms) >= due_ms:
@@ -310,7 +312,7 @@ class ProtocolNetwork:
                     "Convergence", f"a tick at {now_ms} ms left {process.name}'s next deadline at {following} ms"
                 )
 
-    def flow_all(self) -> None:
+    def deliver_all(self) -> None:
         """Commit all entries, deliver all messages and drain idle slots, until nothing is pending."""
         for _ in range(200):
             busy = False
@@ -323,16 +325,18 @@ class ProtocolNetwork:
                     busy = True
             for path in list(self.paths):
                 while path.up and path in self.paths:
-                    self.deliver_up(path)
+                    self.deliver_to_leader(path)
                     busy = True
                 while path.down and not path.process.paused:
-                    self.deliver_down(path)
+                    self.deliver_to_host(path)
                     busy = True
             for process in self.processes:
                 busy = self.drain(process) or busy
             if not busy:
                 return
-        raise PropertyViolation("Convergence", "messages are still in flight after 200 rounds of delivery")
+        queued = [(path.process.name, [*path.up, *path.down]) for path in self.paths if path.up or path.down]
+        text = f"still busy after 200 rounds of delivery: {len(self.entries)} uncommitted entries, messages {queued}"
+        raise PropertyViolation("Convergence", text)
 
     # ---- turns
 
@@ -410,7 +414,7 @@ class ProtocolNetwork:
                 self.entries.append(Entry(leader_epoch, proposal_id, command))
                 return
             case ProbePort():
-                raise AssertionError("no host in this network reports an unreachable peer")
+                raise AssertionError(f"unexpected {effect}: no host in this network reports an unreachable peer")
             case _:
                 pass
         path = next((each for each in self.paths if each.stream_id == effect.stream_id), None)
@@ -467,14 +471,16 @@ class ProtocolNetwork:
         actual = make_view(view.version, view.slot_bits, view.hosts, view.tables).digest
         if not actual == view.digest == self.digests[view.version]:
             raise PropertyViolation(
-                "TableAgreement", f"{process.name}'s table {view.version} differs from the committed one"
+                "TableAgreement",
+                f"{process.name}'s table {view.version} has digest {actual.hex()} and claims {view.digest.hex()}, "
+                f"but the committed one has {self.digests.get(view.version, b'').hex()}",
             )
         process.version = view.version
 
     def _apply_host_effect(self, process: Process, effect: HostEffect) -> None:
         match effect:
             case SendHello() | SendRenewal() | SendDeregistration() | SendTableRequest():
-                self._send_up(process, effect)
+                self._send_to_leader(process, effect)
             case TableInstalled():
                 self._check_table(process)
             case Granted(spans, again) if not again:
@@ -506,7 +512,7 @@ class ProtocolNetwork:
                     turn.cut_off = True
                 process.draining.difference_update(slots_of(*spans))
 
-    def _send_up(
+    def _send_to_leader(
         self, process: Process, effect: SendHello | SendRenewal | SendDeregistration | SendTableRequest
     ) -> None:
         """Send a host's message on the newest path of its connection."""

@@ -69,7 +69,7 @@ class ProtocolPlayer(ProtocolNetwork):
         word, *arguments = line.split()
         command: Callable[..., None] = getattr(self, "do_" + word)
         command(*arguments)
-        self.flow_all()
+        self.deliver_all()
         if self._routine:
             self._write(f"(renewals answered without news: {self._routine})")
             self._routine = 0
@@ -117,7 +117,7 @@ class ProtocolPlayer(ProtocolNetwork):
         self.tick(process)
         for path in self.paths:
             while path.process is process and path.down:
-                self.deliver_down(path)
+                self.deliver_to_host(path)
 
     def do_cut(self, label: str) -> None:
         process = self._process(label)
@@ -135,7 +135,7 @@ class ProtocolPlayer(ProtocolNetwork):
     # -- messages arrive immediately, and time passes from one deadline to the next
 
     def _next_ms(self, until_ms: int) -> int:
-        self.flow_all()
+        self.deliver_all()
         due = [each.protocol.next_deadline_ms() for each in self.leader_epochs]
         due += [each.protocol.next_deadline_ms() for each in self.processes if not each.crashed and not each.paused]
         return max(self.true_ms, min(until_ms, *(each for each in due if each is not None)))

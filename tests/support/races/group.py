@@ -101,9 +101,8 @@ class Group(Machine):
         for engine in self.engines.values():
             engine.regain_contact()
         await advance(500)
-        assert [name for name, each in self.replicas.items() if each.leads()] == [self.log.leader], (
-            f"{self.log.leader} is not the only leader"
-        )
+        leaders = [name for name, each in self.replicas.items() if each.leads()]
+        assert leaders == [self.log.leader], f"the leaders are {leaders}, expected only {self.log.leader}"
         return self.replicas[self.log.leader or ""]
 
     async def end(self) -> None:

@@ -28,12 +28,12 @@ Event: TypeAlias = tuple[str, object, Callable[[], object]]
 """An enabled event: its kind, its target, and the function that triggers it."""
 
 
-async def nothing() -> None:
-    """Do nothing, for an access that only waits."""
+async def do_nothing() -> None:
+    """Do nothing, for an operation that only waits."""
 
 
 @define(eq=False)
-class Access:
+class SuspendedOperation:
     """A suspended operation.
 
     It can fail with `rejection`, which means that `work` never runs, or with `unknown`, which means that it may. None
@@ -48,7 +48,7 @@ class Access:
     """The context variables of the task that waits."""
     ended: asyncio.Future[None] = field(factory=lambda: asyncio.get_running_loop().create_future())
     outcome: asyncio.Future[Any] | None = None
-    """The result of `work`, if it started before the access ended."""
+    """The result of `work`, if it started before the operation ended."""
 
     def __str__(self) -> str:
         return self.kind
@@ -61,18 +61,18 @@ class Access:
 
 
 class Gate:
-    """Holds suspended accesses. `kinds` lists the kinds that a script may hold."""
+    """Holds suspended operations. `kinds` lists the kinds that a script may hold."""
 
     def __init__(self, *kinds: str) -> None:
         self.kinds = kinds
         self.held: set[str] = set()
-        self.waiting: list[Access] = []
-        self.failed: list[Access] = []
-        """Accesses that the test has ended with an error."""
-        self._abandoned: list[Access] = []
-        """Abandoned accesses, which can still take effect."""
+        self.waiting: list[SuspendedOperation] = []
+        self.failed: list[SuspendedOperation] = []
+        """Operations that the test has ended with an error."""
+        self._abandoned: list[SuspendedOperation] = []
+        """Abandoned operations, which can still take effect."""
 
-    async def access(
+    async def run(
         self,
         kind: str,
         work: Callable[[], Awaitable[Result]],
@@ -80,77 +80,77 @@ class Gate:
         rejection: Exception | None = None,
         unknown: Exception | None = None,
     ) -> Result:
-        """Return the result of `work` once the test releases the access."""
+        """Return the result of `work` once the test releases the operation."""
         if kind not in self.held:
             return await work()
-        access = Access(kind, work, rejection, unknown)
-        self.waiting.append(access)
+        operation = SuspendedOperation(kind, work, rejection, unknown)
+        self.waiting.append(operation)
         try:
-            await access.ended
+            await operation.ended
         except (asyncio.CancelledError, Exception) as error:
-            if unknown is not None and error is not rejection and access.outcome is None:
-                self._abandoned.append(access)
+            if unknown is not None and error is not rejection and operation.outcome is None:
+                self._abandoned.append(operation)
             raise
         finally:
             with suppress(ValueError):
-                self.waiting.remove(access)
-        return await (work() if access.outcome is None else await_shielded(access.outcome))
+                self.waiting.remove(operation)
+        return await (work() if operation.outcome is None else await_shielded(operation.outcome))
 
-    def reply(self, access: Access) -> None:
-        """Release an access."""
-        self.waiting.remove(access)
-        if not access.ended.done():
-            access.ended.set_result(None)
+    def reply(self, operation: SuspendedOperation) -> None:
+        """Release an operation."""
+        self.waiting.remove(operation)
+        if not operation.ended.done():
+            operation.ended.set_result(None)
 
-    def fail(self, access: Access, error: Exception) -> None:
-        """End an access with an error."""
-        self.waiting.remove(access)
-        if not access.ended.done():
-            self.failed.append(access)
-            access.ended.set_exception(error)
-            access.ended.exception()  # its task may be cancelled before it retrieves the error
+    def fail(self, operation: SuspendedOperation, error: Exception) -> None:
+        """End an operation with an error."""
+        self.waiting.remove(operation)
+        if not operation.ended.done():
+            self.failed.append(operation)
+            operation.ended.set_exception(error)
+            operation.ended.exception()  # its task may be cancelled before it retrieves the error
 
-    def lose_reply(self, access: Access) -> None:
-        """Apply an access, and fail it with an unknown outcome."""
-        assert access.unknown is not None
-        access.apply_effect()
-        self.fail(access, access.unknown)
+    def lose_reply(self, operation: SuspendedOperation) -> None:
+        """Apply an operation, and fail it with an unknown outcome."""
+        assert operation.unknown is not None
+        operation.apply_effect()
+        self.fail(operation, operation.unknown)
 
-    def free(self, *kinds: str) -> None:
-        """Release and stop holding the given kinds of access, or by default all kinds."""
+    def release(self, *kinds: str) -> None:
+        """Release and stop holding the given kinds of operation, or by default all kinds."""
         self.held -= set(kinds or self.held)
-        for access in [each for each in self.waiting if each.kind not in self.held]:
-            self.reply(access)
+        for operation in [each for each in self.waiting if each.kind not in self.held]:
+            self.reply(operation)
 
-    def _arrive_late(self, access: Access) -> None:
-        self._abandoned.remove(access)
-        access.apply_effect()
+    def _apply_late(self, operation: SuspendedOperation) -> None:
+        self._abandoned.remove(operation)
+        operation.apply_effect()
 
     def events(self) -> Iterator[Event]:
         """Yield the gate's enabled events."""
         for kind in self.kinds:
             if kind in self.held:
-                yield "no longer held", kind, partial(self.free, kind)
+                yield "no longer held", kind, partial(self.release, kind)
             else:
                 yield "held", kind, partial(self.held.add, kind)
-        for access in self.waiting:
-            yield "answered", access, partial(self.reply, access)
-            if access.outcome is None and access.work is not nothing:
-                yield "carried out", access, access.apply_effect
-            if access.outcome is None and access.rejection is not None:
-                yield "refused", access, partial(self.fail, access, access.rejection)
-            if access.unknown is not None:
-                yield "timed out", access, partial(self.fail, access, access.unknown)
-                yield "answer lost", access, partial(self.lose_reply, access)
-        for access in self._abandoned:
-            yield "carried out late", access, partial(self._arrive_late, access)
+        for operation in self.waiting:
+            yield "answered", operation, partial(self.reply, operation)
+            if operation.outcome is None and operation.work is not do_nothing:
+                yield "carried out", operation, operation.apply_effect
+            if operation.outcome is None and operation.rejection is not None:
+                yield "refused", operation, partial(self.fail, operation, operation.rejection)
+            if operation.unknown is not None:
+                yield "timed out", operation, partial(self.fail, operation, operation.unknown)
+                yield "answer lost", operation, partial(self.lose_reply, operation)
+        for operation in self._abandoned:
+            yield "carried out late", operation, partial(self._apply_late, operation)
 
 
 class HeldStore:
-    """A state store whose accesses have the kind "store".
+    """A state store whose operations have the kind "store".
 
     `stored` is the underlying store, which never waits. If `replies` is set, no response is lost. `on_access` receives
-    the name and arguments of each access as it begins.
+    the name and arguments of each operation as it begins.
     """
 
     def __init__(self, gate: Gate, on_access: Callable[[str, dict[str, Any]], None] = lambda *_: None) -> None:
@@ -162,14 +162,14 @@ class HeldStore:
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         method = getattr(self.stored, name)
 
-        async def access(*arguments: Any, **named: Any) -> Any:
+        async def call(*arguments: Any, **named: Any) -> Any:
             self._on_access(name, inspect.signature(method).bind(*arguments, **named).arguments)
             work = partial(method, *arguments, **named)
-            return await self._gate.access(
+            return await self._gate.run(
                 "store", work, unknown=None if self.replies else StoreUnavailableError("no answer")
             )
 
-        return access
+        return call
 
 
 class HeldEngine:
@@ -199,14 +199,12 @@ class HeldEngine:
     async def propose(self, command: bytes, *, timeout_ms: int) -> ApplyResult:
         """See `Engine`."""
         work = partial(self._engine.propose, command, timeout_ms=timeout_ms)
-        return await self._gate.access(
-            "proposal", work, rejection=NotApplied("full"), unknown=OutcomeUnknown("silence")
-        )
+        return await self._gate.run("proposal", work, rejection=NotApplied("full"), unknown=OutcomeUnknown("silence"))
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
         """See `Engine`."""
         work = partial(self._engine.read_barrier, timeout_ms=timeout_ms)
-        return await self._gate.access("read", work, rejection=ReadFailed("no quorum"))
+        return await self._gate.run("read", work, rejection=ReadFailed("no quorum"))
 
 
 @define
@@ -222,17 +220,17 @@ class _HeldCall:
 
     async def read(self) -> bytes | None:
         message: bytes | None = await self._call.read()
-        await self._gate.access(f"{self._node} reads", nothing)
+        await self._gate.run(f"{self._node} reads", do_nothing)
         return message
 
     async def write(self, message: bytes) -> None:
         await self._call.write(message)
-        await self._gate.access(f"{self._node} writes", nothing)
+        await self._gate.run(f"{self._node} writes", do_nothing)
 
 
 @define
 class HeldTransport:
-    """A node's transport. Its stream accesses have the kinds "NODE reads" and "NODE writes"."""
+    """A node's transport. Its stream operations have the kinds "NODE reads" and "NODE writes"."""
 
     _gate: Gate
     _node: str

@@ -74,7 +74,7 @@ class Machine:
         """Check the invariants after a step."""
 
     def check_at_rest(self) -> None:
-        """Check the invariants that apply when the loop is idle and no access is held."""
+        """Check the invariants that apply when the loop is idle and no operation is held."""
 
     async def reuse(self) -> None:
         """Use the script's ids and connections again, and require success."""
@@ -147,28 +147,32 @@ class Machine:
                 await self._step(script[0], kind, target, gap)
                 await self._after_step()
         self.steps.append("all accesses are released")
-        self.gate.free()
+        self.gate.release()
         await settle()
         await self._after_step()
         self.check_at_rest()
         await self.end()
         await settle()
         self._raise_failures()
-        assert asyncio.all_tasks() == {asyncio.current_task()}, "a task leaked"
+        assert asyncio.all_tasks() == {asyncio.current_task()}, (
+            f"tasks leaked: {asyncio.all_tasks() - {asyncio.current_task()}}"
+        )
         left = [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]
         assert not left, f"timers leaked: {left}"
 
     async def _step(self, profile: int, kind: int, target: int, gap: int) -> None:
         due_s, self._almost_due_s = self._almost_due_s, None
         if due_s is None:
-            await self._happen([*self.events(), *self.gate.events(), *self._times()], profile, kind, target)
+            await self._trigger_event(
+                [*self.events(), *self.gate.events(), *self._time_events()], profile, kind, target
+            )
         else:
             lead = LEADS[gap % len(LEADS)]
             if lead < 0:
                 self._reach(due_s)
                 await self._iterate(-lead)
             replies = [each for each in self.gate.events() if each[0] == "answered" and kind % 4]
-            await self._happen(replies or [*self.events(), *self.gate.events()], profile, kind // 4, target)
+            await self._trigger_event(replies or [*self.events(), *self.gate.events()], profile, kind // 4, target)
             if lead >= 0:
                 await self._iterate(lead)
                 self._reach(due_s)
@@ -176,7 +180,7 @@ class Machine:
         if self._almost_due_s is None:
             await self._iterate(GAPS[gap % len(GAPS)])
 
-    async def _happen(self, events: Iterable[Event], profile: int, kind: int, target: int) -> None:
+    async def _trigger_event(self, events: Iterable[Event], profile: int, kind: int, target: int) -> None:
         by_kind: dict[str, list[Event]] = {}
         for event in events:
             by_kind.setdefault(event[0], []).append(event)
@@ -211,7 +215,7 @@ class Machine:
 
     # -- time ------------------------------------------------------------------------------------------------------
 
-    def _times(self) -> Iterator[Event]:
+    def _time_events(self) -> Iterator[Event]:
         for pause_ms in self.pauses_ms:
             yield "time passes", f"{pause_ms} ms", partial(advance, pause_ms)
         now_s = self.loop.time()

@@ -64,7 +64,7 @@ async def test_calls_to_a_host_without_a_table_are_retried(tmp_path: Path) -> No
 
 
 @pytest.mark.virtual_time
-async def test_early_call_queue_is_bounded() -> None:
+async def test_queue_of_calls_waiting_for_grant_is_bounded() -> None:
     early = EarlyCalls(2)
     for _ in range(2):
         waiting = [asyncio.ensure_future(early.wait("A", 0, 1000)) for _ in range(3)]
@@ -77,7 +77,7 @@ async def test_early_call_queue_is_bounded() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_early_calls_always_release_permits() -> None:
+async def test_calls_waiting_for_grant_always_free_their_queue_capacity() -> None:
     host = SingleHost(Cart, limits=RuntimeLimits(early_calls_max=2))
     host.give(granted=False)
     for end in ("cancel", "deadline", "grant"):
@@ -96,10 +96,10 @@ async def test_early_calls_always_release_permits() -> None:
 
 @pytest.mark.virtual_time
 @pytest.mark.catches("cancelled_early_calls_leak")
-async def test_the_bug_cancelled_early_calls_leak_is_caught() -> None:
+async def test_queue_capacity_leaked_by_cancelled_calls_is_detected() -> None:
     with (
         track_permits(),
         inject_bug(BUGS["cancelled_early_calls_leak"]),
         pytest.raises(AssertionError, match="assert 2 == 0"),
     ):
-        await test_early_calls_always_release_permits()
+        await test_calls_waiting_for_grant_always_free_their_queue_capacity()

@@ -108,7 +108,7 @@ async def test_commit_is_cancelled_at_the_deadline() -> None:
         assert await probe.add() == 2
 
 
-async def test_generator_exit_rolls_back() -> None:
+async def test_turn_that_raises_generator_exit_is_rolled_back() -> None:
     async with ActorTestCluster([Probe]) as cluster:
         probe = cluster.client.actor(Probe, "a")
         await probe.add()
@@ -118,7 +118,7 @@ async def test_generator_exit_rolls_back() -> None:
 
 
 async def test_turns_work_with_wrapping_task_factory() -> None:
-    """Error reporters such as Sentry wrap the coroutine of each task."""
+    """Turns must work if the task factory wraps each coroutine, as error reporters such as Sentry do."""
 
     def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
         async def wrapper() -> Any:
@@ -137,8 +137,8 @@ async def test_turns_work_with_wrapping_task_factory() -> None:
         asyncio.get_running_loop().set_task_factory(None)
 
 
-async def test_eager_task_factory_stays_visible(monkeypatch: pytest.MonkeyPatch) -> None:
-    """anyio's task groups fail if their tasks start eagerly, so anyio must be able to detect the eager factory."""
+async def test_eager_task_factory_is_visible_inside_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`get_task_factory()` must return the eager factory in a turn, because anyio's task groups need to detect it."""
 
     def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
         return asyncio.Task(work, loop=loop, **options)
@@ -160,7 +160,7 @@ async def test_eager_task_factory_stays_visible(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_child_task_is_closed_without_event_loop() -> None:
-    """The garbage collector closes the coroutine of a pending task after its event loop has ended."""
+    """Closing the coroutine of a turn's child task must work without an event loop, as during garbage collection."""
     tasks: list[asyncio.Task[Any]] = []
 
     class Starter(Actor):

@@ -118,7 +118,7 @@ async def test_steady_load_is_shed_only_above_capacity(
 
 
 @pytest.mark.parametrize("name", ["work", "stream"])
-async def test_long_idle_turns_do_not_delay_a_burst(name: str) -> None:
+async def test_turns_that_mostly_sleep_do_not_delay_a_burst_of_calls(name: str) -> None:
     async with ActorTestCluster([Worker]) as cluster:
         for size, steps in ((20, 120), (200, 2)):
             workers = [cluster.client.actor(Worker, str(number), timeout_ms=200_000) for number in range(size)]
@@ -127,7 +127,7 @@ async def test_long_idle_turns_do_not_delay_a_burst(name: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["on_activate", "timer", "reminder", "after nested calls"])
-async def test_burst_of_known_cost_does_not_expire_lease(place: str) -> None:
+async def test_burst_of_turns_with_measured_cpu_cost_does_not_expire_lease(place: str) -> None:
     async with ActorTestCluster([Renderer, Worker]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         for size in (10, 11, 50):
@@ -151,7 +151,7 @@ async def test_occasional_long_turns_are_not_shed() -> None:
         assert load.rejected + load.unknown == 0
 
 
-async def test_paced_method_does_not_delay_other_methods() -> None:
+async def test_throttling_one_method_does_not_delay_other_methods() -> None:
     async with ActorTestCluster([Worker]) as cluster:
         workers = [cluster.client.actor(Worker, str(number)) for number in range(30)]
         await asyncio.gather(*(each.work(1, 0.1, 100) for each in workers))
@@ -162,7 +162,7 @@ async def test_paced_method_does_not_delay_other_methods() -> None:
         await paced
 
 
-async def test_only_the_first_burst_loses_the_lease() -> None:
+async def test_host_that_lost_lease_in_cpu_burst_survives_the_next_burst() -> None:
     async with ActorTestCluster([Counter]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         counters = [cluster.client.actor(Counter, str(number), timeout_ms=30_000) for number in range(200)]

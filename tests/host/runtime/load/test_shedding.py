@@ -238,20 +238,20 @@ async def test_rejections_are_sent_between_long_turns(work_ms: int, actors: int,
         assert sum(host.runtime.stats.types[kind.__name__].methods["calculate"].runs.counts) == len(load.latencies_s)
 
 
-async def test_one_long_turn_does_not_shed_a_burst() -> None:
+async def test_burst_is_not_shed_because_of_one_long_turn() -> None:
     async with create_cluster() as cluster:
         actor = cluster.client.actor(Worker, "a", timeout_ms=1_000)
         await asyncio.gather(actor.calculate(600), *(actor.calculate(1) for _ in range(50)))
 
 
-async def test_long_turns_do_not_lock_out_short_timeouts() -> None:
+async def test_call_with_short_timeout_is_admitted_after_cpu_heavy_turns() -> None:
     async with ActorTestCluster([Worker], latency_ms=(20, 20)) as cluster:
         for _ in range(3):
             await cluster.client.actor(Worker, "a").calculate(400)
         await cluster.client.actor(Worker, "a", timeout_ms=200).calculate(1)
 
 
-async def test_yielding_turn_does_not_starve_long_turns() -> None:
+async def test_turn_that_yields_often_does_not_starve_cpu_heavy_turns() -> None:
     async with create_cluster() as cluster:
         client = cluster.hosts["host-1"].client
         actor = client.actor(Worker, "a", timeout_ms=1_000)
@@ -264,13 +264,13 @@ async def test_yielding_turn_does_not_starve_long_turns() -> None:
 
 @pytest.mark.slow
 @pytest.mark.catches("turns_queue_in_the_store")
-async def test_the_bug_turns_queue_in_the_store_is_caught() -> None:
+async def test_goodput_collapse_from_unthrottled_writes_is_detected() -> None:
     with inject_bug(BUGS["turns_queue_in_the_store"]), pytest.raises(AssertionError, match="goodput collapsed"):
         await test_overload_is_shed("write", 1000, 2, 1_000, local=True)
 
 
 @pytest.mark.catches("overload_counts_as_a_burst")
-async def test_the_bug_overload_counts_as_a_burst_is_caught() -> None:
+async def test_mistaking_sustained_overload_for_a_burst_is_detected() -> None:
     with inject_bug(BUGS["overload_counts_as_a_burst"]), pytest.raises(AssertionError, match="a backlog remains"):
         await test_overload_is_shed("write", 1, 2, 10_000, local=True)
 
@@ -278,7 +278,7 @@ async def test_the_bug_overload_counts_as_a_burst_is_caught() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("actors", [1, 100])
 @pytest.mark.parametrize("name", ["write", "calculate"])
-async def test_bursts_are_served(name: str, actors: int) -> None:
+async def test_burst_of_calls_is_served_up_to_capacity(name: str, actors: int) -> None:
     async with create_cluster() as cluster:
         for size in (70, 150, 70):  # 100 calls take the whole timeout
             calls = (getattr(cluster.client.actor(Worker, str(number % actors)), name)() for number in range(size))
@@ -289,7 +289,7 @@ async def test_bursts_are_served(name: str, actors: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("round_trip_ms", "other_callers"), [(20, 0), (80, 3)])
-async def test_burst_of_delayed_writes_is_served(round_trip_ms: int, other_callers: int) -> None:
+async def test_burst_of_turns_that_sleep_before_writing_is_served(round_trip_ms: int, other_callers: int) -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(round_trip_ms)) as cluster:
         actors = [cluster.client.actor(Worker, str(number)) for number in range(1000)]
         for actor in actors[:3]:
@@ -304,7 +304,7 @@ async def test_burst_of_delayed_writes_is_served(round_trip_ms: int, other_calle
         assert (await burst).count(None) == len(actors)
 
 
-async def test_slow_store_is_not_flooded_after_single_commit() -> None:
+async def test_burst_does_not_overload_slow_store_that_was_measured_only_once() -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=WORK_MS)) as cluster:
         actors = [cluster.client.actor(Worker, str(number), timeout_ms=3_000) for number in range(100)]
         await actors[0].write()
@@ -312,7 +312,7 @@ async def test_slow_store_is_not_flooded_after_single_commit() -> None:
         assert all(each is None or isinstance(each, BusyError) for each in results)
 
 
-async def test_a_flooded_store_is_not_flooded_again() -> None:
+async def test_second_write_burst_is_shed_before_it_overloads_the_store() -> None:
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=WORK_MS)) as cluster:
         for size in (1, 150, 150):
             calls = (cluster.client.actor(Worker, str(number)).write_later(1) for number in range(size))
@@ -324,7 +324,7 @@ async def test_a_flooded_store_is_not_flooded_again() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("factor", "seconds"), [(2, 20), (5, 40)])
-async def test_overload_of_delayed_writes_keeps_goodput(factor: int, seconds: int) -> None:
+async def test_goodput_survives_overload_by_turns_that_sleep_before_writing(factor: int, seconds: int) -> None:
     capacity = 20
     async with ActorTestCluster([Worker], hosts=1, store=BatchingStore(1, row_ms=1000 // capacity)) as cluster:
         client, numbers = cluster.client, itertools.count()
@@ -337,7 +337,7 @@ async def test_overload_of_delayed_writes_keeps_goodput(factor: int, seconds: in
 
 @pytest.mark.parametrize("timeout_ms", [2_000, 30_000])
 @pytest.mark.parametrize("backlog", ["calculate", "peek", "write", "nested"])
-async def test_no_flow_starves(backlog: str, timeout_ms: int) -> None:
+async def test_backlog_does_not_starve_light_traffic(backlog: str, timeout_ms: int) -> None:
     async with create_cluster() as cluster:
         actor = partial(cluster.client.actor, Worker)
         if backlog == "nested":
@@ -351,8 +351,8 @@ async def test_no_flow_starves(backlog: str, timeout_ms: int) -> None:
         await work
 
 
-async def test_flows_share_cpu_time() -> None:
-    """If the queue alternated between the two methods, the cheap one would get only `CAPACITY` calls per second."""
+async def test_overloaded_expensive_method_leaves_cpu_time_for_cheap_method() -> None:
+    """Methods must get equal CPU time, not equal numbers of turns, so that no call to the cheap method is shed."""
     async with ActorTestCluster([Worker]) as cluster:
         actors = [cluster.client.actor(Worker, str(number), timeout_ms=2_000) for number in range(100)]
         heavy, light = Phase(3 * CAPACITY, 4), Phase(10 * CAPACITY, 4)
@@ -364,8 +364,8 @@ async def test_flows_share_cpu_time() -> None:
 
 
 @pytest.mark.parametrize("neighbor", ["backlog", "locked row", "locked rows", "large replies"])
-async def test_noisy_neighbor_does_not_shed_other_actors(neighbor: str) -> None:
-    """The overloaded actors and the others use the same method, so fair queuing alone cannot separate their calls."""
+async def test_overloaded_actors_cause_no_shedding_for_other_actors(neighbor: str) -> None:
+    """Only calls to the overloaded actors may be shed, even if other actors receive calls to the same method."""
     async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
         actor = partial(cluster.client.actor, Worker, timeout_ms=2_000)
         noisy: list[Callable[[], Awaitable[object]]]
@@ -387,14 +387,14 @@ async def test_noisy_neighbor_does_not_shed_other_actors(neighbor: str) -> None:
         assert noise.rejected > 0 == others.rejected + others.unknown
 
 
-async def test_slow_turns_do_not_shed_other_actors() -> None:
+async def test_slow_turns_cause_no_shedding_for_other_actors() -> None:
     async with create_cluster() as cluster:
         for _ in range(3):
             await cluster.client.actor(Worker, "slow").poll(8)
         await asyncio.gather(*(cluster.client.actor(Worker, "fast").poll(0.6) for _ in range(8)))
 
 
-async def test_lone_call_waits_until_its_deadline() -> None:
+async def test_single_call_queued_behind_long_turn_is_not_shed() -> None:
     async with create_cluster() as cluster:
         actor = cluster.client.actor(Worker, "a")
         await asyncio.gather(actor.poll(9), actor.read())
@@ -402,7 +402,7 @@ async def test_lone_call_waits_until_its_deadline() -> None:
 
 @pytest.mark.parametrize("hosts", [1, 2])
 async def test_nested_calls_do_not_deadlock(hosts: int) -> None:
-    """The outer calls alone would reach the limit on concurrent writers, so the inner calls must not wait for it."""
+    """Nested calls must bypass the limit on concurrent writers, because their callers may already have exhausted it."""
     async with ActorTestCluster([Worker], hosts=hosts, store=SerialStore()) as cluster:
         await cluster.client.actor(Worker, "first").write()
         await asyncio.gather(*(cluster.client.actor(Worker, str(number)).descend(2) for number in range(20)))
@@ -434,7 +434,9 @@ async def test_queue_length_is_bounded(actors: int, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("actors", [1, 100])
-async def test_large_replies_wait_for_their_reader(actors: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_with_large_replies_are_throttled_for_slow_reader(
+    actors: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stream, "REPLY_BYTES_MAX", 400_000)
     monkeypatch.setattr(stream, "UNREAD_BYTES_MAX", 600_000)
     write = stream.ServerCallStream._write
@@ -511,7 +513,7 @@ async def test_a_backlog_of_computation_does_not_delay_timers(kind: type[Worker 
         await calls
 
 
-async def test_write_backlog_spares_other_flows() -> None:
+async def test_write_backlog_does_not_block_unrelated_calls() -> None:
     async with create_cluster() as cluster:
         other = cluster.client.actor(Worker, "other", timeout_ms=1_000)
         await other.read()
@@ -534,7 +536,7 @@ async def test_stuck_turns_do_not_block_store_access(prefix: str, seconds: float
         await stuck
 
 
-async def test_one_locked_row_does_not_shed_a_later_burst() -> None:
+async def test_burst_is_not_shed_because_of_an_earlier_locked_row() -> None:
     async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
         for name in ("a", "locked"):
             await cluster.client.actor(Worker, name).write()
@@ -567,7 +569,7 @@ async def test_slow_activation_sheds_nothing_on_idle_host(monkeypatch: pytest.Mo
             await cluster.client.actor(Worker, str(number)).poll(7)
 
 
-async def test_slow_turns_do_not_lock_out_a_distant_caller() -> None:
+async def test_high_latency_caller_is_admitted_after_slow_turns() -> None:
     async with ActorTestCluster([Worker], latency_ms=(60, 60)) as cluster:
         for _ in range(3):
             await cluster.client.actor(Worker, "a").poll(1)
@@ -626,7 +628,7 @@ async def test_local_retry_loop_does_not_block_host(monkeypatch: pytest.MonkeyPa
         await running
 
 
-async def test_retries_succeed_within_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_survive_host_crash_within_retry_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "RETRIES_PER_S", 5)
     async with ActorTestCluster([Worker], hosts=2) as cluster:
         await cluster.kill("host-1")
@@ -644,7 +646,7 @@ class SlowStarter(Actor):
 
 
 @pytest.mark.parametrize(("kind", "name"), [(SlowStarter, "read"), (Worker, "calculate_later")])
-async def test_first_burst_keeps_the_lease(kind: type[Actor], name: str) -> None:
+async def test_first_burst_of_cpu_heavy_turns_does_not_expire_lease(kind: type[Actor], name: str) -> None:
     async with ActorTestCluster([kind]) as cluster:
         cluster.processes["host-1"].processor = Processor(0)
         await asyncio.gather(*(getattr(cluster.client.actor(kind, str(n)), name)() for n in range(6 * CAPACITY)))
@@ -657,7 +659,7 @@ async def test_cooperative_job_does_not_starve_other_calls() -> None:
         await asyncio.gather(job, *(cluster.client.actor(Worker, str(n), timeout_ms=3000).read() for n in range(200)))
 
 
-async def test_permanently_locked_row_sheds_no_other_calls() -> None:
+async def test_permanently_locked_row_causes_no_shedding_of_other_calls() -> None:
     async with ActorTestCluster([Worker], store=ParallelStore()) as cluster:
         write = cluster.client.actor(Worker, "locked").write
         for _ in range(7):

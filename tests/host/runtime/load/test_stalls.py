@@ -49,7 +49,9 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     assert [each.cause for each in get_loop_stalls().newest] == [cause]
 
 
-async def test_blocking_web_handler_is_named(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_names_web_handler_that_blocks_the_event_loop(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def send_mail() -> None:
         while not watchdog._watchdogs[asyncio.get_running_loop()]._code:
             time.sleep(0.01)

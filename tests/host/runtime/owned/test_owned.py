@@ -30,7 +30,7 @@ from callboard.testing.virtual_time import current_process
 from tests.support.owned_work import KEYS, Work, now_s
 
 
-async def test_keys_restart_after_crash_and_fence_old_owner() -> None:
+async def test_owned_functions_restart_after_crash_and_old_owner_is_fenced() -> None:
     work = Work()
     function = owned("Work", keys=KEYS)(work.run)
     async with ActorTestCluster([function], hosts=3) as cluster:
@@ -49,7 +49,8 @@ async def test_keys_restart_after_crash_and_fence_old_owner() -> None:
 
 @pytest.mark.parametrize("grace_ms", [0, 4_000])
 async def test_move_waits_for_grace_period_and_cleanup(grace_ms: int) -> None:
-    """Repeated moves do not count as crashes, so the next owner starts without a backoff."""
+    """An `@owned` function must start on its new host right after its grace period and cleanup end on the old host."""
+    # Repeated moves do not count as crashes, so the next owner starts without a backoff.
     work = Work(cleanup_s=3)
     function = owned("Work", keys=["only"], grace_ms=grace_ms)(work.run)
     async with ActorTestCluster([function]) as cluster:
@@ -79,7 +80,7 @@ async def test_returning_early_ends_grace_period() -> None:
         assert starts[-1] > asked_s
 
 
-async def test_lease_loss_cancels_without_grace_or_backoff() -> None:
+async def test_lease_loss_cancels_function_without_grace_period_or_backoff() -> None:
     work = Work()
     async with ActorTestCluster([owned("Work", keys=["only"], grace_ms=60_000)(work.run)]) as cluster:
         for losses in range(1, 5):
@@ -118,7 +119,7 @@ async def test_slow_store_causes_no_crash_backoff() -> None:
             await cluster.rejoin("host-1")
 
 
-async def test_clearing_crash_marker_times_out() -> None:
+async def test_hanging_write_that_records_clean_stop_times_out() -> None:
     work, store = Work(), SlowStore()
     function = owned("Work", keys=["only"], grace_ms=0)(work.run)
     async with ActorTestCluster([function], hosts=2, store=store) as cluster:
@@ -135,7 +136,7 @@ async def test_clearing_crash_marker_times_out() -> None:
         assert store.waiting == 0
 
 
-async def test_delayed_clear_keeps_next_crash_marker() -> None:
+async def test_late_record_of_clean_stop_does_not_mark_next_run_as_stopped() -> None:
     work, store, delays_s = Work(), SlowStore(), [5]
 
     @owned("Work", keys=["only"])
@@ -169,7 +170,7 @@ async def test_a_paused_owner_cleans_up_and_survives() -> None:
 async def test_host_exits_if_function_ignores_cancellation(
     how: str, grace_ms: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The process must exit before the key's next owner starts."""
+    """If an `@owned` function ignores cancellation, its process must exit before another host starts the same key."""
     hosts_at_start = []
 
     @owned("Work", keys=["only"], grace_ms=grace_ms)
@@ -225,7 +226,7 @@ async def test_the_activation_limit_does_not_shorten_a_backoff() -> None:
     assert [round(later - earlier) for earlier, later in pairwise(starts)] == [1, 2]
 
 
-async def test_keys_follow_query_and_survive_its_failures(caplog: pytest.LogCaptureFixture) -> None:
+async def test_running_keys_track_key_query_and_survive_query_failures(caplog: pytest.LogCaptureFixture) -> None:
     work = Work()
     listed: Any = ["a", "", 7, ["x"], "b"]
 
@@ -291,7 +292,7 @@ async def test_stopping_host_starts_no_turns_during_cleanup() -> None:
         assert all(isinstance(each, CallError) for each in await calls)
 
 
-async def test_starts_are_paced() -> None:
+async def test_owned_function_starts_are_rate_limited() -> None:
     work = Work()
     async with ActorTestCluster([owned("Work", keys=map(str, range(200)))(work.run)]) as cluster:
         await cluster.until(lambda: len(work.starts) == 200)

@@ -190,7 +190,7 @@ async def test_missed_runs_are_delivered_once(hosts: Hosts) -> None:
     assert len(Sleeper.woken) == 2, "the reminder did not return to its original schedule"
 
 
-async def test_failures_are_retried(hosts: Hosts) -> None:
+async def test_failed_reminder_is_retried(hosts: Hosts) -> None:
     host = hosts.add(retry_ms=1000, retry_max_ms=4000)
     Sleeper.failures = 4
     await host.actor(Sleeper).remind("wake", 1000)
@@ -208,7 +208,7 @@ async def test_failures_are_retried(hosts: Hosts) -> None:
 async def test_reminder_that_crashes_host_is_backed_off(
     waits_for: str, hosts: Hosts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The reminder may not be the cause, so it is retried with growing delays, and reported after the third crash."""
+    """A reminder whose host crashes during delivery must be retried with backoff, and reported after three crashes."""
     Stuck.waits_for, Stuck.ended = waits_for, asyncio.Event()
     key = ActorKey(NAMESPACE, "Stuck", "a")
     await hosts.store.save_reminder(Reminder(key, "wake", now_ms(), None, b"", "t"), fence=0)
@@ -232,10 +232,10 @@ async def test_reminder_that_crashes_host_is_backed_off(
     assert host.runtime.describe_problems() == []
 
 
-async def test_uncounted_crashed_attempts_are_detected(
+async def test_failure_to_record_delivery_attempts_is_detected(
     hosts: Hosts, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The backoff test must fail if the start of a delivery attempt is not recorded in the store."""
+    """The test of backoff after host crashes must fail if the store does not record that a delivery started."""
     save = hosts.store.save_reminder
     monkeypatch.setattr(hosts.store, "save_reminder", lambda each, **how: save(evolve(each, unfinished=0), **how))
     with pytest.raises(AssertionError, match=r"\(1, 0\) == \(0, 0\)"):
@@ -442,8 +442,8 @@ async def test_open_transactions_do_not_block_other_reminders(hosts: Hosts) -> N
     assert [name for _, name, _ in Sleeper.woken] == [*["locks"] * 10, "other"]
 
 
-async def test_old_owners_deliver_nothing(hosts: Hosts) -> None:
-    """A former owner may still hold its grant. The store rejects its stale fencing token before the handler runs."""
+async def test_former_owner_delivers_no_reminders(hosts: Hosts) -> None:
+    """The store must reject a former owner's fencing token before the handler runs, even if that host has a grant."""
     old = hosts.add()
     await old.actor(Sleeper).remind("wake", 5000)
     new = hosts.add()
@@ -480,7 +480,7 @@ async def test_reminder_is_on_time_after_unknown_commit_outcome(hosts: Hosts, st
     assert [name for _, name, _ in Sleeper.woken] == ["wake"]
 
 
-async def test_only_running_deliveries_count_against_limit(hosts: Hosts) -> None:
+async def test_queued_reminder_does_not_count_as_running_delivery(hosts: Hosts) -> None:
     host = hosts.add()
     await host.actor(Sleeper).remind("again", 1000)  # its handler takes a second
     work = await host.begin(host.actor(Sleeper).work(2000))

@@ -55,6 +55,6 @@ def test_anyio_works_in_a_turn(path: str) -> None:
 
 
 @pytest.mark.catches("monitor_suspends_turns", in_subprocess=True)
-def test_bug_monitor_suspends_turns_is_caught() -> None:
+def test_load_monitor_that_suspends_running_turns_is_detected() -> None:
     with pytest.raises(AssertionError, match="fail only in a turn"):
         compare_with_control(MEMORY_STREAMS, "--bug=monitor_suspends_turns")

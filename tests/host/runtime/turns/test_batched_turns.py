@@ -164,6 +164,8 @@ def hides_await(self: Log) -> Any:
         (Log, {"batch_turns": 50}, "50 is neither"),
     ],
 )
-def test_unsound_classes_are_rejected(base: type[Actor], members: dict[str, Any], problem: str) -> None:
+def test_batch_turns_is_rejected_on_incompatible_actor_classes(
+    base: type[Actor], members: dict[str, Any], problem: str
+) -> None:
     with pytest.raises(TypeError, match=f"Bad.batch_turns.*{problem}"):
         ActorType.from_class(type("Bad", (base,), members))

@@ -70,7 +70,7 @@ class DelayingStore(MemoryStore):
 
 
 @pytest.mark.parametrize("races", [False, True])
-async def test_next_turn_resolves_delayed_commit(races: bool) -> None:
+async def test_timed_out_commit_cannot_take_effect_after_the_next_turn(races: bool) -> None:
     store = DelayingStore(races=races)
     async with ActorTestCluster([Alarm], store=store) as cluster:
         alarm = cluster.client.actor(Alarm, "a")
@@ -82,7 +82,7 @@ async def test_next_turn_resolves_delayed_commit(races: bool) -> None:
             await store.commit(store.delayed)
 
 
-async def test_task_stores_its_reminder() -> None:
+async def test_reminder_set_by_background_task_is_delivered() -> None:
     async with ActorTestCluster([Alarm]) as cluster:
         alarm = cluster.client.actor(Alarm, "a")
         await alarm.schedule_in_task("ring")
@@ -110,7 +110,7 @@ async def test_overlapping_commit_keeps_rescheduled_reminder() -> None:
         assert await alarm.read() == ["snooze", "overlap", "snooze"]
 
 
-async def test_reminder_lost_to_deletion_fails_its_turn() -> None:
+async def test_turn_that_sets_reminder_fails_if_actor_is_deleted_meanwhile() -> None:
     async with ActorTestCluster([Alarm]) as cluster:
         alarm = cluster.client.actor(Alarm, "a")
         with pytest.raises(ActorFailedError, match="deleted by another turn"):
@@ -132,8 +132,8 @@ async def test_save_cannot_replace_unloaded_state() -> None:
 
 @pytest.mark.parametrize("reminder", ["works", "fails"])
 @pytest.mark.parametrize(("save", "outcome"), [("works", "saved 2"), ("fails", "StoreError")])
-async def test_reminder_does_not_affect_final_save(save: str, reminder: str, outcome: str) -> None:
-    """`on_deactivate` may save only if the last save succeeded, whatever was committed in between."""
+async def test_on_deactivate_can_save_only_if_previous_save_succeeded(save: str, reminder: str, outcome: str) -> None:
+    """Whether `on_deactivate` may save must not depend on the outcome of a reminder write since the previous save."""
 
     class Reminding(Cart):
         @method

@@ -48,7 +48,7 @@ class Cart(Actor):
         return self.items
 
 
-async def test_task_cannot_delete() -> None:
+async def test_background_task_cannot_delete_its_actor() -> None:
     errors = []
 
     class Expiring(Cart):
@@ -75,7 +75,7 @@ async def test_acknowledged_change_survives_concurrent_delete() -> None:
             assert await cart.get() == ([] if failed else ["tea"]), times
 
 
-async def test_overlapping_read_succeeds() -> None:
+async def test_read_only_turn_succeeds_despite_concurrent_delete() -> None:
     async with ActorTestCluster([Cart]) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await asyncio.gather(cart.get(1), cart.check_out())

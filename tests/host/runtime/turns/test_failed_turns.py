@@ -253,7 +253,7 @@ async def test_long_turn_is_notified_of_move(cluster: ActorTestCluster) -> None:
 
 
 @pytest.mark.slow
-async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluster) -> None:
+async def test_deploys_do_not_count_as_crashed_reminder_deliveries(cluster: ActorTestCluster) -> None:
     await play(cluster, lambda actor: actor.context.remind("forever", due_ms=0))
     for deploys in range(4):
         await cluster.advance(10_000)

@@ -76,7 +76,7 @@ async def test_self_call_during_deactivation_does_not_deadlock(*, deletes: bool,
 
 
 @pytest.mark.parametrize("oversized", [False, True])
-async def test_unsavable_value_fails_only_running_calls(*, oversized: bool) -> None:
+async def test_unsavable_state_fails_overlapping_calls_but_not_later_calls(*, oversized: bool) -> None:
     async with ActorTestCluster([Tally]) as cluster:
         tally, polls = cluster.client.actor(Tally, "a"), list[asyncio.Task[list[str]]]()
         await tally.add()
