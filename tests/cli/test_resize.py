@@ -25,7 +25,7 @@ from callboard.protos.generated import admin_pb2
 def test_resize_fails_if_the_target_replicas_were_retired(
     first: object, reason: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ended = admin_pb2.StatusReply(leader="r1", epoch=1, admission=admin_pb2.ADMISSION_MOVED)
+    ended = admin_pb2.StatusReply(leader="r1", epoch=1, group_state=admin_pb2.GROUP_STATE_MOVED)
     monkeypatch.setattr(resize, "call_cluster", Mock(side_effect=[first, first, ended]))
     monkeypatch.setattr(time, "sleep", Mock())
     with pytest.raises(query.RejectedError, match="the group at a:1 was retired"):

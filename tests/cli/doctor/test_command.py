@@ -350,13 +350,13 @@ def test_outage_is_reported_only_when_certain(
 @pytest.mark.parametrize(("epoch", "applied"), [(0, 0), (1, 2), (1, 9)], ids=["lost disk", "lags", "only its flag"])
 def test_doctor_takes_restore_status_from_leader_not_follower(epoch: int, applied: int) -> None:
     follower = admin_pb2.StatusReply(replica_id="r1", epoch=epoch, applied_index=applied)
-    follower.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
+    follower.group_state = admin_pb2.GROUP_STATE_AWAITING_RESTORE
     leader = admin_pb2.StatusReply(replica_id="r2", epoch=1, applied_index=9, leading=True)
     leader.namespaces.add(name="shop", policy="exclusive")
     found = DiagnosticReport([ReplicaReport("h:1", follower), ReplicaReport("h:2", leader)])
     assert is_serving(found)
     assert [each.what for each in diagnose(found)] == ["Namespace shop has no host: calls to its actors fail."]
-    leader.admission = admin_pb2.ADMISSION_AWAITING_RESTORE
+    leader.group_state = admin_pb2.GROUP_STATE_AWAITING_RESTORE
     assert not is_serving(found)
     assert [each.what for each in diagnose(found)] == ["This group is empty and waiting for a restore."]
     assert diagnose(found)[0].command == "callboard restore --take-store FILE"
@@ -368,7 +368,7 @@ def test_no_restore_advice_before_leader_contact() -> None:
     peers = [admin_pb2.Peer(replica_id=name, code=LinkCode.DIRECTORY_CHANGED) for name in ("r1", "r2")]
     health = admin_pb2.Health(peers=peers, never_met=["r1", "r2"])
     reply = admin_pb2.StatusReply(
-        replica_id="r3", restore_awaited=reason, admission=admin_pb2.ADMISSION_AWAITING_LEADER, health=health
+        replica_id="r3", restore_awaited=reason, group_state=admin_pb2.GROUP_STATE_AWAITING_LEADER, health=health
     )
     found = DiagnosticReport([ReplicaReport("h:1", reply)], "no quorum")
     assert "restore" not in f"{reason} {diagnose(found)}"

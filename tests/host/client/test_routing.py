@@ -1,44 +1,165 @@
-"""Tests the limits on a client's owner hints and connections."""
+"""Tests calls over gRPC: connections, routers and stale tables."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import ClassVar
 
 import pytest
+from attrs import evolve
 
-from callboard.core.state.slot_records import HandoffSettings
-from callboard.host import OutcomeUnknownError
-from callboard.host.client import client
-from callboard.host.client.pool import GONE_MS
-from callboard.testing import ActorTestCluster
+from callboard.cli.dev_server import is_listening
+from callboard.core.state.slot_records import slot_of
+from callboard.host import Actor, CallSettings, Client, MemoryStore, NotServedError, Router, method
+from callboard.host.client import stream
+from callboard.host.client.stream import EXCHANGE
+from callboard.host.settings import HostSettings
+from callboard.protos.generated import actors_pb2
+from callboard.server.replica import Replica
+from callboard.server.settings import HostServiceSettings
+from harness.cluster.processes import open_channel
 from tests.support.cart import Cart
-from tests.support.endless import Endless, start_endless_call
+from tests.support.replicas import (
+    LONG_TIMEOUTS,
+    make_host,
+    memory_settings,
+    open_stream,
+    read_status,
+    run_replica,
+    until,
+)
+
+CALLS = CallSettings(timeout_ms=120_000)
 
 
-@pytest.mark.virtual_time
-async def test_the_owner_hint_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "HINTS_MAX", 2)
-    async with ActorTestCluster([Cart], hosts=1) as cluster:
-        cluster.network.cut("client", "replica-1")
-        joining = asyncio.ensure_future(cluster.add_host())
-        await cluster.advance(2000)
-        for number in range(20):
-            assert await cluster.client.actor(Cart, str(number)).add() == 1
-            assert len(cluster.client._hints) <= 2
-        assert cluster.client.stats.healed > 2
-        cluster.network.heal("client", "replica-1")
-        await joining
+@pytest.fixture
+async def replica() -> AsyncIterator[Replica]:
+    async with run_replica(
+        evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=5, handoff=LONG_TIMEOUTS))
+    ) as replica:
+        yield replica
 
 
-@pytest.mark.virtual_time
-async def test_call_to_removed_host_times_out() -> None:
-    async with ActorTestCluster([Endless], hosts=2) as cluster:
-        call, owner = await start_endless_call(cluster), cluster.owner(Endless, "a")
-        cluster.processes[owner].freeze()
-        tables = cluster.client.tables
-        await cluster.until(lambda: tables.view is not None and len(tables.view.hosts) == 1)
-        await cluster.advance(HandoffSettings().leave_ms)
-        assert not call.done()
-        await cluster.advance(GONE_MS + 10)
-        assert isinstance(call.exception(), OutcomeUnknownError)
-        await cluster.kill(owner)
+async def test_cancelled_shutdown_closes_port(replica: Replica) -> None:
+    """A host must close its port even if its graceful shutdown is cancelled, as happens when the event loop stops."""
+    settings = HostSettings(linger_ms=10**6, leave_timeout_ms=10**6, stop_grace_ms=1)
+    host = make_host(replica, "h1", Cart, store=MemoryStore(), settings=settings)
+    await host.start()
+    leaving = asyncio.ensure_future(host.__aexit__(None))
+    await until(lambda: host.runner.deregistration_confirmed, "the host has deregistered")
+    assert await is_listening(host.address)
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    assert not await is_listening(host.address)
+
+
+async def test_a_router_calls_without_hosting(replica: Replica) -> None:
+    async with make_host(replica, "h1", Cart, store=MemoryStore()) as host:
+        await host.client.actor(Cart, "alice").add()
+        async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
+            assert await router.client.actor(Cart, "alice").add() == 2
+            with pytest.raises(NotServedError, match="no host serves actor type Nobody"):
+                await router.client.call("Nobody", "a", "m", b"", timeout_ms=1_000)
+            assert router.watched is not None
+            assert router.watched.leader_known
+            assert router.watched.applied_index > 0
+        async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", namespace="nowhere") as router:
+            await until(lambda: "nowhere" in router.last_error, "the router reports the unknown namespace")
+            with pytest.raises(NotServedError, match=r"table received yet: .*: no namespace"):
+                await router.client.actor(Cart, "alice", timeout_ms=100).add()
+
+
+async def test_router_watches_namespace_without_hosts(replica: Replica) -> None:
+    await (await replica.wait_for_leader_epoch()).leader_runner("default")
+    async with Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
+        await until(lambda: router.view is not None, "the router has the empty table")
+        async with make_host(replica, "h1", Cart, store=MemoryStore()):
+            assert await router.client.actor(Cart, "alice").add() == 1
+        assert router.last_error == "no replica has responded", "the router's first watch stream ended"
+
+
+async def test_router_accepts_tables_of_rolled_back_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A router must accept older table versions from a cluster that was rolled back to disk snapshots."""
+    monkeypatch.setattr("callboard.core.state.membership._derive_cluster_id", lambda _: "same")
+    monkeypatch.setattr("callboard.host.router.OLDER_TABLES_S", 0.2)
+    settings = evolve(memory_settings(), host_service=HostServiceSettings(slot_bits=5, handoff=LONG_TIMEOUTS))
+    async with AsyncExitStack() as stack:
+        async with run_replica(settings) as replica:
+            port = replica.grpc_port
+            router = await stack.enter_async_context(Router(cluster=f"127.0.0.1:{port}", calls=CALLS))
+            for name in ("h1", "h2", "h3"):
+                async with make_host(replica, name, Cart, store=MemoryStore()):
+                    assert await router.client.actor(Cart, "alice").add() == 1
+            assert router.view is not None
+            before = router.view.version
+        async with (
+            run_replica(evolve(settings, port=port)) as replica,
+            make_host(replica, "h4", Cart, store=MemoryStore()),
+        ):
+            assert await router.client.actor(Cart, "alice").add() == 1
+            assert router.view.version < before
+
+
+def get_owner_name(client: Client, actor_id: str) -> str:
+    entry = client.owner("Cart", actor_id)
+    return "" if entry is None else entry.name
+
+
+async def test_a_redirect_immediately_corrects_a_stale_table(replica: Replica) -> None:
+    """A router that receives no table updates must reach an actor's new owner with only one redirect per slot."""
+    store = MemoryStore()
+    cluster = f"127.0.0.1:{replica.grpc_port}"
+    async with make_host(replica, "h1", Cart, store=store), Router(cluster=cluster, calls=CALLS) as router:
+        assert await router.client.actor(Cart, "alice").add() == 1
+        assert router._watch._watching is not None
+        router._watch._watching.cancel()
+        async with make_host(replica, "h2", Cart, store=store) as two:
+            await until(lambda: two.view is not None and len(two.view.hosts) == 2, "both hosts are in the table")
+            moved = [f"c{n}" for n in range(40) if get_owner_name(two.client, f"c{n}") == "h2"]
+            assert moved
+            assert [await router.client.actor(Cart, name).add() for name in moved] == [1] * len(moved)
+            assert {get_owner_name(router.client, name) for name in moved} == {"h1"}
+            slots = {slot_of("Cart", name, 5) for name in moved}
+            assert router.client.stats.healed == len(slots), "expected one redirect per slot, not per call"
+            assert [await router.client.actor(Cart, name).add() for name in moved] == [2] * len(moved)
+            assert router.client.stats.healed == len(slots)
+
+
+class Bell(Actor):
+    """An actor whose calls block until `rings` is set."""
+
+    waiting: ClassVar[int] = 0
+    rings: ClassVar[asyncio.Event]
+
+    @method
+    async def wait(self) -> int:
+        Bell.waiting += 1
+        await Bell.rings.wait()
+        return Bell.waiting
+
+
+async def test_call_beyond_open_call_limit_fails_with_definite_error(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Bell.waiting, Bell.rings = 0, asyncio.Event()
+    monkeypatch.setattr(stream, "CALLS_MAX", 4)
+    host = make_host(replica, "h1", Bell, store=MemoryStore())
+    async with host, Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS) as router:
+        calls = [asyncio.ensure_future(router.client.actor(Bell, f"b{number}").wait()) for number in range(4)]
+        await until(lambda: Bell.waiting == 4, "four calls run")
+        with pytest.raises(NotServedError, match="4 calls are open already") as rejected:
+            await router.client.actor(Bell, "late", timeout_ms=100).wait()
+        assert rejected.value.definite
+        patient = asyncio.ensure_future(router.client.actor(Bell, "patient").wait())
+        Bell.rings.set()
+        await asyncio.gather(*calls, patient)
+        assert Bell.waiting == 5, "the rejected call must not run"
+
+
+async def test_a_host_does_not_echo_oversized_names(replica: Replica) -> None:
+    opening = actors_pb2.CallerMessage(namespace="x" * 500_000)
+    async with make_host(replica, "h1", Cart, store=MemoryStore()) as host, open_channel(host.address) as channel:
+        status = await read_status(await open_stream(channel, EXCHANGE, opening.SerializeToString()))
+        assert status.text == "namespace has 500000 characters; the limit is 255"

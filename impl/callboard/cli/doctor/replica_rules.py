@@ -157,7 +157,7 @@ def _find_newest(found: DiagnosticReport) -> admin_pb2.StatusReply:
 def _is_closed(found: DiagnosticReport) -> bool:
     """Return whether the group is closed to hosts, according to the most up-to-date replica."""
     newest = _find_newest(found)
-    return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
+    return bool(newest.epoch) and newest.group_state != admin_pb2.GROUP_STATE_OPEN
 
 
 def list_recent_events(found: DiagnosticReport) -> list[str]:
@@ -396,7 +396,7 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
     if not _is_closed(found):
         return
     newest = _find_newest(found)
-    if newest.admission == admin_pb2.ADMISSION_MOVED:
+    if newest.group_state == admin_pb2.GROUP_STATE_MOVED:
         addresses = ",".join(newest.successor_addresses)
         yield Finding(
             f"This replica group is retired: the cluster has moved to {addresses}.",
@@ -405,7 +405,7 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
             "with its addresses. Check the new group:",
             f"callboard doctor --address {addresses}",
         )
-    elif newest.admission == admin_pb2.ADMISSION_AWAITING_RESTORE:
+    elif newest.group_state == admin_pb2.GROUP_STATE_AWAITING_RESTORE:
         yield Finding(
             "This group is empty and waiting for a restore.",
             "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To start a new "

@@ -20,37 +20,37 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class _Admission:
+class _GroupState:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AdmissionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Admission.ValueType], _builtins.type):
+class _GroupStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GroupState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
-    ADMISSION_OPEN: _Admission.ValueType  # 0
+    GROUP_STATE_OPEN: _GroupState.ValueType  # 0
     """it accepts them"""
-    ADMISSION_MOVED: _Admission.ValueType  # 1
+    GROUP_STATE_MOVED: _GroupState.ValueType  # 1
     """it has retired in favor of another group"""
-    ADMISSION_RESTORING: _Admission.ValueType  # 2
+    GROUP_STATE_RESTORING: _GroupState.ValueType  # 2
     """a restore has begun but not completed"""
-    ADMISSION_AWAITING_LEADER: _Admission.ValueType  # 3
+    GROUP_STATE_AWAITING_LEADER: _GroupState.ValueType  # 3
     """it needs a leader before it can accept them"""
-    ADMISSION_AWAITING_RESTORE: _Admission.ValueType  # 4
+    GROUP_STATE_AWAITING_RESTORE: _GroupState.ValueType  # 4
     """it waits for a backup, or for another group's state"""
 
-class Admission(_Admission, metaclass=_AdmissionEnumTypeWrapper):
+class GroupState(_GroupState, metaclass=_GroupStateEnumTypeWrapper):
     """Whether a group accepts hosts and changes, and if not, why."""
 
-ADMISSION_OPEN: Admission.ValueType  # 0
+GROUP_STATE_OPEN: GroupState.ValueType  # 0
 """it accepts them"""
-ADMISSION_MOVED: Admission.ValueType  # 1
+GROUP_STATE_MOVED: GroupState.ValueType  # 1
 """it has retired in favor of another group"""
-ADMISSION_RESTORING: Admission.ValueType  # 2
+GROUP_STATE_RESTORING: GroupState.ValueType  # 2
 """a restore has begun but not completed"""
-ADMISSION_AWAITING_LEADER: Admission.ValueType  # 3
+GROUP_STATE_AWAITING_LEADER: GroupState.ValueType  # 3
 """it needs a leader before it can accept them"""
-ADMISSION_AWAITING_RESTORE: Admission.ValueType  # 4
+GROUP_STATE_AWAITING_RESTORE: GroupState.ValueType  # 4
 """it waits for a backup, or for another group's state"""
-Global___Admission: _TypeAlias = Admission  # noqa: Y015
+Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
 
 @_typing.final
 class StatusRequest(_message.Message):
@@ -123,7 +123,7 @@ class StatusReply(_message.Message):
     HEALTH_FIELD_NUMBER: _builtins.int
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_MS_FIELD_NUMBER: _builtins.int
-    ADMISSION_FIELD_NUMBER: _builtins.int
+    GROUP_STATE_FIELD_NUMBER: _builtins.int
     SUCCESSOR_ADDRESSES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
@@ -169,7 +169,7 @@ class StatusReply(_message.Message):
     """the leader's announced address; empty if unknown"""
     last_backup_ms: _builtins.int
     """Unix milliseconds; 0 if there has been no backup"""
-    admission: Global___Admission.ValueType
+    group_state: Global___GroupState.ValueType
     """Machine-readable status. Do not parse `engine_details` or `restore_awaited`."""
     cluster_id: _builtins.str
     """empty until the replica has joined a cluster"""
@@ -197,7 +197,7 @@ class StatusReply(_message.Message):
 
     @_builtins.property
     def successor_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """with ADMISSION_MOVED"""
+        """with GROUP_STATE_MOVED"""
 
     @_builtins.property
     def engine_alarms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -233,7 +233,7 @@ class StatusReply(_message.Message):
         health: Global___Health | None = ...,
         leader_address: _builtins.str = ...,
         last_backup_ms: _builtins.int = ...,
-        admission: Global___Admission.ValueType = ...,
+        group_state: Global___GroupState.ValueType = ...,
         successor_addresses: _abc.Iterable[_builtins.str] | None = ...,
         cluster_id: _builtins.str = ...,
         identity: _builtins.str = ...,
@@ -244,7 +244,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["health", b"health"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admission", b"admission", "applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "health", b"health", "identity", b"identity", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_addresses", b"replica_addresses", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "callboard_version", b"callboard_version", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "durable", b"durable", "elected", b"elected", "engine", b"engine", "engine_alarms", b"engine_alarms", "engine_details", b"engine_details", "engine_needs", b"engine_needs", "engine_unreachable", b"engine_unreachable", "epoch", b"epoch", "feature_level", b"feature_level", "generation", b"generation", "group_state", b"group_state", "health", b"health", "identity", b"identity", "last_backup_ms", b"last_backup_ms", "leader", b"leader", "leader_address", b"leader_address", "leading", b"leading", "namespaces", b"namespaces", "non_voting", b"non_voting", "peers_connected", b"peers_connected", "replica_addresses", b"replica_addresses", "replica_id", b"replica_id", "restore_awaited", b"restore_awaited", "state_digest", b"state_digest", "successor_addresses", b"successor_addresses", "successor_name", b"successor_name", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,8 +7,12 @@ import asyncio
 import pytest
 
 from callboard.host import Actor, ActorFailedError, OutcomeUnknownError, method, persistent
+from callboard.host.runtime.turns.deadlines import OVERDUE_MS
 from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import advance
 from tests.support.mail import Mail
+from tests.support.single_host import SingleHost
+from tests.support.worker import Restless
 
 
 class Lock(Actor):
@@ -57,3 +61,24 @@ async def test_a_turn_that_its_host_cancels_reports_why(fault: str, cause: str) 
         await getattr(cluster, fault)("host-1")
         with pytest.raises(OutcomeUnknownError, match=f"fetch was cancelled: its host {cause}$"):
             await call
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("cancelled_ms", [950, 999, 1000, 1001])
+async def test_caller_and_deadline_cancel_turn_only_once(cancelled_ms: int) -> None:
+    host = SingleHost(Restless)
+    host.give()
+    call = await host.begin(host.actor(Restless, timeout_ms=1000).hang())
+    asyncio.get_running_loop().call_later(cancelled_ms / 1000, call.cancel)
+    await asyncio.gather(call, return_exceptions=True)
+    assert await host.actor(Restless).report() == ["cleaned up"]
+
+
+@pytest.mark.virtual_time
+async def test_hanging_cleanup_is_cancelled_again() -> None:
+    host = SingleHost(Restless)
+    host.give()
+    with pytest.raises(OutcomeUnknownError):
+        await host.actor(Restless, timeout_ms=1000).hang(3600)
+    await advance(OVERDUE_MS)
+    assert await host.actor(Restless).report() == []

@@ -14,14 +14,20 @@ from callboard.host import (
     Commit,
     DeactivationReason,
     MemoryStore,
+    NotServedError,
     ReentrancyError,
     Stored,
     method,
     persistent,
 )
+from callboard.host.common.invocation import Invocation
 from callboard.host.runtime.turns import lifecycle
+from callboard.host.runtime.turns.lifecycle import HOOK_MS
 from callboard.testing import ActorTestCluster
+from callboard.testing.virtual_time import advance
 from tests.support.mail import Mail, language, tenant
+from tests.support.single_host import SingleHost, assert_failed_with
+from tests.support.worker import Worker, make_host, unblock
 
 
 class Asks(Actor):
@@ -128,3 +134,122 @@ async def test_activation_burst_uses_store_capacity(loads_max: int, monkeypatch:
         calls = (cluster.client.actor(Tally, str(number)).add() for number in range(300))
         assert (await asyncio.gather(*calls, return_exceptions=True)).count(None) >= 75
         await cluster.client.actor(Tally, "later", timeout_ms=3_000).add()  # no abandoned load delays this call
+
+
+class Open(Worker):
+    """An actor with an interleaving method."""
+
+    @method(interleave=True)
+    async def hold(self, door: str) -> None:
+        await self._block_on(door)
+
+    @method
+    async def leave(self) -> None:
+        self.context.deactivate()
+
+
+class Stuck(Actor):
+    """An actor whose first activation hangs in `on_activate`, and whose later ones hang in `on_deactivate`."""
+
+    begun: ClassVar[list[int]] = []
+
+    @method
+    async def leave(self) -> int:
+        self.context.deactivate()
+        return len(self.begun)
+
+    async def on_activate(self) -> None:
+        self.begun.append(1)
+        if len(self.begun) == 1:
+            await asyncio.Event().wait()
+
+    async def on_deactivate(self, _reason: DeactivationReason) -> None:
+        await asyncio.Event().wait()
+
+
+@pytest.mark.virtual_time
+async def test_activation_and_deactivation_hooks_time_out(caplog: pytest.LogCaptureFixture) -> None:
+    Stuck.begun.clear()
+    host = make_host(Stuck)
+    for activations, hook in ((2, "on_activate"), (3, "on_deactivate")):
+        begun = await host.begin(host.actor(Stuck, timeout_ms=500).leave())
+        await advance(500)
+        assert_failed_with(begun, NotServedError, "")
+        waiting = await host.begin(host.actor(Stuck, timeout_ms=500).leave())
+        await advance(500)
+        why = ": it was waiting for its state" if hook == "on_activate" else f", most recently default/Stuck/a.{hook}"
+        assert_failed_with(waiting, NotServedError, f"the deadline{why}")
+        await advance(HOOK_MS)
+        assert await host.actor(Stuck).leave() == activations
+        assert "TimeoutError" in caplog.text
+        caplog.clear()
+
+
+@pytest.mark.virtual_time
+async def test_call_during_deactivation_waits_for_next_activation() -> None:
+    host = make_host(Open)
+    await host.begin(host.actor(Open).hold("one"))
+    await host.actor(Open).leave()
+    waiting = await host.begin(host.actor(Open).quick())
+    assert not waiting.done()
+    await unblock("one")
+    assert waiting.result() == "quick"
+    assert host.client.stats.retried == 0
+
+
+@pytest.mark.virtual_time
+async def test_calls_in_on_activate_ignore_caller_deadline() -> None:
+    class Catalog(Actor):
+        @method
+        async def load(self) -> None:
+            await asyncio.sleep(2)
+
+    class Shop(Actor):
+        async def on_activate(self) -> None:
+            await self.context.actor(Catalog, "c").load()
+
+        @method
+        async def look(self) -> None: ...
+
+    async with ActorTestCluster(actors=[Catalog, Shop]) as cluster:
+        shop = cluster.client.actor(Shop, "s", timeout_ms=500)
+        with pytest.raises(NotServedError):
+            await shop.look()
+        await cluster.advance(2000)
+        await shop.look()
+
+
+@pytest.mark.virtual_time
+async def test_interleaving_call_does_not_reactivate_endlessly() -> None:
+    activations = iter(range(100))
+
+    class Brief(Actor):
+        async def on_activate(self) -> None:
+            next(activations)
+            self.context.deactivate()
+
+        @method(interleave=True)
+        async def look(self) -> None: ...
+
+    host = SingleHost(Brief)
+    host.give()
+    with pytest.raises(NotServedError, match="on_activate has called deactivate"):
+        await host.actor(Brief).look()
+
+
+@pytest.mark.virtual_time
+@pytest.mark.virtual_time
+async def test_rejection_names_deactivation_reason() -> None:
+    class Sleeper(Actor):
+        @method
+        async def sleep(self) -> None:
+            await asyncio.sleep(0.1)
+
+    host = SingleHost(Sleeper)
+    host.give()
+    arguments = host._kinds["Sleeper"].methods["sleep"].encode_arguments((), {})
+    call = Invocation("Sleeper", "a", "sleep", arguments, host.clock.now_ms() + 5000)
+    running, waiting = [await host.begin(host.runtime.dispatcher.call(call)) for _ in range(2)]
+    host.take_away()
+    await running
+    assert str(waiting.exception()).endswith("is being deactivated: moved")
