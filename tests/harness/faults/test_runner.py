@@ -266,7 +266,6 @@ def test_seeded_bug_counts_as_caught_only_with_the_expected_finding() -> None:
     assert not passes("RuntimeError: seeded: nobody takes this")
 
 
-# -- recorded histories ----------------------------------------------------------------------------------
 
 
 def test_incomplete_history_is_reported() -> None:
