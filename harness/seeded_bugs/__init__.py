@@ -6,6 +6,7 @@
     barrier     sidecar rounds
     handoff     the lease and handoff protocol
     connection  host-to-replica connections
+    host_rules  host rules that the conformance suite must enforce
     drains      automatic drains of faulty hosts
     balancing   slot swaps and the balancer
     actors      the actor runtime
@@ -38,6 +39,7 @@ from harness.seeded_bugs import (
     engine,
     fitness,
     handoff,
+    host_rules,
     local,
     membership,
     owned,
@@ -60,6 +62,7 @@ PARTS = (
     barrier,
     handoff,
     connection,
+    host_rules,
     drains,
     balancing,
     actors,

@@ -1,0 +1,40 @@
+"""callboard's own host, as the program that "Testing a host" in spec/protocol.md describes."""
+
+import asyncio
+from contextlib import suppress
+
+from callboard.host import Actor, Host, MemoryStore, method, run
+
+running: list[str] = []
+
+
+class Sleeper(Actor):
+    """The actor that the conformance suite calls."""
+
+    first_fence = 0
+
+    @method
+    async def sleep(self, ms: int, shielded: bool) -> dict[str, int | list[str]]:
+        """Wait for `ms`, and return what the turn saw when it began."""
+        actor_id, fence, others = self.context.actor_id, self.context.fence, list(running)
+        self.first_fence = self.first_fence or fence
+        clock = asyncio.get_running_loop().time
+        ends_s = clock() + ms / 1000
+        running.append(actor_id)
+        try:
+            while clock() < ends_s:
+                with suppress(*[asyncio.CancelledError] if shielded else []):
+                    await asyncio.sleep(ends_s - clock())
+        finally:
+            running.remove(actor_id)
+        return {"fence": fence, "first_fence": self.first_fence, "running": others}
+
+
+async def main() -> None:
+    """Serve until SIGTERM. `Host` reads the environment itself."""
+    async with Host(actors=[Sleeper], name="python", store=MemoryStore()) as host:
+        await host.serve_until_signal()
+
+
+if __name__ == "__main__":
+    run(main())
