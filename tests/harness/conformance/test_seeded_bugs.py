@@ -1,0 +1,26 @@
+"""Tests that trace validation catches seeded bugs."""
+
+from __future__ import annotations
+
+import pytest
+
+from harness.seeded_bugs import BUGS
+from tests.seeded_bugs.detectors import Limits, traces
+from tests.support.claims import catching
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        catching("grant_ignores_pending"),
+        catching("table_of_the_version_before"),
+        catching("any_epoch_may_write"),
+        catching("leader_commits_alone"),
+        catching("lease_from_receipt"),
+        catching("ranges_are_lost"),
+    ],
+)
+@pytest.mark.slow
+def test_traces_find_a_seeded_bug_in_few_runs(name: str) -> None:
+    """One bug for each trace specification. `python -m tests.seeded_bugs` tries all of them."""
+    assert traces(BUGS[name], Limits()).found
