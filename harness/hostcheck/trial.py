@@ -150,7 +150,7 @@ class Trial:
             raise error
         verdict, reason = error.args
         if verdict is not Verdict.ERROR and (lag_s := self._measure_lag()) > LAG_MAX_S:
-            return Verdict.INCONCLUSIVE, f"the host or the runner stalled for {lag_s:.1f} s; {reason}"
+            return Verdict.INCONCLUSIVE, f"a ping or the first renewal took {lag_s:.1f} s; {reason}"
         return verdict, reason
 
     async def _start(self, stack: AsyncExitStack) -> None:
@@ -188,7 +188,10 @@ class Trial:
         self._tasks[-1].add_done_callback(report)
 
     def _log(self, sender: str, message: Message | str) -> None:
-        text = message if isinstance(message, str) else MessageToString(message, True, True, True)
+        if isinstance(text := message, Message):
+            text = MessageToString(text, as_utf8=True, as_one_line=True, use_short_repeated_primitives=True)
+        # Shorten long columns, and omit digests and the fields that no case reads.
+        text = re.sub(r"(\[(\d+, ){8})[\d, ]+", r"\1...", text)
         text = re.sub(r' (health|load) \{.*(?= \}$)| \w*digest: "(\\.|[^"\\])*"', "", text)
         self._exchange.append((monotonic() - self._began_s, sender, text[:500]))
 

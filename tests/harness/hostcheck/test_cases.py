@@ -1,0 +1,104 @@
+"""Runs every case against the Python host, with and without a seeded bug. Cases mostly wait, so they run together."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable
+
+import pytest
+
+from harness.cluster.processes import REPOSITORY
+from harness.hostcheck.__main__ import describe
+from harness.hostcheck.cases import CASES
+from harness.hostcheck.trial import Report, Trial, Verdict
+from harness.seeded_bugs import BUGS
+
+CAUGHT = {
+    "join": ("spans_lose_a_slot", "a report of the granted slots"),
+    "lost_hello": ("hello_said_once", "a new incarnation's renewal"),
+    "silent_replica": ("late_hosts_do_not_probe", "a hello at another replica"),
+    "redirect": ("redirects_are_ignored", "a hello at 127"),
+    "leader_change": ("reconnects_report_nothing", "after its reported release"),
+    "stale_epoch": ("stale_epochs_are_accepted", "not a valid grant"),
+    "other_incarnation": ("replies_to_others_count", "not a valid grant"),
+    "other_cluster": ("any_replica_replaces_the_cluster", "cluster ID 'foreign'"),
+    "stale_table": ("snapshots_reset_the_view", "an old table"),
+    "table_request": ("tables_are_not_requested", "a table request"),
+    "large_numbers": ("tokens_are_floats", "not a valid grant"),
+    "renewal_rate": ("renewals_are_not_limited", "fewer renewals"),
+    "first_lease": ("welcome_starts_a_lease", "never had a lease"),
+    "admission": ("admits_up_to_the_cancel_deadline", "T + L - D - M"),
+    "late_reply": ("lease_from_receipt", "T + L - D - M"),
+    "longer_lease": ("any_settings_are_adopted", "T + L - D - M"),
+    "lease_expiry": ("leases_have_no_end", "after its lease expired"),
+    "paused_host": ("grants_survive_lapse", "after its lease expired"),
+    "ended_grant": ("grant_accepted_twice", "violation"),
+    "stale_turn": ("lease_check_ignores_the_fence", "after its lease expired"),
+    "grant_matches_table": ("grants_of_any_since", "not a valid grant"),
+    "live_grant": ("live_grants_are_replaced", "not a valid grant"),
+    "excluded_actors": ("grant_covers_retained", "excluded actor"),
+    "full_report": ("unknown_base_is_ignored", "holding_known"),
+    "large_report": ("reports_are_not_split", "one message reports"),
+    "moved_slot": ("renewal_omits_retained", "after its reported release"),
+    "returned_slot": ("only_owners_are_compared", "lost or given up the slot"),
+    "drain_timeout": ("drains_have_no_limit", "the release of slot 0"),
+    "retained_actor": ("cancel_requests_are_ignored", "to be cancelled"),
+    "wrong_host": ("hosts_serve_any_cluster", "cluster_id 'other'"),
+    "call_stream": ("only_replies_acknowledge", "messages_read"),
+    "one_turn": ("always_the_turn", "at the same time"),
+    "abandoned_call": ("abandoned_turns_keep_running", "given_up"),
+    "call_cycle": ("call_cycles_deadlock", "a reply from slot0"),
+    "graceful_leave": ("leaves_is_ignored", "not a valid grant"),
+    "deregistration": ("deregistration_is_sent_once", "a second deregistration"),
+    "gone": ("deregisters_while_serving", "had deregistered"),
+    "omitted_from_table": ("gone_is_not_heard", "a deregistration"),
+    "replaced": ("replaced_hosts_rejoin", "no new incarnation"),
+}
+"""For each case, a seeded bug and a part of the reason for which the case must fail."""
+
+
+async def run_cases(module: Callable[[str], list[str]]) -> dict[str, Report]:
+    """Run each case with its Python module. Repeat inconclusive cases, with fewer at a time."""
+    reports: dict[str, Report] = {}
+
+    async def run(name: str, slots: asyncio.Semaphore) -> None:
+        if name not in reports or reports[name].verdict is Verdict.INCONCLUSIVE:
+            async with slots:
+                reports[name] = await Trial(CASES[name], [sys.executable, "-m", *module(name)], timeout_s=200).run()
+
+    for slots in map(asyncio.Semaphore, (6, 2, 1, 1, 1)):
+        await asyncio.gather(*(run(name, slots) for name in CASES))
+    return reports
+
+
+@pytest.mark.slow
+async def test_python_host_passes() -> None:
+    reports = await run_cases(lambda _: ["harness.hostcheck.python_host"])
+    others = [describe(CASES[name], each) for name, each in reports.items() if each.verdict is not Verdict.PASSED]
+    assert not others, "\n".join(others)
+
+
+@pytest.mark.slow
+@pytest.mark.catches(*(bug for bug, _ in CAUGHT.values()), in_subprocess=True)
+async def test_each_case_catches_a_bug() -> None:
+    bugs = {name: BUGS[bug] for name, (bug, _) in CAUGHT.items()}
+    reports = await run_cases(lambda name: ["tests.harness.hostcheck.buggy_host", bugs[name].part, bugs[name].name])
+    missed = [
+        describe(CASES[name], report)
+        for name, report in reports.items()
+        if report.verdict is not Verdict.FAILED or CAUGHT[name][1] not in report.reason
+    ]
+    assert not missed, "\n".join(missed)
+
+
+def test_each_case_has_a_bug() -> None:
+    assert CAUGHT.keys() == CASES.keys()
+
+
+def test_actions_exist() -> None:
+    for case in CASES.values():
+        module, action = case.action.split(".")
+        [path] = REPOSITORY.glob(f"tla/*/{module}.tla")
+        assert re.search(rf"^{action}(\(.*\))? ==", path.read_text(), re.MULTILINE), case.action
