@@ -19,7 +19,7 @@ from callboard.protos.generated.host_pb2 import ServerMessage, Settings
 from callboard.transport import Code
 from harness.hostcheck.leader import ACTOR_TYPE, PEER, Leader, Session
 from harness.hostcheck.safety import forbid
-from harness.hostcheck.trial import FOREVER_MS, OBSERVER, Call, Case, Ended, Trial, Verdict, expect
+from harness.hostcheck.trial import FOREVER_MS, LAG_MAX_S, OBSERVER, Call, Case, Ended, Trial, Verdict, expect
 
 Script = Callable[[Trial, Leader], Awaitable[None]]
 CASES: dict[str, Case] = {}
@@ -310,7 +310,7 @@ async def longer_lease(trial: Trial, leader: Leader) -> None:
 async def lease_expiry(trial: Trial, leader: Leader) -> None:
     """Cancel turns as the lease expires, and let no result pass afterwards: the outcome is unknown."""
     await trial.join(0, 1)
-    turn, shielded = await trial.begin(0), await trial.begin(1, 4800, shielded=True)
+    turn, shielded = await trial.begin(0), await trial.begin(1, 4800, mode="shielded")
     await _withhold_replies(leader, leader.host.serves_until_s)
     _require_running(shielded, leader.host.serves_until_s)
     for call in (shielded, turn):
@@ -321,9 +321,9 @@ async def lease_expiry(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.LeaseRunsOut", SHORT_LEASE)
 async def paused_host(trial: Trial, leader: Leader) -> None:
-    """Read the clock before handling a message or returning a result. A late reply revives no grant."""
+    """Check for expiry before handling a message, so that a late reply revives no grant."""
     await trial.join(0)
-    turn = await trial.begin(0, 4000, shielded=True)
+    turn = await trial.begin(0, 4000, mode="shielded")
     leader.replies = False
     await trial.renewals(2)  # the reply to the last one will still be worth a lease
     trial.signal(signal.SIGSTOP)
@@ -333,6 +333,19 @@ async def paused_host(trial: Trial, leader: Leader) -> None:
     trial.signal(signal.SIGCONT)
     await trial.ends(turn)
     await trial.serves(0)
+
+
+@case("Leases.Effect", SHORT_LEASE)
+async def blocked_turn(trial: Trial, leader: Leader) -> None:
+    """Read the clock before each result: a turn can outlast the lease before any timer fires."""
+    await trial.join(0)
+    stream, leader.replies = await trial.open(), False
+    trial.excuse_lag(4.2)
+    turn = await trial.call(0, 4200, mode="blocking", on=stream)
+    await trial.ends(turn)
+    if turn.outcome in NOT_RUN:
+        raise Ended(Verdict.INCONCLUSIVE, f"the call failed with {turn.outcome} before it could block")
+    await trial.ends(turn, "UNKNOWN_OUTCOME")
 
 
 @case("ExclusiveHandoff.RaiseFence", SHORT_LEASE)
@@ -356,7 +369,7 @@ async def ended_grant(trial: Trial, leader: Leader) -> None:
 async def stale_turn(trial: Trial, leader: Leader) -> None:
     """Check a result against the grant that admitted its turn. Neither a new grant nor retention revives that."""
     await trial.join(0, 1)
-    turns = [await trial.begin(slot, 7000, shielded=True) for slot in (0, 1)]
+    turns = [await trial.begin(slot, 8000, mode="shielded") for slot in (0, 1)]
     await trial.install(1)
     await _withhold_replies(leader, leader.host.serves_until_s)
     _resume_replies(leader)
@@ -380,7 +393,7 @@ async def grant_matches_table(trial: Trial, leader: Leader) -> None:
     partial = evolve(partial, fence=leader.offers.pop(4).span.fence)  # no reply repeats it
     await trial.serves(OBSERVER)
     leader.push(late, leader.make_span(2, since=leader.view.version + 1), leader.make_span(3), partial)
-    await trial.install()
+    await trial.renewals(2)  # another table would end a grant with the wrong `since` before it is reported
     await trial.rejects(0, 1, 2)
     await trial.serves(4)
 
@@ -465,8 +478,8 @@ async def returned_slot(trial: Trial, leader: Leader) -> None:
 async def drain_timeout(trial: Trial, leader: Leader) -> None:
     """Release a moved slot after D + M at the latest, and report it promptly. Only retained turns may still return."""
     await trial.join(0)
-    await trial.begin(0, shielded=True)
-    turn = await trial.begin(0, 3000, name="b", shielded=True)
+    await trial.begin(0, mode="shielded")
+    turn = await trial.begin(0, 3000, name="b", mode="shielded")
     await trial.install(0)
     await trial.until(lambda: 0 not in leader.host.held, "the release of slot 0")
     await trial.ends(turn, "a result", "UNKNOWN_OUTCOME")
@@ -520,8 +533,8 @@ async def call_stream(trial: Trial, _leader: Leader) -> None:
 async def one_turn(trial: Trial, _leader: Leader) -> None:
     """Run one turn of an actor at a time. A cancelled turn keeps its actor until it really ends."""
     await trial.join(0, 1, 2)
-    turns = [await trial.begin(0, 3000), await trial.begin(1, 3000, shielded=True)]
-    await trial.begin(2, 3000, shielded=True, timeout_ms=1500)
+    turns = [await trial.begin(0, 3000), await trial.begin(1, 3000, mode="shielded")]
+    await trial.begin(2, 3000, mode="shielded", timeout_ms=1500)
     await trial.write(turns[1].stream, given_up=[1])
     calls = [await trial.call(slot, 100) for slot in (0, 0, 1, 2)]
     _require_running(turns[0])
@@ -596,9 +609,12 @@ async def deregistration(trial: Trial, leader: Leader) -> None:
 
 async def _remove(trial: Trial, leader: Leader, notify: Callable[[], None]) -> None:
     await trial.join(0)
-    old, turn = leader.host, await trial.begin(0, 2500)
+    old, turn = leader.host, await trial.begin(0, 3500)
+    await trial.renewals()  # so that the lease still admits turns below
     old.is_removed, removed_s = True, monotonic()
     notify()
+    await asyncio.sleep(LAG_MAX_S + 0.1)  # no message tells that a removed host has noticed
+    await trial.ends(await trial.call(0, name="b"), *NOT_RUN, "no reply")
     await trial.ends(turn, "a result")
     await trial.until(lambda: old.deregistrations, "a deregistration")
     expect(max(old.arrived_s.values()) < removed_s + 1.5, "no renewals after the removal")

@@ -1,6 +1,7 @@
 """callboard's own host, as the program that "Testing a host" in spec/protocol.md describes."""
 
 import asyncio
+import time
 from contextlib import suppress
 
 from callboard.host import Actor, Host, MemoryStore, method, run
@@ -14,7 +15,7 @@ class Sleeper(Actor):
     first_fence = 0
 
     @method
-    async def sleep(self, ms: int, shielded: bool) -> dict[str, int | list[str]]:
+    async def sleep(self, ms: int, mode: str) -> dict[str, int | list[str]]:
         """Wait for `ms`, and return what the turn saw when it began."""
         actor_id, fence, others = self.context.actor_id, self.context.fence, list(running)
         self.first_fence = self.first_fence or fence
@@ -22,8 +23,10 @@ class Sleeper(Actor):
         ends_s = clock() + ms / 1000
         running.append(actor_id)
         try:
+            if mode == "blocking":
+                time.sleep(ms / 1000)  # noqa: ASYNC251
             while clock() < ends_s:
-                with suppress(*[asyncio.CancelledError] if shielded else []):
+                with suppress(*[asyncio.CancelledError] if mode == "shielded" else []):
                     await asyncio.sleep(ends_s - clock())
         finally:
             running.remove(actor_id)

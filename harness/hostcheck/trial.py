@@ -236,11 +236,15 @@ class Trial:
 
     # -- steps of a case ---------------------------------------------------------------------------------
 
+    def excuse_lag(self, for_s: float) -> None:
+        """Do not blame the machine for a stall that the case is about to cause."""
+        self._lag_s, self._resumed_s = self._measure_lag(), monotonic() + for_s
+
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to all of the program's processes."""
         assert self._reaper.stdin is not None
         self._log("runner", number.name)
-        self._lag_s, self._resumed_s = self._measure_lag(), inf if number is signal.SIGSTOP else monotonic()
+        self.excuse_lag(inf if number is signal.SIGSTOP else 0)
         self.may_exit |= number is signal.SIGTERM
         self._reaper.stdin.write(bytes([number]))
 
@@ -339,15 +343,15 @@ class Trial:
         return next(each for each in ids if slot_of(ACTOR_TYPE, each, self.leader.view.slot_bits) == slot)
 
     async def call(
-        self, slot: int, ms: int = 0, *, name: str = "a", shielded: bool = False, on: Stream | None = None, **extra: Any
+        self, slot: int, ms: int = 0, *, name: str = "a", mode: str = "plain", on: Stream | None = None, **extra: Any
     ) -> Call:
         """Send a call, by default on a new stream. `extra` sets fields of its request."""
         stream, actor = on or await self.open(), self.actor(slot, name)
         number, now_s = len(stream.calls) + 1, monotonic()
         stream.calls[number] = Call(stream, actor, slot, now_s, now_s + max(0, ms / 1000 * (1 - DRIFT) - ROUNDING_S))
         fields: dict[str, Any] = {"actor_type": ACTOR_TYPE, "method": "sleep", "timeout_ms": 2 * FOREVER_MS} | extra
-        arguments = msgspec.msgpack.encode({"ms": ms, "shielded": shielded})
-        self._log("caller", f"{actor}: sleep({ms=}, {shielded=}) {extra or ''}")
+        arguments = msgspec.msgpack.encode({"ms": ms, "mode": mode})
+        self._log("caller", f"{actor}: sleep({ms=}, {mode=}) {extra or ''}")
         request = pb.InvokeRequest(actor_id=actor, number=number, arguments=arguments, **fields)
         await self.write(stream, calls=[request.SerializeToString()])
         return stream.calls[number]

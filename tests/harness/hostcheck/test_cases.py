@@ -34,6 +34,7 @@ CAUGHT = {
     "longer_lease": ("any_settings_are_adopted", "T + L - D - M"),
     "lease_expiry": ("leases_have_no_end", "after its lease expired"),
     "paused_host": ("grants_survive_lapse", "after its lease expired"),
+    "blocked_turn": ("lease_check_ignores_expiry", "after its lease expired"),
     "ended_grant": ("grant_accepted_twice", "violation"),
     "stale_turn": ("lease_check_ignores_the_fence", "after its lease expired"),
     "grant_matches_table": ("grants_of_any_since", "not a valid grant"),
