@@ -54,7 +54,7 @@ CAUGHT = {
     "graceful_leave": ("leaves_is_ignored", "not a valid grant"),
     "deregistration": ("deregistration_is_sent_once", "a second deregistration"),
     "gone": ("deregisters_while_serving", "had deregistered"),
-    "omitted_from_table": ("gone_is_not_heard", "a deregistration"),
+    "omitted_from_table": ("gone_is_not_heard", "but got a result"),
     "replaced": ("replaced_hosts_rejoin", "no new incarnation"),
 }
 """For each case, a seeded bug and a part of the reason for which the case must fail."""
