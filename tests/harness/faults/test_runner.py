@@ -266,8 +266,6 @@ def test_seeded_bug_counts_as_caught_only_with_the_expected_finding() -> None:
     assert not passes("RuntimeError: seeded: nobody takes this")
 
 
-
-
 def test_incomplete_history_is_reported() -> None:
     schedule = Schedule("s", 1, 9, (FaultSpec("pause", 1, 1, "hosts", "h1"),) * 2)
     appended = (operation("append", 0, 5, key="list/k1"),)
