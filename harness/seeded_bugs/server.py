@@ -29,6 +29,7 @@ from callboard.server.replica import Replica
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.transport import Code, Service, StatusError
+from callboard.util.tick_timer import TickTimer
 from harness.seeded_bugs.registry import Bug, Registrar, Scope
 
 BUGS: list[Bug] = []
@@ -199,3 +200,10 @@ def an_earlier_entry_confirms_the_leader(patched: pytest.MonkeyPatch) -> None:
 def services_admit_everybody(patched: pytest.MonkeyPatch) -> None:
     """Services accept any certificate signed by the CA, whatever its identity."""
     patched.setattr(Service, "admit", lambda _service, _peer: None)
+
+
+@bug()
+def tick_timer_keeps_later_deadline(patched: pytest.MonkeyPatch) -> None:
+    """A driver keeps its pending tick even if the protocol needs an earlier one."""
+    set_timer = TickTimer.set
+    patched.setattr(TickTimer, "set", lambda self, *times_ms: self._timer or set_timer(self, *times_ms))

@@ -8,6 +8,7 @@ from attrs import evolve
 from callboard.core.hosts import host, tables
 from callboard.core.hosts.tables import TableDelta, TableFeed
 from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view, make_view
+from callboard.core.state import table_view
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []
@@ -97,3 +98,10 @@ def gaps_are_skipped(patched: pytest.MonkeyPatch) -> None:
         return found
 
     patched.setattr(TableFeed, "find_deltas", path)
+
+
+@bug()
+def diff_reads_only_first_chunk(patched: pytest.MonkeyPatch) -> None:
+    """A delta omits the changes beyond the first 256 slots."""
+    original = table_view.changed_slots
+    patched.setattr(table_view, "changed_slots", lambda before, after: original(before[:256], after[:256]))

@@ -1,4 +1,4 @@
-"""Bugs of how state, arguments and results are encoded. The checks of `callboard.testing.property_checks` find them."""
+"""Bugs of how state, arguments and results are encoded."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from callboard.host.serialization import encoding
 from callboard.host.serialization.unknown_fields import UnknownFields
+from callboard.host.serialization import changes
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []
@@ -22,3 +23,9 @@ def models_are_read_by_aliases(patched: pytest.MonkeyPatch) -> None:
 def unknown_fields_are_dropped(patched: pytest.MonkeyPatch) -> None:
     """A host saves only the fields that its own release knows."""
     patched.setattr(UnknownFields, "restore", lambda *_, **__: ())
+
+
+@bug()
+def only_appended_items_are_checked(patched: pytest.MonkeyPatch) -> None:
+    """A save assumes that the existing items of a list or dict are unchanged."""
+    patched.setattr(changes, "ne", lambda _new, old: old is None)

@@ -1,0 +1,82 @@
+"""Compares a watch, which shares encoded deltas that are computed in chunks, with a copy of the whole table."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+
+from tests.properties.optimizations.loop_machine import LoopMachine
+from tests.support.machines import assert_finds
+from attrs import evolve
+from hypothesis import settings
+from callboard.core.hosts.tables import patch
+from callboard.core.state.records import ReplicatedState
+from callboard.core.state.slot_records import HostNamespace, SlotTable
+from callboard.core.state.table_view import TableError, build_view, empty_view
+from callboard.core.state.versions import Policy, Version
+from callboard.protos import convert
+from callboard.protos.generated import host_pb2
+from callboard.server.hosts.watches import Watches
+
+KINDS = st.sets(st.sampled_from("ABC"), min_size=1)
+SLOTS = st.sets(st.sampled_from([0, 1, 254, 255, 256, 257, -1]), min_size=1, max_size=3)
+"""The edges of the chunks in which tables are compared."""
+ROUTERS = st.integers(0, 1)
+
+
+class WatchMachine(RuleBasedStateMachine):
+    """After each poll, a router has the replica's table, however many versions it has missed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.watches = Watches()
+        self.namespace = HostNamespace(Policy.EVENTUAL, Version(0, 1), 9)
+        self.cursors = [self.watches.open("shop", self.namespace) for _ in range(2)]
+        self.views = [empty_view(9), empty_view(9)]
+        self.recreate_namespace(9, {"A", "B", "C"})
+
+    def publish(self, namespace: HostNamespace) -> None:
+        before, self.namespace = self.namespace, evolve(namespace, version=namespace.version.next())
+        self.watches.on_state(*(ReplicatedState(host_namespaces={"shop": each}) for each in (before, self.namespace)))
+
+    @rule(slot_bits=st.sampled_from([9, 10]), kinds=KINDS)
+    def recreate_namespace(self, slot_bits: int, kinds: set[str]) -> None:
+        """A follower that installs a snapshot never sees the deletion. All types share one table."""
+        table = SlotTable((1,) * 2**slot_bits, (1,) * 2**slot_bits)
+        self.publish(evolve(self.namespace, slot_bits=slot_bits, tables=dict.fromkeys(sorted(kinds), table)))
+
+    @rule(kinds=KINDS, slots=SLOTS, owner=st.integers(1, 2), since=st.integers(1, 2))
+    def move_slots(self, kinds: set[str], slots: set[int], owner: int, since: int) -> None:
+        tables = dict(self.namespace.tables)
+        for kind in kinds & tables.keys():
+            owners, versions = list(tables[kind].owners), list(tables[kind].since)
+            for slot in slots:
+                owners[slot], versions[slot] = owner, since
+            tables[kind] = SlotTable(tuple(owners), tuple(versions))
+        self.publish(evolve(self.namespace, tables=tables))
+
+    @rule(router=ROUTERS, has_table=st.booleans())
+    def reconnect(self, router: int, has_table: bool) -> None:
+        self.cursors[router].close()
+        cursor = self.cursors[router] = self.watches.open("shop", self.namespace)
+        view = self.views[router] = self.views[router] if has_table else empty_view(9)
+        cursor.version, cursor.digest = view.version, view.digest
+
+    @rule(router=ROUTERS)
+    def poll(self, router: int) -> None:
+        for payload in self.cursors[router].changes():
+            delta = convert.decode_delta(host_pb2.WatchUpdate.FromString(payload).table)
+            try:
+                self.views[router] = patch(self.views[router], delta)
+            except TableError as error:
+                raise AssertionError(f"the router rejects a delta: {error}") from None
+        assert self.views[router] == build_view(self.namespace), "the router has another table"
+
+
+TestWatch = WatchMachine.TestCase
+
+
+@pytest.mark.catches("diff_reads_only_first_chunk")
+def test_seeded_bug_is_found() -> None:
+    assert_finds(WatchMachine, "diff_reads_only_first_chunk", "router")
