@@ -45,8 +45,8 @@ def dev(
     status.
 
     Each --data-dir is a separate cluster, as is `callboard serve`. To use a state store that another cluster owns, run
-    `callboard dev -- callboard namespace take-store default`. Its actors become available once this server has run for
-    two minutes.
+    `callboard dev -- callboard namespace take-store default`; with a new data directory, first run `namespace create
+    default` in the same way. The store's actors become available once this server has run for two minutes.
 
     Example: callboard dev -- python app.py
     \f
