@@ -39,8 +39,8 @@ from callboard.core.state.store_owners import FENCE_MAX
 from callboard.core.state.versions import MAX_GENERATION
 from callboard.server.admin.restore import PART_BYTES
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.core.leader_driver import SETTINGS, LeaderDriver, record
-from tests.core.log_driver import python_host, sidecar
+from tests.support.leader_driver import SETTINGS, LeaderDriver, record
+from tests.support.log_driver import python_host, sidecar
 
 ENTRY_BYTES = EngineLimits().command_bytes
 LONGEST = "\U0001f600" * 255
@@ -157,6 +157,7 @@ def test_after_a_restore_each_command_for_new_fences_fits() -> None:
     assert ask_for_every_other_slot(kinds=4) > 2
 
 
+@pytest.mark.catches("sizes_are_estimated")
 def test_seeded_bug_sizes_are_estimated_is_found() -> None:
     with inject_bug(BUGS["sizes_are_estimated"]), pytest.raises(AssertionError, match="a log entry takes 49152"):
         ask_for_every_other_slot(kinds=4)
