@@ -7,8 +7,8 @@ from attrs import evolve
 
 from callboard.core.hosts import host, tables
 from callboard.core.hosts.tables import TableDelta, TableFeed
-from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view, make_view
 from callboard.core.state import table_view
+from callboard.core.state.table_view import HostEntry, TableError, TableView, empty_view, make_view
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from callboard.host.serialization import encoding
+from callboard.host.serialization import changes, encoding
 from callboard.host.serialization.unknown_fields import UnknownFields
-from callboard.host.serialization import changes
 from harness.seeded_bugs.registry import Bug, Registrar
 
 BUGS: list[Bug] = []

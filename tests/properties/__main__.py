@@ -47,9 +47,11 @@ def _choose_machine(bug: str) -> str:
     for name, machine in MACHINES.items():
         if machine is find_machine(BUGS[bug]):
             return name
-    # The test file of each other machine is named after it.
+    # For each other machine, the test file or its parameter is named after it.
     tests = collect_claims("tests/properties").get(bug, ())
-    return next((name for name in MACHINES for test in tests if f"/test_{name}" in test), "cluster")
+    return next(
+        (name for name in MACHINES for test in tests if f"/test_{name}" in test or f"[{name}]" in test), "cluster"
+    )
 
 
 @click.command(help=__doc__)

@@ -10,7 +10,7 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from callboard.core.state import slot_membership, slot_records
+from callboard.core.state import slot_membership
 from callboard.core.state.commands import (
     CommitHostBatch,
     ConfirmClear,
@@ -165,15 +165,3 @@ def test_the_actor_to_slot_mapping_is_stable() -> None:
     assert [slot_of("Cart", "alice", bits) for bits in (4, 10, 16)] == [9, 583, 37313]
     assert slot_of("", "", 16) == 10078
     assert slot_of("Cart\ud800", "\udfff", 16) == 56945
-
-
-def test_the_slot_lookup_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And what was forgotten is found again, the same."""
-    monkeypatch.setattr(slot_records, "_KEPT_TYPES_MAX", 3)
-    monkeypatch.setattr(slot_records, "_KEYED", kept := slot_records._KeyedHashes())
-    sizes, slots = [], []
-    for number in [*range(5), *range(5)]:
-        slots.append(slot_of(f"T{number}", "a", 12))
-        sizes.append(len(kept))
-    assert sizes == [1, 2, 3, 1, 2, 3, 1, 2, 3, 1]
-    assert slots[:5] == slots[5:]

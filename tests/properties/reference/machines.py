@@ -49,4 +49,5 @@ def search_walks(bug: Bug, seeds: Iterable[int]) -> tuple[int, str] | None:
 
 
 def _is_in_scope(bug: Bug) -> bool:
-    return bug.policy is Policy.EXCLUSIVE and bug.needs is Scope.PART
+    # These detectors report only violations of named properties.
+    return bool(bug.properties) and bug.policy is Policy.EXCLUSIVE and bug.needs is Scope.PART

@@ -206,7 +206,10 @@ class TableFeed:
     def follow(self, namespace: HostNamespace) -> None:
         """Advance to the namespace's current version and record the delta."""
         earlier, self.view, self._snapshot = self.view, build_view(namespace), None
-        self._steps.append((earlier.digest, diff(earlier, self.view)))
+        if earlier.slot_bits == self.view.slot_bits:
+            self._steps.append((earlier.digest, diff(earlier, self.view)))
+        else:  # the namespace was deleted and recreated, and only a snapshot can change the number of slots
+            self._steps.clear()
 
     # @spec: tla/eventual/EventualDissemination.tla::SendDelta, SendSnapshot
     def find_deltas(self, version: int, digest: bytes | None = None) -> list[TableDelta]:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar, Union
 import attrs
 import msgspec
 
-from callboard.host.serialization.encoding import Payload, make_shallow_decoder
+from callboard.host.serialization.encoding import Payload, encode, make_shallow_decoder
 from callboard.host.serialization.type_hints import (
     COMPILED_MAX,
     Shape,
@@ -110,6 +110,9 @@ def _reduce_dict(value: Any, item: Shape, payload: Payload, former: Payload) -> 
     entries, before = _split_dict(payload), _split_dict(former)
     if len(entries) != len(value):  # two keys have one encoding
         return value
+    if {*map(type, entries), *map(type, before)} not in ({str}, {int}):
+        # Equal keys can differ in type. If 1.0 or True replaced 1 unchecked, a `dict[int, ...]` would not load again.
+        entries, before = ({encode(key): part for key, part in each.items()} for each in (entries, before))
     differ = map(ne, entries.values(), map(before.get, entries))
     return {
         key: extract_changes(value[key], item, entries[stored], before[stored]) if stored in before else value[key]

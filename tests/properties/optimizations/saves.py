@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 from copy import deepcopy
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
+
 import msgspec
 import pydantic
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+
 from callboard.host import ActorKey
 from callboard.host.actor.state import Persistent, PersistentAttribute, StateError
 
@@ -32,16 +30,21 @@ class Order:
     by_id: dict[int, Line | None] = field(default_factory=dict)
 
 
+class Extras(TypedDict, total=False):
+    numbers: list[int]
+
+
 @dataclass
 class BoundedOrder(Order):
-    numbers: Annotated[list[int], msgspec.Meta(max_length=16)] = field(default_factory=list)
+    extras: Extras = field(default_factory=lambda: Extras(numbers=[0]))
+    numbers: Annotated[list[int], msgspec.Meta(min_length=2, max_length=16)] = field(default_factory=lambda: [0, 1])
 
 
 @dataclass
 class CheckedOrder(Order):
     def __post_init__(self) -> None:
-        if len(set(self.numbers)) < len(self.numbers):
-            raise ValueError("numbers must be unique")
+        if len(self.lines) > len(self.numbers):
+            raise ValueError("each line needs a number")
 
 
 class UnionOrder(pydantic.BaseModel):
@@ -83,16 +86,16 @@ class SaveMachine(RuleBasedStateMachine):
         note_bytes=st.sampled_from([0, 20_000]),  # small states take another path
     )
     def load(self, kind: Any, length: int, note_bytes: int) -> None:
-        self.declared, self.actor = Persistent(kind, 1, None), SimpleNamespace()
+        self.declared = Persistent(kind, 1, None)
         self.declared.__set_name__(SimpleNamespace, "order")
-        self.attribute = PersistentAttribute(self.declared, self.actor, ActorKey("shop", "Cart", "a"))
+        self.attribute = PersistentAttribute(self.declared, SimpleNamespace(), ActorKey("shop", "Cart", "a"))
         numbers, lines = list(range(length)), [Line([each]) for each in range(length)]
         order = kind(note="n" * note_bytes, numbers=numbers, lines=lines, by_id=dict(enumerate(lines)))
         self.attribute.load(self.declared.encode(order))
 
     @property
     def order(self) -> Any:
-        return self.declared.__get__(self.actor, SimpleNamespace)
+        return self.attribute._cell.value  # the descriptor works only in a turn
 
     @rule(place=st.sampled_from(["order", "lines", "by_id"]), edit=EDITS, position=POSITIONS, number=NUMBERS)
     def edit_numbers(self, place: str, edit: str, position: int, number: object) -> None:
@@ -116,6 +119,11 @@ class SaveMachine(RuleBasedStateMachine):
     def replace_member(self, old: object, new: object) -> None:
         self.order.seen = self.order.seen - {old} | {new}
 
+    @rule(extras=st.dictionaries(st.sampled_from(["numbers", "undeclared"]), st.lists(NUMBERS, max_size=1)))
+    def set_extras(self, extras: Any) -> None:
+        if isinstance(self.order, BoundedOrder):
+            self.order.extras = extras
+
     @rule()
     def commit(self) -> None:
         stored, encoded = self.attribute.prepare()
@@ -137,11 +145,3 @@ class SaveMachine(RuleBasedStateMachine):
         else:
             assert survives, "a state was accepted that does not survive a round trip"
             assert self.attribute.has_changed() == (stored is not None)
-
-
-TestSave = SaveMachine.TestCase
-
-
-@pytest.mark.catches("only_appended_items_are_checked")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(SaveMachine, "only_appended_items_are_checked", "round trip")

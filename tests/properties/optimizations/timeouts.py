@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
+import math
 from collections.abc import Callable
+
+from hypothesis import strategies as st
+from hypothesis.stateful import invariant, precondition, rule
+
 from callboard.testing.virtual_time import compute
 from callboard.util.timer_queue import Cancel, TimerQueue
+from tests.properties.optimizations.loop_machine import LoopMachine
 
 DELAYS_S = st.integers(-1, 12)
 ACTIONS = st.sampled_from(["return", "repeat", "raise"])
@@ -66,6 +66,7 @@ class TimeoutMachine(LoopMachine):
     @rule()
     def close(self) -> None:
         self.queue.close()
+        assert self.queue._callbacks or self.loop._next_due_s() == math.inf, "an empty queue kept its timer"
 
     @rule(duration_s=st.integers(1, 12), is_blocked=st.booleans())
     def pass_time(self, duration_s: int, is_blocked: bool) -> None:
@@ -77,11 +78,3 @@ class TimeoutMachine(LoopMachine):
     @invariant()
     def compare(self) -> None:
         assert sorted(self.optimized.fired) == sorted(self.plain.fired), "timers fired at other times"
-
-
-TestTimeout = TimeoutMachine.TestCase
-
-
-@pytest.mark.catches("timer_compaction_breaks_heap")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(TimeoutMachine, "timer_compaction_breaks_heap", "other times")

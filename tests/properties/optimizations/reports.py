@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 from unittest.mock import patch
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
 from callboard.core.hosts import messages
 from callboard.core.hosts.grants import HeldGrants
 from callboard.core.hosts.known_hosts import KnownHost
@@ -26,7 +24,7 @@ class ReportMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.host, self.leader = HeldGrants(), KnownHost(1, "host", "process", ("A", "B"), 0)
-        self.number = self.fence = 0
+        self.number = self.version = self.fence = 0
         self.has_gap = True
         self.copy_holdings()
 
@@ -39,6 +37,10 @@ class ReportMachine(RuleBasedStateMachine):
         self.retained: dict[Slot, set[str]] = {}
         for grant, actors in self.host.retained.items():
             self.retained.setdefault((grant.actor_type, grant.slot), set()).update(actors)
+
+    @rule()
+    def install_table(self) -> None:
+        self.version += 1
 
     @rule(kind=KINDS, slots=SLOTS, since=st.integers(1, 2), without=ACTORS)
     def grant(self, kind: str, slots: set[int], since: int, without: frozenset[str]) -> None:
@@ -84,17 +86,22 @@ class ReportMachine(RuleBasedStateMachine):
             (taken, retained), dropped = self.host.list_held(), ()
         base, self.number = 0 if is_full else self.number, self.number + 1
         with patch.object(messages, "ITEMS_MAX", items_max):
-            parts = split_renewal(Renewal(self.number, 1, 1, 1, 1, base, taken, dropped, retained=retained))
+            parts = split_renewal(Renewal(self.number, 1, 1, 1, self.version, base, taken, dropped, retained=retained))
         arrived = [part for index, part in enumerate(parts) if index != lost_part]
+        before, has_changed = (self.grants, self.retained, self.leader.version), False
+        self.leader.grants = ()
         for part in arrived:
             if part.parts_after:
                 self.leader.collect_part(part)
                 self.compare()
             else:
-                self.leader.apply_report(part)
+                has_changed = self.leader.apply_report(part)
         self.has_gap = arrived != parts or (self.has_gap and not is_full)
         if not self.has_gap:
             self.copy_holdings()
+            assert self.leader.version == self.version
+            if before != (self.grants, self.retained, self.version):
+                assert (has_changed, self.leader.grants) == (True, None), "the leader would not act on a change"
         if parts[-1] in arrived:
             assert self.leader.holding_known != self.has_gap, "only a gap makes the leader ask for a full report"
 
@@ -108,11 +115,3 @@ class ReportMachine(RuleBasedStateMachine):
         grants = {(kind, slot): grant for kind, slots in known.slots.items() for slot, grant in slots.items()}
         assert (grants, known.retained) == (self.grants, self.retained), "the leader has another view than the host"
         assert known.retained_bytes == sum(map(count_id_bytes, self.retained.values()))
-
-
-TestReport = ReportMachine.TestCase
-
-
-@pytest.mark.catches("report_parts_apply_early")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(ReportMachine, "report_parts_apply_early", "leader")

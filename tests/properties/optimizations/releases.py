@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 from collections.abc import Iterator
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+
 from callboard.core.hosts.known_hosts import Liveness, Releases
+from callboard.core.hosts.leases import NEVER_MS
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors
 from callboard.core.hosts.slot_index import Slot, SlotIndex
-from callboard.core.state.commands import FenceSpan, RaiseFences, RemoveTombstones
+from callboard.core.state.commands import RemoveTombstones
 from tests.support.log_driver import LogDriver, python_host
 
 NAMES = st.sampled_from("abc")
@@ -59,8 +58,13 @@ class ReleaseMachine(RuleBasedStateMachine):
     @rule(kind=st.sampled_from("AB"), slot=st.integers(0, 15))
     def raise_fence(self, kind: str, slot: int) -> None:
         since, fence = self.log.namespace.tables[kind].since[slot], self.log.namespace.grants[kind].fences[slot]
-        self.log.add(RaiseFences("shop", (FenceSpan(kind, slot, 1, since, fence),)))
-        self.follow_log()
+        if owner := self.log.owners(kind)[slot]:
+            self.releases.request(owner, [HeldSpan(kind, slot, 1, since, fence)], 0)
+            command = self.releases.build_raise_fences("shop", ENTRY_BYTES)
+            assert command is not None
+            self.log.add(command)
+            self.follow_log()
+            assert not self.releases.fence_requests, "a fulfilled request would be proposed again"
 
     @rule(name=NAMES, kept=st.integers(0, 2), busy=st.sets(st.sampled_from("xy")))
     def report(self, name: str, kept: int, busy: set[str]) -> None:
@@ -122,10 +126,13 @@ class ReleaseMachine(RuleBasedStateMachine):
         assert found <= allowed, "some grants are stale or premature"
         assert {key for key, _ in allowed - found} <= unconfirmed, "some grants are missing"
 
-
-TestRelease = ReleaseMachine.TestCase
-
-
-@pytest.mark.catches("raised_fence_keeps_cached_grants")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(ReleaseMachine, "raised_fence_keeps_cached_grants", "grants")
+    @invariant()
+    def compare_deadlines(self) -> None:
+        """A host has a deadline exactly if it holds a slot that it knows has moved."""
+        expected = set()
+        for kind, slot in self.list_pending():
+            since = self.log.namespace.tables[kind].since[slot]
+            for each in self.log.namespace.grants[kind].pending[slot]:
+                if self.hosts[each].version >= since and self.hosts[each].holding.has_before(kind, slot, since):
+                    expected.add(each)
+        assert set(self.releases.find_overdue(NEVER_MS)) == expected, "other hosts would become overdue"

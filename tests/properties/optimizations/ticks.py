@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 import asyncio
+
+from hypothesis import strategies as st
+from hypothesis.stateful import invariant, rule
+
 from callboard.util.tick_timer import TickTimer
+from tests.properties.optimizations.loop_machine import LoopMachine
 
 
 class TickMachine(LoopMachine):
@@ -53,11 +52,3 @@ class TickMachine(LoopMachine):
     @invariant()
     def compare(self) -> None:
         assert self.handled_ms == self.expected_ms, "a deadline was missed, or handled after its cancellation"
-
-
-TestTick = TickMachine.TestCase
-
-
-@pytest.mark.catches("tick_timer_keeps_later_deadline")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(TickMachine, "tick_timer_keeps_later_deadline", "missed")

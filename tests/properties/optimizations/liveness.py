@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 from callboard.core.hosts.known_hosts import BLACKOUT_MEMBERS_MIN, BLACKOUT_TIMEOUTS, KnownHost, Liveness
+from callboard.core.state.commands import RemoveTombstones
 from callboard.core.state.slot_records import HandoffSettings
 from tests.support.log_driver import LogDriver, python_host
 
@@ -24,6 +22,8 @@ class LivenessMachine(RuleBasedStateMachine):
         self.log = LogDriver()
         self.liveness = Liveness(self.log.namespace, 0)
         self.now_ms = self.blackout_ended_ms = 0
+        self.awaited: dict[KnownHost, tuple[int, int]] = {}
+        """The version that each lagging host must install next, and since when."""
         for name in "abc":
             self.join_or_leave(name)
 
@@ -39,11 +39,22 @@ class LivenessMachine(RuleBasedStateMachine):
             self.log.batch(python_host(name=name, address=f"{name}:1"))
         self.liveness.follow(self.log.namespace, self.now_ms)
 
+    @rule()
+    def remove_tombstones(self) -> None:
+        self.log.add(RemoveTombstones("shop", tuple(self.log.namespace.tombstones)))
+        self.liveness.follow(self.log.namespace, self.now_ms)
+
+    @rule()
+    def change_leader(self) -> None:
+        self.liveness, self.blackout_ended_ms = Liveness(self.log.namespace, self.now_ms), 0
+        self.liveness.follow(self.log.namespace, self.now_ms)
+
     @rule(names=st.sets(NAMES, min_size=1))
     def send_table(self, names: set[str]) -> None:
         for host in self.members:
             if host.name in names:
                 host.sent_version += 1
+                self.awaited.setdefault(host, (host.sent_version, self.now_ms))
                 self.liveness.note_tables_sent(host, self.now_ms)
 
     @rule(names=st.sets(NAMES, min_size=1), installed=st.integers(0, 2))
@@ -55,6 +66,10 @@ class LivenessMachine(RuleBasedStateMachine):
                 host.version = min(host.version + installed, host.sent_version)
                 self.liveness.note_heard(host, self.now_ms)
                 self.liveness.note_installed(host, self.now_ms)
+                if host.version == host.sent_version:
+                    self.awaited.pop(host, None)
+                elif host.version >= self.awaited[host][0]:
+                    self.awaited[host] = host.sent_version, self.now_ms
 
     @rule(quarters=st.sampled_from([1, 1, 2, 3, 4 * BLACKOUT_TIMEOUTS - 1]))
     def pass_time(self, quarters: int) -> None:
@@ -72,19 +87,15 @@ class LivenessMachine(RuleBasedStateMachine):
     def compare(self) -> None:
         now_ms, members = self.now_ms, self.members
         silent = {host.incarnation: self.compute_deadline_ms(host.heard_ms) for host in members}
-        lagging = {host.incarnation: self.compute_deadline_ms(host.behind[1]) for host in members if host.behind}
-        assert lagging.keys() == {host.incarnation for host in members if host.version < host.sent_version}
+        lagging = {
+            host.incarnation: self.compute_deadline_ms(from_ms)
+            for host, (_, from_ms) in self.awaited.items()
+            if host in members
+        }
+        assert self.liveness.hosts.keys() == silent.keys() | self.log.namespace.tombstones.keys()
         for find, deadlines in ((self.liveness.find_silent, silent), (self.liveness.find_lagging, lagging)):
             expected = {host for host, due_ms in deadlines.items() if due_ms <= now_ms}
             assert set(find(now_ms)) == expected, "other hosts are silent or lagging"
         if not self.is_blackout():  # which postpones the earlier deadlines when they arrive
             earliest = [min(each.values()) for each in (silent, lagging) if each]
             assert self.liveness.timeouts_ms(now_ms) == earliest, "the next check for silent hosts is at another time"
-
-
-TestLiveness = LivenessMachine.TestCase
-
-
-@pytest.mark.catches("renewal_keeps_place_in_queue")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(LivenessMachine, "renewal_keeps_place_in_queue", "silent")

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import invariant, rule
 
-from tests.properties.optimizations.loop_machine import LoopMachine
-from tests.support.machines import assert_finds
 from callboard.host.runtime.reminders.queue import Name, ReminderQueue, ScanWindow
 from callboard.host.runtime.reminders.steady_clock import CLOCK_CHECK_MS, SteadyClock
+from tests.properties.optimizations.loop_machine import LoopMachine
 
 SLOT_OF = {(kind, actor, name): int(actor) for kind in "AB" for actor in "01" for name in "xy"}
 SLOTS = sorted({(name[0], slot) for name, slot in SLOT_OF.items()})
 NAMES = st.sampled_from(list(SLOT_OF))
+RETRIES = st.sampled_from([{}, {"failures": 1}, {"lost": 1}, {"again": "token"}])
 SCAN_MS = 5_000
 
 
@@ -40,14 +39,14 @@ class ReminderMachine(LoopMachine):
         while not self.is_busy and (entry := self.queue.pop_due()):
             self.delivered.append((entry.name, self.wall_ms()))
 
-    @rule(name=NAMES, delays_s=st.lists(st.integers(-1, 11), min_size=1, max_size=4), is_retry=st.booleans())
-    def schedule(self, name: Name, delays_s: list[int], is_retry: bool) -> None:
+    @rule(name=NAMES, delays_s=st.lists(st.integers(-1, 11), min_size=1, max_size=4), retry=RETRIES)
+    def schedule(self, name: Name, delays_s: list[int], retry: dict[str, object]) -> None:
         for delay_s in delays_s:
             due_ms = self.wall_ms() + delay_s * 1000
-            self.call(self.queue.schedule, name, SLOT_OF[name], due_ms, failures=is_retry)
+            self.call(self.queue.schedule, name, SLOT_OF[name], due_ms, **retry)
             if name not in self.plain or due_ms < self.plain[name]:
                 self.plain[name] = due_ms
-                is_left_to_scan = delay_s * 1000 >= 2 * SCAN_MS and not is_retry
+                is_left_to_scan = delay_s * 1000 >= 2 * SCAN_MS and not retry
                 if is_left_to_scan or (name[0], SLOT_OF[name]) not in self.window.slots:
                     del self.plain[name]
             self.compare()
@@ -90,11 +89,3 @@ class ReminderMachine(LoopMachine):
             assert self.plain.pop(name) <= at_ms, f"{name} was delivered early"
         self.delivered.clear()
         assert {name: entry.due_ms for name, entry in self.queue.entries.items()} == self.plain
-
-
-TestReminder = ReminderMachine.TestCase
-
-
-@pytest.mark.catches("earlier_reminder_keeps_timer")
-def test_seeded_bug_is_found() -> None:
-    assert_finds(ReminderMachine, "earlier_reminder_keeps_timer", "is due")
