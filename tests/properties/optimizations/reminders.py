@@ -12,6 +12,7 @@ from tests.properties.optimizations.loop_machine import LoopMachine
 SLOT_OF = {(kind, actor, name): int(actor) for kind in "AB" for actor in "01" for name in "xy"}
 SLOTS = sorted({(name[0], slot) for name, slot in SLOT_OF.items()})
 NAMES = st.sampled_from(list(SLOT_OF))
+DELAYS_S = st.sampled_from([-1, 0, 1, 2, 3, 6, 10, 11, 12])
 RETRIES = st.sampled_from([{}, {"failures": 1}, {"lost": 1}, {"again": "token"}])
 SCAN_MS = 5_000
 
@@ -39,16 +40,18 @@ class ReminderMachine(LoopMachine):
         while not self.is_busy and (entry := self.queue.pop_due()):
             self.delivered.append((entry.name, self.wall_ms()))
 
-    @rule(name=NAMES, delays_s=st.lists(st.integers(-1, 11), min_size=1, max_size=4), retry=RETRIES)
-    def schedule(self, name: Name, delays_s: list[int], retry: dict[str, object]) -> None:
-        for delay_s in delays_s:
-            due_ms = self.wall_ms() + delay_s * 1000
+    @rule(name=NAMES, requests=st.lists(st.tuples(DELAYS_S, RETRIES), min_size=1, max_size=4))
+    def schedule(self, name: Name, requests: list[tuple[int, dict[str, object]]]) -> None:
+        for delay_s, retry in requests:
+            due_ms, before = self.wall_ms() + delay_s * 1000, self.queue.entries.get(name)
             self.call(self.queue.schedule, name, SLOT_OF[name], due_ms, **retry)
             if name not in self.plain or due_ms < self.plain[name]:
                 self.plain[name] = due_ms
                 is_left_to_scan = delay_s * 1000 >= 2 * SCAN_MS and not retry
                 if is_left_to_scan or (name[0], SLOT_OF[name]) not in self.window.slots:
                     del self.plain[name]
+            else:
+                assert self.queue.entries[name] is before, "an entry lost its count of failures"
             self.compare()
 
     @rule(name=NAMES)

@@ -101,7 +101,8 @@ class ReportMachine(RuleBasedStateMachine):
             self.copy_holdings()
             assert self.leader.version == self.version
             if before != (self.grants, self.retained, self.version):
-                assert (has_changed, self.leader.grants) == (True, None), "the leader would not act on a change"
+                assert has_changed, "the leader would not act on a change"
+                assert self.leader.grants != (), "the leader kept its cached grants"
         if parts[-1] in arrived:
             assert self.leader.holding_known != self.has_gap, "only a gap makes the leader ask for a full report"
 
@@ -113,5 +114,7 @@ class ReportMachine(RuleBasedStateMachine):
     def compare(self) -> None:
         known = self.leader.holding
         grants = {(kind, slot): grant for kind, slots in known.slots.items() for slot, grant in slots.items()}
-        assert (grants, known.retained) == (self.grants, self.retained), "the leader has another view than the host"
+        assert grants == self.grants, "the leader has other grants than the host"
+        retained = {slot: set(actors) for slot, actors in known.retained.items()}
+        assert retained == self.retained, "the leader has other retained actors than the host"
         assert known.retained_bytes == sum(map(count_id_bytes, self.retained.values()))

@@ -32,6 +32,7 @@ class Order:
 
 class Extras(TypedDict, total=False):
     numbers: list[int]
+    more: list[int]
 
 
 @dataclass
@@ -119,7 +120,7 @@ class SaveMachine(RuleBasedStateMachine):
     def replace_member(self, old: object, new: object) -> None:
         self.order.seen = self.order.seen - {old} | {new}
 
-    @rule(extras=st.dictionaries(st.sampled_from(["numbers", "undeclared"]), st.lists(NUMBERS, max_size=1)))
+    @rule(extras=st.dictionaries(st.sampled_from(["numbers", "more", "undeclared"]), st.lists(NUMBERS, max_size=1)))
     def set_extras(self, extras: Any) -> None:
         if isinstance(self.order, BoundedOrder):
             self.order.extras = extras

@@ -8,7 +8,7 @@ from tests.properties.optimizations.watches import WatchMachine
 
 def test_rescheduled_reminders_leave_the_heap() -> None:
     state = ReminderMachine()
-    state.schedule(("A", "0", "x"), delays_s=list(range(100, 0, -1)), retry={"failures": 1})
+    state.schedule(("A", "0", "x"), [(delay_s, {"failures": 1}) for delay_s in range(100, 0, -1)])
     state.teardown()
     assert len(state.queue._heap) <= 2
 

@@ -63,6 +63,12 @@ class WatchMachine(RuleBasedStateMachine):
         cursor.version, cursor.digest = view.version, view.digest
 
     @rule(router=ROUTERS)
+    def corrupt_table(self, router: int) -> None:
+        """Only the digest shows that the router needs a snapshot."""
+        self.views[router] = empty_view(9)
+        self.cursors[router].digest = self.views[router].digest
+
+    @rule(router=ROUTERS)
     def poll(self, router: int) -> None:
         for payload in self.cursors[router].changes():
             delta = convert.decode_delta(host_pb2.WatchUpdate.FromString(payload).table)
