@@ -17,6 +17,7 @@ MODULES = {
     "new": "new",
     "dev": "dev",
     "run": "run",
+    "actor": "actor",
     "serve": "serve",
     "config": "config",
     "certificates": "certificates",
@@ -88,8 +89,8 @@ def main() -> None:
     also read CALLBOARD_ADDRESS, CALLBOARD_NAMESPACE, CALLBOARD_TLS_CA_FILE, CALLBOARD_TLS_CERT_FILE and
     CALLBOARD_TLS_KEY_FILE.
 
-    Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome (no replica responded, or no quorum confirmed
-    the response).
+    Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome (no replica responded, no quorum confirmed
+    the response, or a failed call may have had an effect).
     """
     if isinstance(sys.stdout, io.TextIOWrapper):  # names may have characters that a terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")

@@ -53,6 +53,8 @@ from callboard.util.permits import Permits
 
 Result = TypeVar("Result")
 
+DEFAULT_FILE = "callboard-state.db"
+"""The store of a host that is given none, in its working directory."""
 FORMAT = 1
 """The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
 _ADDED = (
@@ -269,6 +271,7 @@ class SqliteStore(StateStore):
             raise StoreUnavailableError(text)
         self._use_wal(connection)
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # only affects macOS; see `portability.sync`
         if connection.execute(_LACKS_SCHEMA).fetchone()[0]:
             connection.executescript(f"BEGIN IMMEDIATE; {_SCHEMA} COMMIT")
         connection.execute("BEGIN IMMEDIATE")

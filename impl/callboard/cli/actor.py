@@ -1,0 +1,273 @@
+"""`callboard actor`: list, show and call actors without the application's code."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import os
+import re
+import shlex
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from callboard.cli.printing import build_facts_table, build_table, escape_unprintable, format_timestamp, make_console
+from callboard.cli.query import RejectedError, UnknownError, connection_options, namespace_option, output_option
+from callboard.cli.types import DurationMs, Name, stack_decorators
+from callboard.core.durations import format_duration_ms
+from callboard.host.actor.state import split_state
+from callboard.host.common.errors import CallError, NotServedError, StoreError
+from callboard.host.router import Router
+from callboard.host.serialization.encoding import decode_plain, encode_message
+from callboard.host.settings import HostTls
+from callboard.host.stores.base import PAGE_MAX, ActorKey, ActorQuery, Reminder
+from callboard.host.stores.postgres_url import DatabaseUrl, parse_url
+from callboard.host.stores.reader import StoreReader, read_store
+from callboard.host.stores.sqlite import DEFAULT_FILE
+from callboard.util.addresses import NAMESPACE_VARIABLE
+
+Result = TypeVar("Result")
+
+_UNDECODABLE = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError, re.error)
+_PAYLOAD_BYTES_SHOWN = 40
+
+
+def _parse_store(_context: click.Context, _option: click.Parameter, text: str) -> Path | DatabaseUrl:
+    if os.path.isfile(text):  # noqa: PTH113  # `Path.is_file` raises for a long URL
+        return Path(text)
+    if not re.search("[:@=]", text):  # anything else may contain a password, and must not be quoted
+        raise RejectedError(f"there is no file {text}: run this in the hosts' directory, or pass --store")
+    try:
+        return parse_url(text)
+    except ValueError as error:
+        raise click.BadParameter(f"neither a file nor a valid URL: {error}") from None
+
+
+def _encode_arguments(_context: click.Context, _argument: click.Parameter, text: str) -> bytes:
+    advice = """pass an object of parameter names and values, such as '{"number": 2}'"""
+    try:
+        arguments = msgspec.json.decode(text)
+    except _UNDECODABLE as error:
+        raise click.BadParameter(f"{text!r:.80}: {error}; {advice}") from None
+    if not isinstance(arguments, dict):
+        raise click.BadParameter(f"{text!r:.80}: {advice}")
+    return encode_message(arguments)
+
+
+_type_argument = click.argument("actor_type", metavar="TYPE", type=Name())
+_id_argument = click.argument("actor_id", metavar="ID", type=Name())
+_store_options = stack_decorators(
+    click.option(
+        "--store",
+        metavar="FILE|URL",
+        default=DEFAULT_FILE,
+        show_default=True,
+        envvar="CALLBOARD_ACTOR_STORE",
+        callback=_parse_store,
+        help="SQLite file or postgresql:// URL. Set CALLBOARD_ACTOR_STORE instead if it contains a password.",
+    ),
+    namespace_option,
+    click.option(
+        "--timeout", "timeout_ms", type=DurationMs("1ms", "1h"), default="5s", show_default=True, help="Query timeout."
+    ),
+    output_option,
+)
+
+
+@click.group()
+def actor() -> None:
+    """List, show and call actors.
+
+    None of these commands needs the application's code. `list` and `show` read the state store directly, and never
+    change it. They work without a cluster, with a read-only role, and on a standby.
+    """
+
+
+@actor.command("list")
+@_type_argument
+@click.option("--after", type=Name(), metavar="ID", help="Start after this id, the last of the previous page.")
+@click.option(
+    "--limit", type=click.IntRange(1, PAGE_MAX), metavar="N", default=100, show_default=True, help="Page size."
+)
+@_store_options
+def list_actors(actor_type: str, after: str | None, limit: int, namespace: str, output: str, **options: Any) -> None:
+    """List the actors of TYPE that have saved state or reminders.
+
+    Prints one page of ids, in byte order. In JSON, `next` is the value of --after for the next page, or null.
+
+    Example: callboard actor list Counter
+    """
+    query = ActorQuery(namespace, actor_type, after=after or "", limit=limit + 1)
+    found = _read(lambda reader: reader.list_actors(query), **options)
+    ids, last = found[:limit], found[limit - 1] if found[limit:] else None
+    if output == "json":
+        click.echo(json.dumps({"ids": ids, "next": last}, indent=2))
+        return
+    for each in ids:
+        click.echo(escape_unprintable(each))
+    if last is not None:
+        click.echo(f"For the next page, pass --after {escape_unprintable(shlex.quote(last))}", err=True)
+    elif not ids:
+        click.echo(f"No {'more ' if after else ''}actors of {namespace}/{actor_type} in {options['store']}", err=True)
+
+
+@actor.command()
+@_type_argument
+@_id_argument
+@_store_options
+def show(actor_type: str, actor_id: str, namespace: str, output: str, **options: Any) -> None:
+    """Show an actor's saved state, its version and its reminders.
+
+    The version rises with each commit. The schema version is that of `persistent`, or 0 for bytes from `context.save`.
+    Values that JSON lacks, such as times, become strings; bytes are in base64. Secrets in the state are not masked.
+
+    Exits with 1 if the actor has neither state nor reminders, or its state cannot be decoded.
+
+    Example: callboard actor show Counter alice
+    \f
+
+    Raises:
+        RejectedError: The actor is unknown, or its state is corrupt.
+    """
+    key = ActorKey(namespace, actor_type, actor_id)
+    name = escape_unprintable(str(key))
+    stored, reminders = _read(lambda reader: reader.read_actor(key), **options)
+    if stored.value is None and not reminders:
+        raise RejectedError(f"{name} has no state or reminders in {options['store']}")
+    schema_version, state = None, None
+    if stored.value is not None:
+        try:
+            schema_version, payload = split_state(stored.value)
+            state = _to_json(decode_plain(payload) if schema_version else stored.value)
+        except _UNDECODABLE as error:
+            found = f"version {stored.version}, {len(stored.value):,} bytes, starting with {stored.value[:8].hex()}"
+            raise RejectedError(f"cannot decode the state of {name} ({found}): {error}") from None
+    if output == "json":
+        fields = ("name", "due_at_ms", "period_ms", "schedule", "attempts", "payload")
+        listed = [{field: _to_json(getattr(each, field)) for field in fields} for each in reminders]
+        shown = {"namespace": namespace, "type": actor_type, "id": actor_id, "version": stored.version}
+        click.echo(
+            json.dumps(shown | {"schema_version": schema_version, "state": state, "reminders": listed}, indent=2)
+        )
+        return
+    facts = {"version": str(stored.version)}
+    if schema_version is not None:
+        facts["schema version"] = str(schema_version or "0 (raw bytes, in base64)")
+    console = make_console()
+    console.print(build_facts_table("actor", name, facts))
+    # Not in the table, which would take minutes to lay out a large state.
+    click.echo("\nno state\n" if stored.value is None else f"\nstate: {_format_value(state)}\n")
+    console.print(build_table(list(map(_format_reminder, reminders))) if reminders else "no reminders")
+
+
+@actor.command()
+@_type_argument
+@_id_argument
+@click.argument("method", type=Name())
+@click.argument("arguments", metavar="[JSON]", default="{}", callback=_encode_arguments)
+@click.option(
+    "--namespace", type=Name(), envvar=NAMESPACE_VARIABLE, help="Namespace.  [default: the certificate's, or default]"
+)
+@connection_options
+@output_option
+def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: str, **options: Any) -> None:
+    """Call a method of an actor, and print its result.
+
+    JSON is an object of parameter names and values. Streaming methods are not supported. Like any router, this command
+    connects to the actor's host. With TLS, it needs a client certificate for the namespace, not an operator's.
+
+    Exits with 1 if the call was rejected, so that the method did not run. Exits with 3 if it may have had an effect,
+    because it raised or timed out, and also if no replica responded.
+
+    Example: callboard actor call Counter alice add '{"number": 2}'
+    \f
+
+    Raises:
+        RejectedError: The method did not run.
+        UnknownError: The method may have run, or no replica responded.
+    """
+
+    async def send() -> bytes:
+        async with _create_router(options) as router:
+            try:
+                await router.ready(options["timeout_ms"])
+            except NotServedError as error:
+                raise UnknownError(f"the call was not sent: {error}") from None
+            return await router.client.call(actor_type, actor_id, method, arguments, timeout_ms=options["timeout_ms"])
+
+    logger, quiet = logging.getLogger("callboard"), logging.NullHandler()
+    logger.addHandler(quiet)  # the router's warnings would repeat the error
+    try:
+        encoded = asyncio.run(send())
+    except CallError as error:
+        if error.definite:
+            raise RejectedError(escape_unprintable(str(error))) from None
+        raise UnknownError(f"{escape_unprintable(str(error))}\nThe call may have had an effect.") from None
+    except KeyboardInterrupt:  # click would exit with 1
+        raise UnknownError("interrupted\nThe call may have had an effect.") from None
+    finally:
+        logger.removeHandler(quiet)
+    try:
+        result = _to_json(decode_plain(encoded))
+    except _UNDECODABLE as error:
+        raise UnknownError(f"the method ran, but its result cannot be decoded: {error}") from None
+    click.echo(json.dumps({"result": result}, indent=2) if output == "json" else _format_value(result))
+
+
+def _create_router(options: dict[str, Any]) -> Router:
+    files = [options[f"tls_{kind}_file"] for kind in ("ca", "cert", "key")]
+    if any(files) and not all(files):
+        raise click.UsageError("TLS needs all of --tls-ca-file, --tls-cert-file and --tls-key-file")
+    try:
+        tls = HostTls(*files) if all(files) else None
+        return Router(cluster=",".join(options["addresses"]), namespace=options["namespace"], tls=tls)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _read(read: Callable[[StoreReader], Awaitable[Result]], store: Path | DatabaseUrl, timeout_ms: int) -> Result:
+    async def run() -> Result:
+        async with read_store(store, timeout_ms) as reader:
+            return await read(reader)
+
+    try:
+        return asyncio.run(run())
+    except StoreError as error:
+        raise RejectedError(str(error)) from None
+
+
+def _to_json(value: Any) -> Any:
+    """Convert a result of `decode_plain` to JSON's types. Raises TypeError for an unknown msgpack extension."""
+    match value:
+        case dict():
+            pairs = [(_to_json(key), _to_json(each)) for key, each in value.items()]
+            named = {key if isinstance(key, str) else json.dumps(key): each for key, each in pairs}
+            return named if len(named) == len(pairs) else pairs  # as names, the keys 1 and "1" would collide
+        case list() | tuple():
+            return list(map(_to_json, value))
+        case float() if not math.isfinite(value):
+            return str(value)
+        case re.Pattern():
+            return _to_json(value.pattern)
+    return msgspec.to_builtins(value)
+
+
+def _format_value(value: Any) -> str:
+    return "\n".join(map(escape_unprintable, json.dumps(value, indent=2, ensure_ascii=False).split("\n")))
+
+
+def _format_reminder(reminder: Reminder) -> dict[str, str]:
+    period = f"every {format_duration_ms(reminder.period_ms)}" if reminder.period_ms else ""
+    shown, rest = reminder.payload[:_PAYLOAD_BYTES_SHOWN], reminder.payload[_PAYLOAD_BYTES_SHOWN:]
+    return {
+        "reminder": escape_unprintable(reminder.name),
+        "due": format_timestamp(reminder.due_at_ms),
+        "repeats": escape_unprintable(reminder.schedule or period),
+        "attempts": str(reminder.attempts or ""),
+        "payload": f"{shown!r}{'...' if rest else ''}" if shown else "",
+    }

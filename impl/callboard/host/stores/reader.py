@@ -1,0 +1,142 @@
+"""Read-only access to an SQLite or PostgreSQL store, for `callboard actor`.
+
+Opening a `StateStore` creates or migrates its schema. This module only selects columns that every release has, so it
+also works with a read-only role, on a standby, and beside older hosts.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, closing
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from attrs import frozen
+
+from callboard.host.common.errors import StoreUnavailableError
+from callboard.host.stores import postgres_schema, sqlite
+from callboard.host.stores.base import ActorKey, ActorQuery, Reminder, Stored
+from callboard.host.stores.postgres_pool import Connector, require_asyncpg
+from callboard.host.stores.postgres_url import DatabaseUrl
+
+Fetch = Callable[..., Awaitable[Sequence[Any]]]
+"""Runs a query with `?` placeholders, and returns its rows."""
+
+_NO_STORE = "it has no callboard tables"
+_LIST = """
+SELECT id FROM (
+    SELECT id FROM callboard_actor WHERE namespace = ? AND type = ? AND id > ? AND value IS NOT NULL ORDER BY id LIMIT ?
+) with_state UNION SELECT id FROM callboard_reminder WHERE namespace = ? AND type = ? AND id > ? ORDER BY id LIMIT ?"""
+_STATE = "SELECT value, version FROM callboard_actor WHERE namespace = ? AND type = ? AND id = ?"
+_REMINDERS = """
+SELECT name, due_ms, period_ms, payload, token, schedule, attempts FROM callboard_reminder
+WHERE namespace = ? AND type = ? AND id = ? AND position = ? ORDER BY due_ms, name"""
+_MISSING_SELECT = """
+SELECT 'GRANT SELECT ON ' || string_agg(name, ', ') || ' TO ' || quote_ident(current_user) || ';'
+FROM unnest(ARRAY['callboard_store', 'callboard_actor', 'callboard_reminder']) name
+WHERE NOT has_table_privilege(name, 'SELECT')"""
+
+
+@frozen
+class StoreReader:
+    """Reads one snapshot of a store."""
+
+    _fetch: Fetch
+
+    async def list_actors(self, query: ActorQuery) -> list[str]:
+        """Return a page of the ids of actors that have state or reminders, in byte order."""
+        page = (query.namespace, query.actor_type, query.after, query.limit)
+        return [actor_id for (actor_id,) in await self._fetch(_LIST, *page, *page)]
+
+    async def read_actor(self, key: ActorKey) -> tuple[Stored, list[Reminder]]:
+        """Return an actor's state, and its reminders by due time."""
+        actor = (key.namespace, key.actor_type, key.actor_id)
+        [state] = await self._fetch(_STATE, *actor) or [(None, 0)]
+        return Stored(*state), [Reminder(key, *row) for row in await self._fetch(_REMINDERS, *actor, key.position)]
+
+
+@asynccontextmanager
+async def read_store(store: Path | DatabaseUrl, timeout_ms: int) -> AsyncIterator[StoreReader]:
+    """Open a read-only transaction.
+
+    Args:
+        store: An SQLite file or a PostgreSQL database.
+        timeout_ms: The timeout for connecting, and for each statement.
+
+    Yields:
+        The reader.
+
+    Raises:
+        StoreUnavailableError: The store does not exist, cannot be read, or has a newer format.
+    """
+    if isinstance(store, Path):
+        opened, known = _open_sqlite(store, timeout_ms), sqlite.FORMAT
+    else:
+        opened, known = _open_postgres(store, timeout_ms), postgres_schema.FORMAT
+    async with opened as fetch:
+        [(found,)] = await fetch("SELECT max(format) FROM callboard_store")
+        if found is None:  # otherwise the store would look empty
+            raise _make_error(store, "callboard_store has no row, or row-level security hides it")
+        if found > known:
+            raise _make_error(store, f"it has format {found}; this callboard knows formats up to {known}")
+        yield StoreReader(fetch)
+
+
+@asynccontextmanager
+async def _open_sqlite(path: Path, timeout_ms: int) -> AsyncIterator[Fetch]:
+    async def fetch(query: str, *arguments: object) -> Sequence[Any]:
+        return connection.execute(query, arguments).fetchall()
+
+    try:
+        file = path.resolve()  # noqa: ASYNC240  # a command has no other tasks to block
+        modified_ns = file.stat().st_mtime_ns
+        # Without a write-ahead log, no host has the file open. Even `mode=ro` would then create the log, which fails
+        # in a read-only directory, and otherwise leaves a file that the hosts' user may be unable to write.
+        is_closed = not file.with_name(f"{file.name}-wal").exists()
+        uri = f"{file.as_uri()}?mode=ro&immutable={is_closed:d}"
+        with closing(sqlite3.connect(uri, uri=True, timeout=timeout_ms / 1000, isolation_level=None)) as connection:
+            connection.execute("BEGIN")
+            if not await fetch("SELECT 1 FROM sqlite_master WHERE name = 'callboard_store'"):
+                raise _make_error(path, _NO_STORE)
+            yield fetch
+        if is_closed and file.stat().st_mtime_ns != modified_ns:  # `immutable` takes no lock
+            raise _make_error(path, "a host opened it during the read; try again")
+    except (sqlite3.Error, OSError) as error:
+        raise _make_error(path, error) from None
+
+
+@asynccontextmanager
+async def _open_postgres(url: DatabaseUrl, timeout_ms: int) -> AsyncIterator[Fetch]:
+    require_asyncpg(str(url))
+    import asyncpg
+
+    async def fetch(query: str, *arguments: object) -> Any:
+        numbers = count(1)
+        return await connection.fetch(re.sub(r"\?", lambda _: f"${next(numbers)}", query), *arguments)
+
+    connector = Connector(url, timeout_ms, on_move=lambda: None, writable=False)
+    try:
+        # A pooler does not keep prepared statements.
+        connection = await connector.connect(statement_cache_size=0, command_timeout=timeout_ms / 1000)
+        try:
+            await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+            exists = await connection.fetchval("SELECT to_regclass('callboard_store') IS NOT NULL")
+            if grant := await connection.fetchval(_MISSING_SELECT if exists else postgres_schema.MISSING_USAGE):
+                raise _make_error(url, f"permission denied. As the store's owner, run: {grant}")
+            if not exists:
+                raise _make_error(url, f"{_NO_STORE} on this role's search_path")
+            yield fetch
+            await connection.execute("ROLLBACK")
+        finally:
+            connection.terminate()
+    except TimeoutError:
+        raise _make_error(url, f"the server did not respond within {timeout_ms} ms") from None
+    except (OSError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
+        raise _make_error(url, error) from None
+
+
+def _make_error(store: Path | DatabaseUrl, problem: Exception | str) -> StoreUnavailableError:
+    return StoreUnavailableError(f"cannot read store {store}: {problem}")
