@@ -9,6 +9,7 @@ x-replica: &replica
     dockerfile: impl/deploy/Containerfile
   restart: unless-stopped
   stop_grace_period: 30s
+  cpu_shares: 10240 # ten times the default, so that busy containers cannot delay lease renewals
   environment:
     CALLBOARD_SERVE_INITIAL_CLUSTER: r1=r1:8201,r2=r2:8201,r3=r3:8201
     CALLBOARD_SERVE_DIAL: r1=r1:50005,r2=r2:50005,r3=r3:50005 # clients learn the published ports instead

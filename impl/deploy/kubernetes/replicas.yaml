@@ -67,7 +67,7 @@ spec:
             - test ! -e /data/ticket || { callboard replica create --data-dir /data/replica /data/ticket; rm -f /data/ticket; }
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           resources: &resources # request more for thousands of hosts (spec/guide/cluster.md); a CPU limit would delay renewals
-            requests: {cpu: 250m, memory: 256Mi}
+            requests: {cpu: 500m, memory: 256Mi} # reserves this share of a node that busy hosts also use
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
