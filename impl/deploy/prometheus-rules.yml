@@ -93,8 +93,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Host {{ $labels.namespace }}/{{ $labels.host }} disappeared without deregistering and has not returned.
-      - alert: CallboardHostFlaps
+          summary: Host {{ $labels.namespace }}/{{ $labels.host }} disappeared without deregistering and is neither back nor replaced.
+      - alert: CallboardHostFlaps # the host ADDRESS:* stands for all replaced workers of one machine
         expr: max by (namespace, host) (callboard_namespace_recent_losses{job="callboard"}) >= 3
         labels: {severity: warning}
         annotations:

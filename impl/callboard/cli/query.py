@@ -31,7 +31,7 @@ from callboard.core.state.versions import Version
 from callboard.protos.convert import MESSAGE_BYTES_MAX
 from callboard.protos.generated import admin_pb2
 from callboard.server.admin.service import SERVICE
-from callboard.server.hosts.history import list_recent_losses
+from callboard.server.hosts.history import list_recent_losses, was_replaced
 from callboard.server.hosts.views import explain_fault
 from callboard.transport import NO_REPLY, Channel, Code, ConnectFailure, Reason, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
@@ -464,6 +464,7 @@ def _format_losses(host: admin_pb2.HostDepartures) -> str:
     if not lost:
         return ""
     now = "has vanished" if host.has_vanished else "is back" if host.is_member else "is gone"
+    now = "was replaced" if was_replaced(host) else now
     now = "is flapping" if len(list_recent_losses(host)) >= FLAPS else now
     count = ("at least " if len(host.departures) == DEPARTURES_MAX else "") + format_times(len(lost))
     return (

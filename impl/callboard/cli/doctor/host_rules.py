@@ -16,7 +16,7 @@ from callboard.cli.printing import escape_unprintable, format_age, format_durati
 from callboard.core.state.host_history import FLAPS
 from callboard.core.state.slot_records import Cause, HostFault
 from callboard.protos.generated import actors_pb2, admin_pb2
-from callboard.server.hosts.history import list_recent_losses
+from callboard.server.hosts.history import group_replaced_hosts, list_recent_losses
 from callboard.server.hosts.views import explain_fault
 from callboard.transport.identity import ANONYMOUS, Claim, HostIdentity, OperatorIdentity, ReplicaIdentity
 
@@ -56,7 +56,7 @@ def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
     """Yield all findings about hosts."""
     hosts, members = found.hosts, [each for each in found.hosts if each.is_member]
     no_connection = all(each.unanswered in {Unanswered.CLOSED, Unanswered.NO_ROUTE} for each in members)
-    if len(members) > 1 and no_connection and not all(_describe_symptom(each, found) for each in members):
+    if len(members) > 1 and no_connection and not all(describe_symptom(each, found) for each in members):
         hosts = [
             evolve(each, unanswered=Unanswered.NOT_ASKED) for each in hosts
         ]  # the failed probes say nothing about individual hosts
@@ -70,12 +70,26 @@ def check_hosts(found: DiagnosticReport) -> Iterator[Finding]:
     if unhealthy[FINDINGS_MAX:]:
         names = format_names([each.name for each, _ in unhealthy[FINDINGS_MAX:]])
         yield Finding(f"These hosts also have problems: {names}.", "List silent and lost hosts:", "callboard members")
+    yield from _check_crash_loops(found.hosts)
     yield from _check_stores(found.hosts)
     yield from _check_reachability(found)
 
 
+def _check_crash_loops(hosts: Sequence[HostReport]) -> Iterator[Finding]:
+    """Report machines whose hosts keep returning under new names, so that none of them is flapping."""
+    groups = group_replaced_hosts(each.departed for each in hosts if each.departed is not None and not each.is_member)
+    loops = [(*place, replaced) for place, replaced in groups.items() if len(replaced) >= FLAPS]
+    for namespace, machine, replaced in loops[:FINDINGS_MAX]:
+        last = replaced[0].departures[-1]
+        yield Finding(
+            f"Machine {machine} may be in a crash loop: {len(replaced)} hosts of namespace {namespace} were lost and "
+            f"replaced there in ten minutes, last {replaced[0].name} {format_age(last.ago_s)}, when {last.reason}.",
+            "Check the log of its web server or service manager for crashes, timeouts and out-of-memory kills.",
+        )
+
+
 def _check_host(host: HostReport, found: DiagnosticReport) -> Iterator[Finding]:
-    symptom, cause = _describe_symptom(host, found), _find_cause(host, found)
+    symptom, cause = describe_symptom(host, found), _find_cause(host, found)
     faulty = _find_faulty(host, found)
     if faulty is not None:
         symptom = ". It ".join(filter(None, (symptom, f"is {explain_fault(faulty)}")))
@@ -130,7 +144,7 @@ def _suggest_remedy(host: HostReport) -> str:
     return "Check its log and its service manager's log."
 
 
-def _describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
+def describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
     """Describe the host's symptom as a phrase that follows its name, or return an empty string."""
     losses = [] if host.departed is None else list_recent_losses(host.departed)
     if len(losses) >= FLAPS:
@@ -141,7 +155,8 @@ def _describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
         return f"vanished {format_age(last.ago_s)}: {last.reason}"
     if host.silent is not None:
         return f"has not renewed its lease recently, and owns {host.silent.slots:,} slots"
-    if losses and host.is_member:
+    # One restart is routine, with or without a new name. A host that returns from silence may still have its problem.
+    if losses and host.is_member and losses[-1].cause not in {Cause.CRASHED, Cause.REPLACED}:
         return f"was lost {format_age(losses[-1].ago_s)}, when {losses[-1].reason}, and has rejoined"
     if host.health is not None and not host.health.has_lease and not found.unconfirmed:
         return "has no lease and is not serving"
@@ -151,7 +166,7 @@ def _describe_symptom(host: HostReport, found: DiagnosticReport) -> str:
 def _find_cause(host: HostReport, found: DiagnosticReport) -> tuple[str, str] | None:
     """Return the cause found by querying the host, as a phrase that follows its name, and the remedy."""
     if host.health is None:
-        return _explain_no_response(host, renews=not _describe_symptom(host, found) and found.handoff is not None)
+        return _explain_no_response(host, renews=not describe_symptom(host, found) and found.handoff is not None)
     health = host.health
     if health.no_contact and not health.has_lease and not found.unconfirmed:
         last = escape_unprintable(health.no_contact)

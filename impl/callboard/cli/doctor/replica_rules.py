@@ -12,7 +12,7 @@ from itertools import chain
 from attrs import frozen
 
 from callboard.cli.doctor.fleet_rules import check_addresses, check_leases, check_slot_counts
-from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections
+from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections, describe_symptom
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
     DiagnosticReport,
@@ -39,7 +39,6 @@ from callboard.core.state.slot_records import EARLIER_HOSTS
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.degradation import Degradation
-from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 
 SERVES = "The cluster is serving:"
@@ -166,7 +165,7 @@ def list_recent_events(found: DiagnosticReport) -> list[str]:
         f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
         f"{lost[-1].reason}"
         for each in found.hosts
-        if each.departed is not None and not each.departed.has_vanished and not list_recent_losses(each.departed)
+        if each.departed is not None and not describe_symptom(each, found)
         if (lost := [departure for departure in each.departed.departures if departure.is_loss])
     ]
     return [

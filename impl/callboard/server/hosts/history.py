@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 
 from callboard.core.state.host_history import LOSSES, RECENT_S, find_recent_loss, list_recent_departures
-from callboard.core.state.slot_records import Cause, HostNamespace, describe_fault
+from callboard.core.state.slot_records import Cause, HostHistory, HostNamespace, describe_fault
 from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
@@ -13,6 +14,8 @@ from callboard.server.metrics import Metrics
 
 log = get_logger(__name__)
 
+STARTUP_S = 5
+"""Workers that are started together join within this time of each other."""
 REASONS = {
     Cause.LEFT: "it left gracefully",
     Cause.REMOVED: "an operator removed it",
@@ -66,6 +69,7 @@ def list_drain_changes(before: HostNamespace, after: HostNamespace) -> Iterator[
 
 def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator[admin_pb2.HostDepartures]:
     """Yield the last day's departures, grouped by host name."""
+    replaced = _find_replaced(namespace)
     for host, known in namespace.history.items():
         found = [
             admin_pb2.Departure(
@@ -84,8 +88,63 @@ def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator
                 address=known.address,
                 departures=found,
                 is_member=host in namespace.members,
-                has_vanished=find_recent_loss(namespace, host, now_s) is not None,
+                has_vanished=host not in replaced and find_recent_loss(namespace, host, now_s) is not None,
             )
+
+
+def _find_replaced(namespace: HostNamespace) -> set[str]:
+    """Return the former hosts whose place another has taken, as when a web server restarts a worker on a new port.
+
+    Each join of a new name offsets the latest departure from its machine that no other join has. Graceful departures
+    count too, or the restart of a healthy worker would hide the loss of another.
+    """
+    events = []
+    for name, known in namespace.history.items():
+        is_member = name in namespace.members
+        if not is_member and known.departures:
+            events.append((_estimate_exit_s(known, namespace.settings.failure_timeout_ms), False, name))
+        if len({each.incarnation for each in known.departures}) + is_member == 1:  # a rejoin takes its own place
+            events.append((known.joined_s, True, name))
+    vacancies, replaced = defaultdict[str, list[str]](list), set()
+    for _, is_join, name in sorted(events):
+        vacant = vacancies[_get_machine(namespace.history[name].address)]
+        if not is_join:
+            vacant.append(name)
+        elif vacant:
+            replaced.add(vacant.pop())
+    return replaced
+
+
+def _estimate_exit_s(known: HostHistory, failure_timeout_ms: int) -> int:
+    """Return the time from which a join can be the replacement of a former host."""
+    # An operator's acknowledgement is a second departure of the same incarnation.
+    last = next(each for each in known.departures if each.incarnation == known.departures[-1].incarnation)
+    if last.cause not in LOSSES:
+        return last.at_s
+    # A replacement usually joins before the failure timeout has removed its predecessor.
+    exit_s = max(known.joined_s, last.at_s - (failure_timeout_ms // 1000 if last.cause is Cause.SILENT else 0))
+    # Whole seconds cannot order a join that is close to the exit. Just after a start, it is more likely a sibling's.
+    return exit_s + 1 if exit_s - known.joined_s <= STARTUP_S else exit_s - 1
+
+
+def _get_machine(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
+def was_replaced(host: admin_pb2.HostDepartures) -> bool:
+    """Return whether the host was lost, and one with another name has taken its place."""
+    return not host.is_member and not host.has_vanished and host.departures[-1].is_loss
+
+
+def group_replaced_hosts(
+    hosts: Iterable[admin_pb2.HostDepartures],
+) -> dict[tuple[str, str], list[admin_pb2.HostDepartures]]:
+    """Group the hosts that were lost within RECENT_S and replaced, by namespace and machine, the latest first."""
+    groups = defaultdict(list)
+    for host in sorted(filter(was_replaced, hosts), key=lambda each: each.departures[-1].ago_s):
+        if list_recent_losses(host):
+            groups[host.namespace, _get_machine(host.address)].append(host)
+    return groups
 
 
 def list_recent_losses(host: admin_pb2.HostDepartures) -> list[admin_pb2.Departure]:

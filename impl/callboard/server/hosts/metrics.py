@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 from callboard.core.hosts.balancer import CORE
 from callboard.core.state.slot_records import HostFault
 from callboard.server.group import GroupView
-from callboard.server.hosts.history import list_departures, list_recent_losses
+from callboard.server.hosts.history import group_replaced_hosts, list_departures, list_recent_losses, was_replaced
 from callboard.server.hosts.views import list_unserved_types
 from callboard.server.leader.manager import EpochManager
 from callboard.system import Clock
@@ -71,17 +71,21 @@ class HostNamespaceCollector(Collector):
 
     def _collect_host_metrics(self) -> Iterator[GaugeMetricFamily]:
         """Yield host loss and availability metrics. Leader only, since departure times come from its clock."""
-        vanished = _make_gauge("vanished_seconds", "Time since this host was lost, if it has not come back", "host")
-        losses = _make_gauge("recent_losses", "How often this host was lost in the last ten minutes", "host")
+        vanished = _make_gauge(
+            "vanished_seconds", "Time since this host was lost, unless it is back or replaced", "host"
+        )
+        what = "How often this host was lost in the last ten minutes; ADDRESS:* counts a machine's replaced hosts"
+        losses = _make_gauge("recent_losses", what, "host")
         receiving = _make_gauge("receiving_members", "Members that are neither cordoned nor draining")
         served = _make_gauge("type_served", "1 while all slots of this actor type have owners", "actor_type")
         now_s = self._clock.wall_ms() // 1000
         for name in sorted(self._epochs.leader_runners()):
             namespace = self._group.state.host_namespaces[name]
+            departed = list(list_departures(name, namespace, now_s))
+            for (_, machine), replaced in list(group_replaced_hosts(departed).items())[:HOSTS_MAX]:
+                losses.add_metric([name, f"{machine}:*"], len(replaced))
             hosts = [
-                each
-                for each in list_departures(name, namespace, now_s)
-                if each.has_vanished or list_recent_losses(each)
+                each for each in departed if each.has_vanished or (list_recent_losses(each) and not was_replaced(each))
             ]
             for host in sorted(hosts, key=lambda each: each.departures[-1].ago_s)[:HOSTS_MAX]:
                 losses.add_metric([name, host.name], len(list_recent_losses(host)))

@@ -239,7 +239,8 @@ function lostHost(host) {
   const losses = host.departures.filter((each) => each.is_loss);
   const last = losses.at(-1);
   const flaps = losses.filter((each) => each.ago_s < 600).length >= 3; // as RECENT_S and FLAPS in core/state/host_history.py
-  const now = host.has_vanished ? "has vanished" : !host.is_member ? "is gone" : flaps ? "is flapping" : "is back";
+  const gone = host.departures.at(-1).is_loss ? "was replaced" : "is gone";
+  const now = host.has_vanished ? "has vanished" : !host.is_member ? gone : flaps ? "is flapping" : "is back";
   return element("li", {}, element("strong", {}, `${host.name} ${now}`), element("br"),
     element("small", {}, `lost ${count(losses.length, "time")}, last ${ago(last.ago_s)}: ${last.reason}`));
 }
