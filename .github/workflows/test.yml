@@ -39,3 +39,17 @@ jobs:
         run: make test
       - if: matrix.python == '3.11' # also the slow tier
         run: .ci/run
+
+  macos: # what application developers use; the other tests need Linux
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: /bin/bash tla/check
+      - run: .venv/bin/python -m pip install -c constraints.txt -e . pytest pytest-asyncio pytest-timeout
+      - run: .venv/bin/python -m pytest --noconftest tests/util/test_portability.py

@@ -46,7 +46,7 @@ from callboard.protos import convert
 from callboard.protos.convert import decode_delta
 from callboard.protos.generated import host_pb2
 from callboard.system import Clock, System
-from callboard.transport.listener import raise_descriptor_limit
+from callboard.util.portability import raise_descriptor_limit
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.load_client import LoadTransport
 from harness.cluster.no_actors import NoActors

@@ -20,8 +20,7 @@ from attrs import field, frozen
 from callboard import trace_file
 from callboard.core.state.tracing import TraceSink
 from callboard.transport import Transport
-
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", 0))  # Windows has neither
+from callboard.util.portability import LEASE_CLOCK
 
 
 class Clock(Protocol):
@@ -38,8 +37,8 @@ class SystemClock:
     """A `Clock` backed by the operating system."""
 
     def now_ms(self) -> int:
-        """Return CLOCK_BOOTTIME in milliseconds, or CLOCK_MONOTONIC where that is unavailable."""
-        return floor(time.clock_gettime(_CLOCK) * 1000)
+        """Return monotonic time in milliseconds, including time spent suspended."""
+        return floor(time.clock_gettime(LEASE_CLOCK) * 1000)
 
     def wall_ms(self) -> int:
         """Return Unix time in milliseconds."""

@@ -21,7 +21,10 @@ CANNOT_RUN = (126, 127)
 
 def exit_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     """Request signal `number` when the parent dies, or exit now if it is already dead."""
-    if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(number)) != 0:
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "prctl"):
+        sys.exit("callboard: this command needs Linux, to stop the processes that it starts")
+    if libc.prctl(PR_SET_PDEATHSIG, int(number)) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
         sys.exit(f"callboard: the parent {parent} died before {sys.argv[0]} was started")

@@ -79,7 +79,9 @@ def _find_state_home() -> Path:
 
 def _find_free_console_port() -> int:
     try:
-        check_can_bind("--console-port", LOOPBACK, CONSOLE_PORT)
+        # macOS lets a loopback listener take the connections of a program that listens on all addresses.
+        for host in (LOOPBACK, ""):
+            check_can_bind("--console-port", host, CONSOLE_PORT)
     except AddressError:
         return 0
     return CONSOLE_PORT

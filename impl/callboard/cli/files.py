@@ -11,6 +11,8 @@ from pathlib import Path
 
 import click
 
+from callboard.util import portability
+
 
 def keeps_content(file: Path) -> bool:
     """Return whether `file` is or would be a regular file, as opposed to a device or pipe."""
@@ -61,7 +63,7 @@ def _replace(file: Path, content: bytes) -> None:
             os.fchmod(descriptor, mode)
             handle.write(content)
             handle.flush()
-            os.fsync(handle.fileno())
+            portability.sync(handle.fileno())
         Path(name).replace(file)
     except BaseException:
         Path(name).unlink(missing_ok=True)
@@ -74,7 +76,7 @@ def _sync_directory(directory: Path) -> None:
     try:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            portability.sync(descriptor)
         finally:
             os.close(descriptor)
     except OSError as error:

@@ -44,10 +44,11 @@ from callboard.server.replica import Replica, StartError
 from callboard.server.settings import ENGINES, ServerSettings
 from callboard.server.startup import start_when_possible
 from callboard.system import System
-from callboard.transport.listener import DESCRIPTORS_RESERVED, AddressError, raise_descriptor_limit
+from callboard.transport.listener import DESCRIPTORS_RESERVED, AddressError
 from callboard.transport.tls import TlsFiles
 from callboard.transport.tls_terminator import FILES_PER_CLIENT
 from callboard.util.addresses import find_exposed_host, is_ip_address, is_loopback, is_unspecified
+from callboard.util.portability import raise_descriptor_limit
 from callboard.util.signals import on_signal
 from callboard.util.stderr import drain_stderr, queue_stderr
 

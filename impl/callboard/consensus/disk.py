@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Protocol
 
 from callboard.consensus.interface import EngineStartError
+from callboard.util import portability
 
 TEMPORARY_SUFFIX = ".tmp"
 LOCK_FILE = "lock"
@@ -76,7 +77,7 @@ class _RealHandle:
             view = view[os.write(self._descriptor, view) :]
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        portability.sync(self._descriptor, data_only=True)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -123,7 +124,7 @@ class RealDisk:
 
     def sync_directory(self) -> None:
         """Make creations, renames and removals durable."""
-        os.fsync(self._descriptor)
+        portability.sync(self._descriptor)
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> Handle:

@@ -25,13 +25,11 @@ from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.settings import ServerSettings
 from callboard.system import Clock
 from callboard.transport.identity import PLACEMENT, ReplicaIdentity
-from callboard.transport.listener import descriptor_limit
 from callboard.transport.tls import check_certificate_dates, check_own_certificate
 from callboard.util.addresses import join_host_port
+from callboard.util.portability import count_open_files, descriptor_limit
 from callboard.util.stderr import count_dropped_lines, measure_blocked_s
 from callboard.version import VERSION
-
-OPEN_FILES = Path("/proc/self/fd")
 
 
 def inspect_certificates(settings: ServerSettings, clock: Clock) -> list[admin_pb2.Certificate]:
@@ -139,11 +137,10 @@ class HealthReporter:
             stderr_blocked_ms=int(1000 * measure_blocked_s()),
             rejections=self._rejected.list_recent(),
             lost_files=self.list_lost_files(),
+            open_files=count_open_files(),
             open_files_max=descriptor_limit(),
         )
         report.feature_level_wanted, report.feature_level_awaits[:] = self._upgrade.find_pending()
-        if OPEN_FILES.is_dir():  # Linux
-            report.open_files = sum(1 for _ in OPEN_FILES.iterdir())
         directory = settings.engine.data_dir
         if directory is not None and not status.disk_stalled_s and directory.is_dir():
             usage = shutil.disk_usage(directory)

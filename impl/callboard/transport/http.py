@@ -64,7 +64,7 @@ class HttpPort:
         return 0 if self._listener is None else self._listener.port
 
     async def start(self, flag: str, host: str, port: int) -> int:
-        """Start listening.
+        """Start listening. After a failure, it can be called again.
 
         Returns:
             The bound port.
@@ -73,9 +73,10 @@ class HttpPort:
             AddressError: The address cannot be bound. The message names `flag`.
         """
         self._on_loopback = is_loopback(host)
-        failures = _FailedRequests(self)
-        self._runner = web.AppRunner(self._application, access_log=None, shutdown_timeout=1.0, logger=failures)
-        await self._runner.setup()
+        if self._runner is None:
+            failures = _FailedRequests(self)
+            self._runner = web.AppRunner(self._application, access_log=None, shutdown_timeout=1.0, logger=failures)
+            await self._runner.setup()
         assert self._runner.server is not None
         certificates = self._certificates
         self._listener = Listener(

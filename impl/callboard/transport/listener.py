@@ -16,6 +16,7 @@ from attrs import frozen
 
 from callboard.util.addresses import is_unspecified
 from callboard.util.log_throttle import NotYetError
+from callboard.util.portability import descriptor_limit
 
 logger = logging.getLogger(__name__)
 
@@ -33,25 +34,8 @@ class AddressNotYetError(NotYetError, AddressError):
     """A bind failure that may be temporary, such as a port in use or a name that does not resolve yet."""
 
 
-def raise_descriptor_limit() -> int:
-    """Try to raise the soft open file limit to the hard limit, and return the limit in effect."""
-    import resource  # imported late so that actors can be developed on Windows
-
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError):
-        return soft
-    return hard
-
-
-def descriptor_limit() -> int:
-    """Return the current open file limit."""
-    try:
-        import resource
-    except ImportError:  # Windows
-        return 2**30
-    return min(resource.getrlimit(resource.RLIMIT_NOFILE)[0], 2**30)
+class PortInUseError(AddressNotYetError):
+    """Another socket listens on the port."""
 
 
 def connections_accepted_max() -> int:
@@ -102,12 +86,15 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
     if not bound or (problem is not None and problem.errno != errno.EADDRNOTAVAIL):
         for listener in bound:
             listener.close()
-        reason = problem.strerror if problem is not None else "no address family is supported"
-        text = f"{flag}: cannot listen on {host or '*'}:{port}: {reason}"
-        if problem is not None and problem.errno == errno.EACCES:  # ports below 1024 require a capability
-            raise AddressError(text)
-        raise AddressNotYetError(text)
+        raise _make_bind_error(flag, host, port, problem or OSError(0, "no address family is supported"))
     return bound
+
+
+def _make_bind_error(flag: str, host: str, port: int, problem: OSError) -> AddressError:
+    text = f"{flag}: cannot listen on {host or '*'}:{port}: {problem.strerror}"
+    if problem.errno == errno.EACCES:  # ports below 1024 require a capability
+        return AddressError(text)
+    return PortInUseError(text) if problem.errno == errno.EADDRINUSE else AddressNotYetError(text)
 
 
 def is_other_machine(host: str) -> bool:
@@ -192,7 +179,11 @@ class Listener:
         self._listening = bind(flag, host, port)
         for listener in self._listening:
             listener.setblocking(False)
-            listener.listen(socket.SOMAXCONN)
+            try:
+                listener.listen(socket.SOMAXCONN)
+            except OSError as error:  # two processes can bind the same port, as long as neither listens
+                self.close()
+                raise _make_bind_error(flag, host, port, error) from None
             self._resume(listener)
 
     def trust(self, address: object) -> None:

@@ -28,6 +28,7 @@ from callboard.consensus.etcd_engine.snapshots import Fence
 from callboard.protos.generated import etcd_kv_pb2, etcd_rpc_pb2
 from callboard.util.futures import TimeLimit
 from callboard.util.log_throttle import LogThrottle
+from callboard.util.portability import LEASE_CLOCK
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +40,8 @@ class DuplicateReplica(Exception):
 
 
 def read_boot_clock() -> float:
-    """Return monotonic seconds, including suspend time where the system supports that."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+    """Return monotonic seconds, including time spent suspended."""
+    return time.clock_gettime(LEASE_CLOCK)
 
 
 @frozen
