@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import TypeAlias
 
 from aiohttp import web
@@ -10,14 +12,20 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from callboard.core.state.slot_records import HostFault, describe_fault
+from callboard.core.state.slot_records import HostFault
 from callboard.host.common.limits import Stats
+from callboard.host.common.logs import get_logger
 from callboard.host.common.stats import CallStats
 from callboard.host.health import Health
 from callboard.host.runtime.owned.supervisor import KeySupervisor
+from callboard.host.settings import parse_port_range
 from callboard.transport.http import PROBES, HttpPort
+from callboard.transport.listener import AddressError, PortInUseError
 from callboard.transport.tls import CertificateReloader
 
+log = get_logger(__name__)
+
+PORT_RETRY_S = 1.0
 CONNECTIONS_MAX = 16
 """Limit on pending connections to the metrics port. Exceeding it closes the oldest."""
 
@@ -129,15 +137,6 @@ class HostMetrics(Collector):
         name = "callboard_host_certificate_expiry_timestamp_seconds"
         yield GaugeMetricFamily(name, "When the host's certificate expires", not_after_s or None)
 
-    def explain_unready(self) -> str | None:
-        """Return why the host cannot serve actors now, as /readyz reports it, or None."""
-        drained_for, faults = self._health.get_faults()
-        if drained_for:
-            return f"this host is drained automatically: {describe_fault(drained_for)}"
-        if self._contact()[1] == 0:
-            return "this host has not joined, or has lost its lease or its state store"
-        return f"this host is faulty: {describe_fault(faults[0])}" if faults else None
-
     def create_port(self, certificates: CertificateReloader | None) -> HttpPort:
         """Create an HTTP server for /healthz, /readyz and, on any other path, the metrics.
 
@@ -156,7 +155,7 @@ class HostMetrics(Collector):
         async def probe(request: web.Request) -> web.Response:
             if reason := self._failure():
                 return web.Response(status=503, text=f"{reason}\n")
-            if request.path != "/healthz" and (reason := self.explain_unready()):
+            if request.path != "/healthz" and (reason := self._health.explain_unready()):
                 return web.Response(status=503, text=f"{reason}\n")
             return web.Response(text="ok\n")
 
@@ -164,6 +163,44 @@ class HostMetrics(Collector):
         port.router.add_routes(web.get(path, probe) for path in sorted(PROBES))
         port.router.add_get("/{path:.*}", reply)
         return port
+
+
+async def start_port(server: HttpPort, address: str) -> asyncio.Task[None] | None:
+    """Listen on `HostSettings.metrics`: its port, or the first free one of its range.
+
+    A full range does not fail the host, because a web server may start a new worker before it stops the old one. With
+    spare ports instead, Prometheus could not tell an unused port from a dead worker.
+
+    Returns:
+        None, or a task that waits for a free port. Cancel it before stopping the server.
+
+    Raises:
+        AddressError: The address is unusable, or its single port is in use.
+    """
+    host, first, last = parse_port_range(address)
+
+    async def try_ports() -> bool:
+        for port in range(first, (last or first) + 1):
+            try:
+                await server.start("metrics", host, port)
+            except PortInUseError as error:
+                if last is None:
+                    advice = f"For several workers, set a range of ports, such as {address}-{first + 1}"
+                    raise PortInUseError(f"{error}. {advice}") from None
+            else:
+                return True
+        return False
+
+    async def wait_for_port() -> None:
+        while not server.port:
+            await asyncio.sleep(PORT_RETRY_S)
+            with suppress(AddressError):  # such as a lack of descriptors; the address itself was usable
+                await try_ports()
+
+    if await try_ports():
+        return None
+    log.warning("all metrics ports are in use; this host has no metrics until one is free", metrics=address)
+    return asyncio.ensure_future(wait_for_port())
 
 
 def _collect_owned_keys(supervisors: Iterable[KeySupervisor]) -> Iterable[Metric]:

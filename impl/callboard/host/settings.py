@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 
@@ -129,6 +130,17 @@ def _parse_address(name: str, address: str, port_min: int) -> tuple[str, int]:
         raise SettingError(f"{name}: {error}") from None
 
 
+def parse_port_range(address: str) -> tuple[str, int, int | None]:
+    """Parse HOST:FIRST-LAST, or HOST:PORT, which has no last port. Raises ValueError."""
+    found = re.fullmatch(r"(.*:[0-9]+)-([0-9]+)", str(address))
+    if found is None:
+        return *parse_host_port(address, port_min=0), None
+    host, first = parse_host_port(found[1])
+    if not first <= int(found[2]) <= 65535:
+        raise ValueError(f"{address!r} must end with a port from {first} to 65535")
+    return host, first, int(found[2])
+
+
 async def find_route(cluster: Sequence[str]) -> str:
     """Return this machine's IP address on its route to the replicas, waiting until one of their names resolves.
 
@@ -240,6 +252,8 @@ class HostSettings:
         linger_ms: After leaving, the host redirects callers with stale tables until no call has arrived for this long.
         stop_grace_ms: How long a non-graceful shutdown waits for pending replies to be sent.
         metrics: The HOST:PORT for /healthz, /readyz and Prometheus metrics. With TLS, scrapers need a certificate.
+            For web workers, give HOST:FIRST-LAST with one port per worker. Each host takes the first free port, or
+            runs without one until one is free.
         calls: Call timeouts and size limits.
         limits: Resource limits.
     """
@@ -259,6 +273,6 @@ class HostSettings:
             raise SettingError(f"weight: {self.weight} is above {WEIGHT_MAX}")
         check_string_map("labels", self.labels)
         try:
-            parse_host_port(self.metrics or "127.0.0.1:0", port_min=0)
+            parse_port_range(self.metrics or "127.0.0.1:0")
         except ValueError as error:
             raise SettingError(f"metrics: {error}") from None
