@@ -25,7 +25,7 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from harness.seeded_bugs import BUGS, inject_bug
 from spec.model import stores as model
-from tests.core.log_driver import LogDriver, python_host
+from tests.support.log_driver import LogDriver, python_host
 
 KEY = ActorKey(NAMESPACE, "Counter", "a")
 
@@ -65,6 +65,7 @@ async def test_leftover_host_cannot_commit(policy: Policy) -> None:
 
 
 @pytest.mark.virtual_time
+@pytest.mark.catches("tokenless_writes_always_pass")
 async def test_the_bug_tokenless_writes_always_pass_is_caught() -> None:
     with inject_bug(BUGS["tokenless_writes_always_pass"]), pytest.raises(pytest.fail.Exception):
         await test_leftover_host_cannot_commit(Policy.EVENTUAL)

@@ -26,10 +26,10 @@ from callboard.protos.generated.etcd_kv_pb2 import Event as EtcdEvent
 from callboard.protos.generated.etcd_kv_pb2 import KeyValue
 from callboard.testing.virtual_time import advance
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.consensus.etcd.test_proposer import KEYS, Store
-from tests.consensus.state_machine import ListMachine
-from tests.properties.races.held import Event, Gate, nothing
-from tests.properties.races.machine import Machine, fixed_scripts, guarantees_hold, play
+from tests.support.consensus.etcd_store import KEYS, Store
+from tests.support.consensus.state_machine import ListMachine
+from tests.support.races.held import Event, Gate, nothing
+from tests.support.races.machine import Machine, fixed_scripts, guarantees_hold, play
 
 pytestmark = pytest.mark.slow
 
@@ -190,6 +190,7 @@ class EtcdLog(Machine):
 test_outcomes_are_true = guarantees_hold(EtcdLog, scripts=300)
 
 
+@pytest.mark.catches("etcd_read_joins_earlier_read")
 def test_finds_etcd_read_joins_earlier_read() -> None:
     with inject_bug(BUGS["etcd_read_joins_earlier_read"]), pytest.raises(AssertionError, match="a stale read"):
         list(map(partial(play, EtcdLog), fixed_scripts(300)))
