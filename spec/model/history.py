@@ -1,4 +1,7 @@
-"""Model of the host history, which keeps every event and derives the vanished hosts from them."""
+"""Model of the host history, which keeps every event and derives the vanished hosts from them.
+
+Each host has a machine of its own, so none replaces another.
+"""
 
 from __future__ import annotations
 

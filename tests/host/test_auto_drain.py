@@ -94,7 +94,7 @@ async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, p
         assert list_drained(cluster) == {name: "port"}
         assert await cluster.client.actor(Worker, "a").answer() == 1
         reason = "is drained automatically: its port is unreachable or slow"
-        assert cluster.hosts[name].metrics.explain_unready() == f"this host {reason}"
+        assert cluster.hosts[name]._health.explain_unready() == f"this host {reason}"
         assert await diagnose(cluster) == [f"Host {name} of namespace test {reason}."]
         assert count_by_fault(cluster, "auto_drained_members") == {"port": 1}
         for other in sorted(cluster.hosts.keys() - {name}):
@@ -134,7 +134,7 @@ async def test_drains_are_limited(without_store: set[str], hosts: int, faulty: i
         await cluster.advance(12_000)
         assert count_by_fault(cluster, "faulty_members") == {"store": faulty - drained}
         for name in sorted(without_store, reverse=True):  # the last to recover from a shared fault is not drained
-            assert "state store" in (cluster.hosts[name].metrics.explain_unready() or "")
+            assert "state store" in (cluster.hosts[name]._health.explain_unready() or "")
             without_store.remove(name)
             await cluster.advance(1000)
         assert len(get_namespace(cluster).drains) == drained
@@ -194,7 +194,7 @@ async def test_readmission_backs_off_across_elections_and_keeps_the_operators_ma
             assert list_drained(cluster) == {"host-1": "store"}
             await cluster.advance(7000)
             assert not list_drained(cluster)
-            assert cluster.hosts["host-1"].metrics.explain_unready() is None
+            assert cluster.hosts["host-1"]._health.explain_unready() is None
             assert set(get_namespace(cluster).tables["Worker"].owners) == {cluster.hosts["host-2"].incarnation}
 
 

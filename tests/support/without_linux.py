@@ -21,7 +21,7 @@ NAMES = {
     "TCP_USER_TIMEOUT",
     time: "CLOCK_BOOTTIME pthread_getcpuclockid",
 }
-DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/")  # noqa: S108
+DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/")
 SOCKET_PATH_MAX = 103
 
 

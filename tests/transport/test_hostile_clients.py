@@ -32,8 +32,8 @@ from callboard.protos.generated import actors_pb2, admin_pb2, host_pb2
 from callboard.transport import Channel, Code, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ANY_REPLICA, HostIdentity
-from callboard.transport.listener import raise_descriptor_limit
 from callboard.transport.tls import CertificateReloader, ClientTlsFiles
+from callboard.util.portability import raise_descriptor_limit
 from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
 from tests.support.consensus.peers import framed
 from tests.support.replicas import METHOD, ending, report_of, streamed

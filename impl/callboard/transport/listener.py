@@ -55,7 +55,7 @@ def bind(flag: str, host: str, port: int) -> list[socket.socket]:
     Raises:
         AddressNotYetError: Binding failed but may succeed later.
         AddressError: Binding failed permanently.
-    """
+    """  # noqa: DOC501
     try:
         found = socket.getaddrinfo(
             None if not host or is_unspecified(host) else host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
@@ -175,7 +175,7 @@ class Listener:
 
         Raises:
             AddressError: The address cannot be bound. The message names `flag`.
-        """
+        """  # noqa: DOC501
         self._listening = bind(flag, host, port)
         for listener in self._listening:
             listener.setblocking(False)

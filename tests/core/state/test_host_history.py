@@ -30,7 +30,9 @@ def test_the_history_matches_the_model(steps: list[tuple[int, str, Cause | None]
         is_member = name in log.state.host_namespaces["n"].members
         if cause is None:
             model.events += [(now_s, name, "replaced")] * is_member + [(now_s, name, "joined")]
-            log.add(CommitHostBatch(1, "n", (python_host(name=name, process=str(now_s)),), at_s=now_s))
+            log.add(
+                CommitHostBatch(1, "n", (python_host(name=name, address=f"{name}:1", process=str(now_s)),), at_s=now_s)
+            )
             incarnations[name] = log.state.host_namespaces["n"].members[name].incarnation
         else:
             if is_member or (cause is Cause.REMOVED and name in model.vanished(now_s)):

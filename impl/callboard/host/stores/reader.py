@@ -71,7 +71,7 @@ async def read_store(store: Path | DatabaseUrl, timeout_ms: int) -> AsyncIterato
 
     Raises:
         StoreUnavailableError: The store does not exist, cannot be read, or has a newer format.
-    """
+    """  # noqa: DOC501
     if isinstance(store, Path):
         opened, known = _open_sqlite(store, timeout_ms), sqlite.FORMAT
     else:

@@ -709,7 +709,7 @@ class HostDepartures(_message.Message):
     is_member: _builtins.bool
     """whether a member has this name now"""
     has_vanished: _builtins.bool
-    """its last departure was a loss, and it has not come back"""
+    """its last departure was a loss, and it is neither back nor replaced"""
     @_builtins.property
     def departures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Departure]:
         """latest ten, oldest first"""

@@ -1,0 +1,265 @@
+"""Tests `callboard actor` with real hosts, SQLite and PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import asyncpg
+import pytest
+from attrs import evolve
+
+from callboard.host import Actor, ActorKey, Commit, MemoryStore, PostgresStore, SqliteStore, method, persistent
+from callboard.host.actor.state import MARK
+from callboard.host.serialization.encoding import encode
+from callboard.transport.identity import ClientIdentity, HostIdentity, Identity, OperatorIdentity
+from harness.cluster.certificates import CertificateAuthority, replica_identity
+from harness.cluster.postgres import PgBouncer, PostgresServer
+from tests.support.doctor import run
+from tests.support.replicas import callboard, host_of, memory_settings, serving
+
+
+@dataclass
+class Line:
+    price: Decimal
+    at: datetime
+
+
+@dataclass
+class Order:
+    lines: list[Line] = field(default_factory=list)
+
+
+class Basket(Actor):
+    order = persistent(Order)
+
+    @method
+    async def add(self, line: Line) -> Order:
+        self.order.lines.append(line)
+        await self.context.remind("expire", due_ms=3_600_000, period_ms=60_000, payload=b"soon")
+        return self.order
+
+    @method
+    async def clear(self) -> None:
+        await self.context.delete()
+
+    @method
+    async def fail(self) -> None:
+        raise ValueError("sold out")
+
+    @method
+    async def hang(self) -> None:
+        await asyncio.Event().wait()
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+
+class Alarm(Actor):
+    @method
+    async def set(self) -> None:
+        await self.context.remind("ring", schedule="0 9 29 2 * UTC")
+
+    async def on_reminder(self, name: str, payload: bytes) -> None: ...
+
+
+LINE = {"price": "9.90", "at": "2026-01-02T03:04:05Z"}
+ADD = ("add", json.dumps({"line": LINE}))
+both_stores = pytest.mark.parametrize("location", ["sqlite", "postgres"], indirect=True)
+on_postgres = pytest.mark.parametrize("location", ["postgres"], indirect=True)
+
+
+@pytest.fixture
+def location(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The store that the commands read, which does not exist yet."""
+    found = str(tmp_path / "state #1?.db")
+    if getattr(request, "param", "") == "postgres":
+        found = request.getfixturevalue("database_server").new_database()
+    monkeypatch.setenv("CALLBOARD_ACTOR_STORE", found)
+    return found
+
+
+def create_store(location: str) -> SqliteStore | PostgresStore:
+    return PostgresStore(location) if "://" in location else SqliteStore(location)
+
+
+async def save(location: str, states: dict[str, bytes]) -> None:
+    store = create_store(location)
+    await store.open()
+    for actor_id, value in states.items():
+        await store.commit(Commit(ActorKey("default", "T", actor_id), value, expected_version=0, fence=0))
+    await store.close()
+
+
+async def execute(location: str, statement: str) -> None:
+    if "://" in location:
+        connection = await asyncpg.connect(location)
+        await connection.execute(statement)
+        await connection.close()
+    else:
+        with closing(sqlite3.connect(location)) as file:
+            file.executescript(statement)
+
+
+async def read(*arguments: str) -> Any:
+    result = await run("actor", *arguments, "-o", "json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+async def fail(*arguments: str, code: int = 1) -> str:
+    result = await run("actor", *arguments)
+    assert (result.exit_code, result.stdout) == (code, ""), result.output
+    return result.stderr
+
+
+@both_stores
+async def test_call_then_list_and_show(location: str) -> None:
+    async with serving() as replica, host_of(replica, "h", Basket, Alarm, store=create_store(location)):
+        for name in ("alice", "deleted"):
+            result = await callboard(replica, "actor", "call", "Basket", name, *ADD, "-o", "json")
+            assert json.loads(result.stdout) == {"result": {"lines": [LINE]}}
+        for call in ("Basket deleted clear", "Alarm a set"):
+            assert (await callboard(replica, "actor", "call", *call.split())).output == "null\n"
+        shown = await read("show", "Basket", "alice")
+    assert await read("show", "Basket", "alice") == shown
+    assert (shown["state"], shown["version"], shown["schema_version"]) == ({"lines": [LINE]}, 1, 1)
+    assert [(each["name"], each["payload"]) for each in shown["reminders"]] == [("expire", "c29vbg==")]
+    assert re.search(r"expire +\S+Z +every 1m +b'soon'", (await run("actor", "show", "Basket", "alice")).stdout)
+    assert re.search(r"(?s)no state.*ring .* 0 9 29 2 \* UTC", (await run("actor", "show", "Alarm", "a")).stdout)
+    assert [(await read("list", kind))["ids"] for kind in ("Basket", "Alarm", "Other")] == [["alice"], ["a"], []]
+    assert (await read("list", "Basket", "--namespace=other"))["ids"] == []
+    for name in ("deleted", "unknown"):
+        assert f"default/Basket/{name} has no state or reminders" in await fail("show", "Basket", name)
+
+
+@both_stores
+async def test_list_is_paged(location: str) -> None:
+    await save(location, dict.fromkeys(["é", "a b", "Z", "b\x1b"], b""))
+    assert await read("list", "T", "--limit=2") == {"ids": ["Z", "a b"], "next": "a b"}
+    assert await read("list", "T", "--limit=2", "--after=a b") == {"ids": ["b\x1b", "é"], "next": None}
+    assert "--after 'a b'" in (await run("actor", "list", "T", "--limit=2")).stderr
+    assert (await run("actor", "list", "T")).output == "Z\na b\nb\\x1b\né\n"
+
+
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [
+        ({(1, 2): b"\xff", 3: None}, {"[1, 2]": "/w==", "3": None}),
+        ({1: "a", "1": "b"}, [[1, "a"], ["1", "b"]]),
+        ([2**70, float("nan"), re.compile(r"a+")], [2**70, "nan", "a+"]),
+        (datetime(2026, 1, 2, tzinfo=UTC), "2026-01-02T00:00:00Z"),
+        ("\x9b\x1b", "\x9b\x1b"),
+    ],
+)
+async def test_state_becomes_json(location: str, value: object, shown: object) -> None:
+    await save(location, {"a": MARK + encode((2, value))})
+    assert (await read("show", "T", "a"))["state"] == shown
+    assert (await run("actor", "show", "T", "a")).stdout.replace("\n", "").isprintable()
+
+
+async def test_raw_and_corrupt_state(location: str) -> None:
+    corrupt = {"cut": b"\xa5a", "text": b"\xa1\xff", "extension": b"\xd4\x09a", "deep": b"\x91" * 5000 + b"\x01"}
+    await save(location, {"raw": b"hi"} | {name: MARK + b"\x92\x01" + value for name, value in corrupt.items()})
+    assert (await read("show", "T", "raw")).items() >= {"schema_version": 0, "state": "aGk="}.items()
+    for name in corrupt:
+        assert f"cannot decode the state of default/T/{name} (version 1" in await fail("show", "T", name)
+
+
+@both_stores
+async def test_other_databases_are_rejected(location: str) -> None:
+    await execute(location, "CREATE TABLE other (id TEXT)")
+    for _ in range(2):
+        assert "no callboard tables" in await fail("list", "T")
+    await save(location, {})
+    await execute(location, "UPDATE callboard_store SET format = 2")
+    assert "has format 2" in await fail("list", "T")
+
+
+async def test_no_file_is_created_or_changed(location: str, tmp_path: Path) -> None:
+    def read_files() -> dict[Path, bytes]:
+        return {file: file.read_bytes() for file in tmp_path.iterdir()}
+
+    assert "there is no file" in await fail("list", "T")
+    assert not read_files()
+    await save(location, {"a": b""})
+    before = read_files()
+    await read("show", "T", "a")
+    assert read_files() == before
+    assert "not a database" in await fail("list", "T", f"--store={__file__}")
+
+
+@on_postgres
+async def test_read_only_role_reads_old_schema(location: str, database_server: PostgresServer) -> None:
+    await save(location, {"a": b""})
+    await execute(location, "DROP FUNCTION callboard_batch; COMMENT ON TABLE callboard_store IS NULL")
+    database_server.run_sql("CREATE ROLE support LOGIN", "ALTER ROLE support SET default_transaction_read_only = on")
+    store = f"--store={location.replace('callboard@', 'support@')}"
+    grant = (await fail("list", "T", store)).partition("run: ")[2]
+    assert grant.startswith("GRANT SELECT ON callboard_store,")
+    await execute(location, grant)
+    assert (await read("list", "T", store))["ids"] == ["a"]
+    assert (await read("show", "T", "a", store))["version"] == 1
+
+
+@on_postgres
+async def test_show_through_pooler(location: str, database_server: PostgresServer) -> None:
+    await save(location, {"a": b""})
+    with PgBouncer(database_server) as pooler:
+        for _ in range(2):
+            assert (await read("show", "T", "a", f"--store={pooler.dsn(location)}"))["version"] == 1
+
+
+@pytest.mark.parametrize(
+    ("store", "code"),
+    [("postgresql://u:secret@127.0.0.1:1/d", 1), ("postgresql://u:a@secret@h", 2), ("host=h password=secret", 2)],
+)
+async def test_errors_hide_password(store: str, code: int) -> None:
+    assert "secret" not in await fail("list", "T", f"--store={store}", code=code)
+
+
+@pytest.mark.parametrize("text", ["{number: 2}", "[2]", "", '{"a": NaN}', '{"a": "\udcff"}'])
+async def test_bad_json_is_rejected(text: str) -> None:
+    assert "pass an object" in await fail("call", "T", "a", "add", text, code=2)
+
+
+@pytest.mark.slow
+async def test_exit_code_tells_whether_method_may_have_run() -> None:
+    async with serving() as replica, host_of(replica, "h", Basket, store=MemoryStore()):
+        address = f"--address=127.0.0.1:{replica.grpc_port}"
+        for call, code, text in (
+            ("Basket a missing", 1, "has no method 'missing'"),
+            ('Basket a add {"line":1}', 1, "argument line"),
+            ("Basket a fail", 3, "ValueError: sold out"),
+            ("Basket a hang --timeout=3s", 3, "may have had an effect"),
+            ("Other a add --timeout=2s", 1, "Other"),
+        ):
+            assert text in await fail("call", address, "--timeout=1m", *call.split(), code=code)
+    assert "was not sent" in await fail("call", "Basket", "a", "fail", address, "--timeout=100ms", code=3)
+
+
+@pytest.mark.slow
+async def test_call_needs_client_certificate(tmp_path: Path) -> None:
+    async def call(issuer: CertificateAuthority, identity: Identity, *flags: str) -> int:
+        own = issuer.write(tmp_path / "caller", identity)
+        flags += (f"--tls-ca-file={tls.ca}", f"--tls-cert-file={own.certificate}", f"--tls-key-file={own.key}")
+        return (await run("actor", "call", "Basket", "a", *ADD, address, *flags)).exit_code
+
+    ca = CertificateAuthority()
+    tls = ca.write(tmp_path / "h", HostIdentity("shop", "h"))
+    settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
+    async with serving(settings) as replica, host_of(replica, "h", Basket, store=MemoryStore(), tls=tls) as host:
+        address = f"--address=127.0.0.1:{replica.grpc_port}"
+        assert await call(ca, OperatorIdentity("ada"), "--namespace=shop") == 2
+        assert await call(ca, ClientIdentity("other", "ada"), "--namespace=shop") == 2
+        assert await call(CertificateAuthority(), ClientIdentity("shop", "ada"), "--timeout=500ms") != 0
+        assert host.runtime.stats.turns == 0
+        assert await call(ca, ClientIdentity("shop", "ada"), "--timeout=1m") == 0
+    assert "needs all of" in await fail("call", "T", "a", "add", f"--tls-ca-file={tls.ca}", code=2)

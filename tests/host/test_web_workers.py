@@ -1,0 +1,155 @@
+"""Tests the readiness, metrics and replacement of several hosts that share a configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from callboard.cli.dependent import wrap_command
+from callboard.host import Host, HostSettings, MemoryStore
+from callboard.server.hosts.history import STARTUP_S
+from callboard.testing import ActorTestCluster
+from callboard.transport import listener
+from harness.cluster.alerts import HOSTS, scrape
+from harness.cluster.processes import REPOSITORY, PortLease
+from harness.tools.docs import extract_blocks
+from tests.support.cart import Cart
+from tests.support.doctor import says
+from tests.support.metrics import lasting
+from tests.support.replicas import callboard, host_of, on_disk, serving, until
+
+
+@pytest.fixture
+def ip() -> Iterator[str]:
+    """A loopback address that no other test uses, so that consecutive ports are free."""
+    lease = PortLease(1)
+    yield "127.1.{}.{}".format(*divmod(lease.ports[0], 256))
+    lease.release()
+
+
+async def fetch(url: str, method: str = "GET") -> tuple[int, str]:
+    try:
+        async with aiohttp.request(method, f"http://{url}") as reply:
+            return reply.status, await reply.text()
+    except aiohttp.ClientConnectionError:
+        return 0, ""
+
+
+async def wait_for_status(url: str, status: int) -> None:
+    async def matches() -> bool:
+        return (await fetch(url))[0] == status
+
+    await until(matches, f"{url} returns {status}")
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str) -> None:
+    (tmp_path / "service.py").write_text(extract_blocks(REPOSITORY / "spec/guide/web.md")[0])
+    uvicorn = f"-m uvicorn service:app --host={ip} --port=7389 --workers=2 --timeout-worker-healthcheck=60".split()
+    web, targets = f"{ip}:7389", [f"{ip}:7390", f"{ip}:7391"]
+
+    async def list_members() -> Any:
+        return json.loads((await callboard(replica, "members", "-o", "json")).stdout)["members"]
+
+    async def is_past_startup() -> bool:
+        return all(each["joined_ago_s"] > STARTUP_S + 2 for each in await list_members())  # plus a renewal
+
+    async def scrape_workers() -> dict[str, str]:
+        for target in targets:
+            await wait_for_status(f"{target}/readyz", 200)
+        return {target: (await fetch(f"{target}/metrics"))[1] for target in targets}
+
+    with ExitStack() as stack:
+        async with serving(on_disk(tmp_path / "data")) as replica:
+            address = f"127.0.0.1:{replica.grpc_port}"
+            environment = os.environ | {"CALLBOARD_ADDRESS": address, "METRICS_ADDRESS": f"{ip}:7390-7391"}
+            command = wrap_command(sys.executable, *uvicorn, number=signal.SIGTERM)
+            server = subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True)  # noqa: ASYNC220
+            stack.enter_context(server)
+            stack.callback(os.killpg, server.pid, signal.SIGKILL)
+            await wait_for_status(f"{web}/ready", 200)
+            await scrape_workers()
+            await until(is_past_startup, "the workers have run for a while")
+            assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "1")}
+            texts = "".join((await scrape_workers()).values())
+            visits = list(map(float, re.findall(r'turn_seconds_count\{.*"visit"\} (.*)', texts)))
+            assert (len(visits), sum(visits)) == (2, 30)
+
+            victim, _ = await list_members()
+            os.kill(victim["host"]["process_id"], signal.SIGKILL)
+            await until(lambda: victim["name"] not in replica.state.host_namespaces["default"].members, "it is removed")
+            await says([address], 0)
+            assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
+            assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
+            samples = scrape(await scrape_workers(), HOSTS) | scrape({"r1": replica.metrics.exposition().decode()})
+            assert await asyncio.to_thread(lasting, samples) == set()
+
+
+async def test_readiness_follows_lease_and_shutdown() -> None:
+    assert not Host(actors=[Cart], store=MemoryStore()).is_ready
+    async with ActorTestCluster([Cart], hosts=2) as cluster:
+        host = cluster.hosts["host-1"]
+
+        def is_ready() -> bool:
+            return cluster.processes["host-1"].call(lambda: host.is_ready)
+
+        assert is_ready()
+        await cluster.isolate("host-1")
+        await cluster.until(lambda: not is_ready(), "the lease expires")
+        await cluster.rejoin("host-1")
+        await cluster.until(is_ready, "the host has a lease again")
+    async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore()) as host:
+        await until(lambda: host.is_ready, "the host has a lease")
+        await host.kill()
+        assert not host.is_ready
+
+
+@pytest.mark.slow
+async def test_new_worker_waits_for_metrics_port(ip: str) -> None:
+    options = {"store": MemoryStore(), "settings": HostSettings(metrics=f"{ip}:7390-7390", linger_ms=0)}
+    async with serving() as replica, host_of(replica, "old", Cart, **options) as old:
+        async with host_of(replica, "short-lived", Cart, **options):
+            pass
+        async with host_of(replica, "new", Cart, **options):
+            await old.leave()
+            await wait_for_status(f"{ip}:7390/readyz", 200)
+
+
+async def test_port_taken_between_bind_and_listen(ip: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def bind_with_rival(flag: str, host: str, port: int) -> list[socket.socket]:
+        bound = bind(flag, host, port)
+        if port == 7390:
+            rivals.enter_context(socket.create_server((host, port)))
+        return bound
+
+    bind, settings = listener.bind, HostSettings(metrics=f"{ip}:7390-7391", linger_ms=0)
+    monkeypatch.setattr(listener, "bind", bind_with_rival)
+    with ExitStack() as rivals:
+        async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore(), settings=settings):
+            assert await fetch(f"{ip}:7391/healthz") == (200, "ok\n")
+
+
+async def test_busy_single_port_suggests_range(ip: str) -> None:
+    host = Host(actors=[Cart], store=MemoryStore(), settings=HostSettings(metrics=f"{ip}:7390"))
+    with socket.create_server((ip, 7390)), pytest.raises(OSError, match=f"in use. .*{ip}:7390-7391"):
+        await host.start()
+
+
+@pytest.mark.parametrize("address", ["a:2-1", "a:0-1", "a:1-65536", "a:1-", "1-2"])
+def test_invalid_range_is_rejected(address: str) -> None:
+    with pytest.raises(ValueError, match=r"^metrics: "):
+        HostSettings(metrics=address)
