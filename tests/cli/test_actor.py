@@ -132,7 +132,7 @@ async def test_call_then_list_and_show(location: str) -> None:
     assert await read("show", "Basket", "alice") == shown
     assert (shown["state"], shown["version"], shown["schema_version"]) == ({"lines": [LINE]}, 1, 1)
     assert [(each["name"], each["payload"]) for each in shown["reminders"]] == [("expire", "c29vbg==")]
-    assert re.search(r"expire +\S+Z +every 1m +b'soon'", (await run("actor", "show", "Basket", "alice")).stdout)
+    assert re.search(r"expire +\S+Z +every 1m0s +b'soon'", (await run("actor", "show", "Basket", "alice")).stdout)
     assert re.search(r"(?s)no state.*ring .* 0 9 29 2 \* UTC", (await run("actor", "show", "Alarm", "a")).stdout)
     assert [(await read("list", kind))["ids"] for kind in ("Basket", "Alarm", "Other")] == [["alice"], ["a"], []]
     assert (await read("list", "Basket", "--namespace=other"))["ids"] == []
