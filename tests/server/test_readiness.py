@@ -49,6 +49,8 @@ async def test_probes_fail_when_the_socket_is_gone(tmp_path: Path, monkeypatch: 
             assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
             for path in sockets_in(short):
                 path.unlink()
+            path.parent.rmdir()  # another user takes over one of the paths
+            path.mkdir(parents=True)
             for port in ports:
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
                     assert (status, short in text) == (503, True)

@@ -12,7 +12,7 @@ import pytest
 from harness.cluster.processes import REPOSITORY
 from harness.modelcheck.tools import find_tools
 
-PROGRAMS = "awk basename bash cat cksum cut dirname find fold grep head mkdir mktemp paste rm sleep sort tail tee"
+PROGRAMS = "awk basename bash cat cksum cut dirname find fold getconf grep head mkdir mktemp paste rm sleep sort tail tee"
 
 
 @pytest.fixture
