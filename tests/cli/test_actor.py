@@ -120,6 +120,7 @@ async def fail(*arguments: str, code: int = 1) -> str:
     return result.stderr
 
 
+@pytest.mark.slow
 @both_stores
 async def test_call_then_list_and_show(location: str) -> None:
     async with serving() as replica, host_of(replica, "h", Basket, Alarm, store=create_store(location)):

@@ -12,7 +12,9 @@ import pytest
 from harness.cluster.processes import REPOSITORY
 from harness.modelcheck.tools import find_tools
 
-PROGRAMS = "awk basename bash cat cksum cut dirname find fold getconf grep head mkdir mktemp paste rm sleep sort tail tee"
+PROGRAMS = (
+    "awk basename bash cat cksum cut dirname find fold getconf grep head mkdir mktemp paste rm sleep sort tail tee"
+)
 
 
 @pytest.fixture
@@ -31,9 +33,9 @@ def environment(tmp_path: Path) -> dict[str, str]:
 @pytest.mark.slow
 def test_check_needs_no_gnu_tools(tmp_path: Path, environment: dict[str, str]) -> None:
     (tmp_path / "Own.tla").write_text(
-        "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nNext == x = 0 /\\ x' = 1\n====\n"
+        "---- MODULE Own ----\nVARIABLE x\nInit == x = 0\nNext == x = 0 /\\ x' = 1\nSmall == x /= 2\n====\n"
     )
-    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next CHECK_DEADLOCK (* not\nTRUE *) FALSE\n")
+    (tmp_path / "Own.cfg").write_text("INIT Init NEXT Next INVARIANT Small CHECK_DEADLOCK (* not\nTRUE *) FALSE\n")
     environment["JAVA_HOME"] = str(find_tools().java.parents[1])
     command = [str(REPOSITORY / "tla/check"), "Own.tla"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
