@@ -51,6 +51,8 @@ async def test_health_probes_fail_if_the_internal_unix_socket_is_deleted(
             assert [await probe(port, "/healthz") for port in ports] == [(200, "ok\n")] * 2
             for path in list_sockets(short):
                 path.unlink()
+            path.parent.rmdir()  # another user takes over one of the paths
+            path.mkdir(parents=True)
             for port in ports:
                 for status, text in (await probe(port, "/healthz"), await probe(port, "/readyz")):
                     assert (status, short in text) == (503, True)
