@@ -24,7 +24,7 @@ from callboard.transport.identity import ClientIdentity, HostIdentity, Identity,
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.postgres import PgBouncer, PostgresServer
 from tests.support.doctor import run
-from tests.support.replicas import callboard, host_of, memory_settings, serving
+from tests.support.replicas import callboard, make_host, memory_settings, run_replica
 
 
 @dataclass
@@ -123,7 +123,7 @@ async def fail(*arguments: str, code: int = 1) -> str:
 @pytest.mark.slow
 @both_stores
 async def test_call_then_list_and_show(location: str) -> None:
-    async with serving() as replica, host_of(replica, "h", Basket, Alarm, store=create_store(location)):
+    async with run_replica() as replica, make_host(replica, "h", Basket, Alarm, store=create_store(location)):
         for name in ("alice", "deleted"):
             result = await callboard(replica, "actor", "call", "Basket", name, *ADD, "-o", "json")
             assert json.loads(result.stdout) == {"result": {"lines": [LINE]}}
@@ -233,7 +233,7 @@ async def test_bad_json_is_rejected(text: str) -> None:
 
 @pytest.mark.slow
 async def test_exit_code_tells_whether_method_may_have_run() -> None:
-    async with serving() as replica, host_of(replica, "h", Basket, store=MemoryStore()):
+    async with run_replica() as replica, make_host(replica, "h", Basket, store=MemoryStore()):
         address = f"--address=127.0.0.1:{replica.grpc_port}"
         for call, code, text in (
             ("Basket a missing", 1, "has no method 'missing'"),
@@ -256,7 +256,7 @@ async def test_call_needs_client_certificate(tmp_path: Path) -> None:
     ca = CertificateAuthority()
     tls = ca.write(tmp_path / "h", HostIdentity("shop", "h"))
     settings = evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))
-    async with serving(settings) as replica, host_of(replica, "h", Basket, store=MemoryStore(), tls=tls) as host:
+    async with run_replica(settings) as replica, make_host(replica, "h", Basket, store=MemoryStore(), tls=tls) as host:
         address = f"--address=127.0.0.1:{replica.grpc_port}"
         assert await call(ca, OperatorIdentity("ada"), "--namespace=shop") == 2
         assert await call(ca, ClientIdentity("other", "ada"), "--namespace=shop") == 2

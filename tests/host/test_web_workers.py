@@ -27,9 +27,8 @@ from harness.cluster.alerts import HOSTS, scrape
 from harness.cluster.processes import REPOSITORY, PortLease
 from harness.tools.docs import extract_blocks
 from tests.support.cart import Cart
-from tests.support.doctor import says
-from tests.support.metrics import lasting
-from tests.support.replicas import callboard, host_of, on_disk, serving, until
+from tests.support.doctor import wait_for_findings
+from tests.support.replicas import callboard, disk_settings, make_host, run_replica, until
 
 
 @pytest.fixture
@@ -74,7 +73,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
         return {target: (await fetch(f"{target}/metrics"))[1] for target in targets}
 
     with ExitStack() as stack:
-        async with serving(on_disk(tmp_path / "data")) as replica:
+        async with run_replica(disk_settings(tmp_path / "data")) as replica:
             address = f"127.0.0.1:{replica.grpc_port}"
             environment = os.environ | {"CALLBOARD_ADDRESS": address, "METRICS_ADDRESS": f"{ip}:7390-7391"}
             command = wrap_command(sys.executable, *uvicorn, number=signal.SIGTERM)
@@ -92,7 +91,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             victim, _ = await list_members()
             os.kill(victim["host"]["process_id"], signal.SIGKILL)
             await until(lambda: victim["name"] not in replica.state.host_namespaces["default"].members, "it is removed")
-            await says([address], 0)
+            await wait_for_findings([address], 0)
             assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
             samples = scrape(await scrape_workers(), HOSTS) | scrape({"r1": replica.metrics.exposition().decode()})
@@ -113,7 +112,7 @@ async def test_readiness_follows_lease_and_shutdown() -> None:
         await cluster.until(lambda: not is_ready(), "the lease expires")
         await cluster.rejoin("host-1")
         await cluster.until(is_ready, "the host has a lease again")
-    async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore()) as host:
+    async with run_replica() as replica, make_host(replica, "h", Cart, store=MemoryStore()) as host:
         await until(lambda: host.is_ready, "the host has a lease")
         await host.kill()
         assert not host.is_ready
@@ -122,10 +121,10 @@ async def test_readiness_follows_lease_and_shutdown() -> None:
 @pytest.mark.slow
 async def test_new_worker_waits_for_metrics_port(ip: str) -> None:
     options = {"store": MemoryStore(), "settings": HostSettings(metrics=f"{ip}:7390-7390", linger_ms=0)}
-    async with serving() as replica, host_of(replica, "old", Cart, **options) as old:
-        async with host_of(replica, "short-lived", Cart, **options):
+    async with run_replica() as replica, make_host(replica, "old", Cart, **options) as old:
+        async with make_host(replica, "short-lived", Cart, **options):
             pass
-        async with host_of(replica, "new", Cart, **options):
+        async with make_host(replica, "new", Cart, **options):
             await old.leave()
             await wait_for_status(f"{ip}:7390/readyz", 200)
 
@@ -140,7 +139,7 @@ async def test_port_taken_between_bind_and_listen(ip: str, monkeypatch: pytest.M
     bind, settings = listener.bind, HostSettings(metrics=f"{ip}:7390-7391", linger_ms=0)
     monkeypatch.setattr(listener, "bind", bind_with_rival)
     with ExitStack() as rivals:
-        async with serving() as replica, host_of(replica, "h", Cart, store=MemoryStore(), settings=settings):
+        async with run_replica() as replica, make_host(replica, "h", Cart, store=MemoryStore(), settings=settings):
             assert await fetch(f"{ip}:7391/healthz") == (200, "ok\n")
 
 

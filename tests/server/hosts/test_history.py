@@ -16,8 +16,8 @@ from callboard.server.hosts.history import list_departures
 from harness.cluster.alerts import scrape
 from tests.support.cart import Cart
 from tests.support.log_driver import Log, python_host
-from tests.support.metrics import lasting
-from tests.support.replicas import callboard, host_of, serving
+from tests.support.metrics import find_lasting_alerts
+from tests.support.replicas import callboard, make_host, run_replica
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_join_offsets_one_loss(events: str, vanished: str) -> None:
 )
 async def test_only_repeated_crashes_are_reported(names: str, ago_s: int, finding: str) -> None:
     """Hosts crash one after another, starting `ago_s` ago. Then host z joins."""
-    async with serving() as replica:
+    async with run_replica() as replica:
         await callboard(replica, "namespace", "create", "default")
         epoch, at_s = await replica.wait_for_leader_epoch(), int(time.time()) - ago_s
         for name in names:
@@ -76,10 +76,10 @@ async def test_only_repeated_crashes_are_reported(names: str, ago_s: int, findin
             crash = Removal(name, replica.state.host_namespaces["default"].members[name].incarnation, Cause.CRASHED)
             await epoch.proposer.propose(CommitHostBatch(epoch.number, "default", (), (crash,), at_s=at_s + 8))
             at_s += 10
-        async with host_of(replica, "z", Cart, store=MemoryStore()):
+        async with make_host(replica, "z", Cart, store=MemoryStore()):
             output = (await callboard(replica, "doctor", "-o", "json")).stdout
             texts = [each["what"] for each in json.loads(output)["findings"]]
             about_losses = [each for each in texts if re.search("lost|vanished", each)]
             assert [bool(finding and re.search(finding, each)) for each in about_losses] == [True] * bool(finding)
-            firing = lasting(scrape({"r1": replica.metrics.exposition().decode()}))
+            firing = find_lasting_alerts(scrape({"r1": replica.metrics.exposition().decode()}))
     assert {each for each in firing if "Host" in each} == ({"CallboardHostFlaps"} if finding else set())
