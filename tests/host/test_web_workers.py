@@ -95,7 +95,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
             samples = scrape(await scrape_workers(), HOSTS) | scrape({"r1": replica.metrics.exposition().decode()})
-            firing = await asyncio.to_thread(lasting, samples)
+            firing = await asyncio.to_thread(find_lasting_alerts, samples)
             assert not [each for each in firing if not re.search("Disk|Replica", each)]  # those judge this machine
 
 
