@@ -35,7 +35,10 @@ plugins:
           options:
             docstring_section_style: list
             docstring_style: google
-            heading_level: 3
+            extensions: [../../harness/tools/attrs_signatures.py]
+            filters: ["!^_"]
+            heading_level: 2
+            line_length: 72
             members_order: source
             merge_init_into_class: true
             separate_signature: true

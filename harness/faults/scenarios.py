@@ -349,9 +349,9 @@ CONTROLS = (
     control("hosts_end_when_removed", ("processes",), 5, on("hosts", "host_removed", "h1", 0.5, 3)),
     control("journal_not_synced", ("linearizability_mark", "replicas"), 8, on("replicas", "tail_loss", "all", 2, 5)),
     control("leases_have_no_end", ("grants",), 12, on("network", "partition", "h1", 0.5, 11)),
-    evolve(
-        control("new_leader_does_not_wait", ("single_activation",), REMOVED.duration_s, *REMOVED.faults),
-        times=REMOVED.times,
+    *(
+        evolve(control(bug, ("single_activation",), REMOVED.duration_s, *REMOVED.faults), times=REMOVED.times)
+        for bug in ("grant_ignores_pending", "new_leader_does_not_wait")
     ),
     control("new_leaders_reject_changes", ("recovery",), 1),
     control(

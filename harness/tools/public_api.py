@@ -14,6 +14,7 @@ from enum import Enum
 from pkgutil import resolve_name
 from typing import Any, get_type_hints, is_typeddict
 
+import attrs
 import click
 from click.testing import CliRunner
 from google.protobuf.descriptor import FieldDescriptor
@@ -30,12 +31,12 @@ from callboard.core.state.records import ReplicatedState
 from callboard.core.state.snapshot import encode_state
 from callboard.host import Actor, method
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
-from harness.tools.docs import REPOSITORY
+from harness.tools.docs import GUIDE, REPOSITORY
 
 LIST = REPOSITORY / "spec" / "public.txt"
 PACKAGE = REPOSITORY / "impl" / "callboard"
-DESCRIBED = re.compile(r"^::: (\S+)(?:\n +options:\n +members: (.*))?", re.MULTILINE)
-"""An entry in the API reference. If it lists no members, all without a leading underscore are public."""
+DESCRIBED = re.compile(r'^::: (\S+)(?:\n +options:\n +filters: \["!(.*)"\])?', re.MULTILINE)
+"""An entry in the API reference, and the pattern of its internal members. A new member is public unless it matches."""
 MADE_BY_CALLBOARD = {"ActorContext", "Client", "OwnedKey", "StateStore"}
 """The constructors of these classes are not public, nor are those of exceptions."""
 INTERNAL_PARAMETERS = {"system", "log_times", "results"}
@@ -59,8 +60,22 @@ def _format_member(name: str, value: object) -> str:
     return f"{name} = {value!r}" if type(value) in {bool, int, str} else name
 
 
-def _list_python_names() -> Iterator[str]:
-    for path, members in DESCRIBED.findall((REPOSITORY / "spec/guide/reference.md").read_text(encoding="utf-8")):
+def _list_members(described: type) -> list[str]:
+    """Return a class's documented attributes and own members, except overrides and the fields in its signature."""
+    section = (inspect.getdoc(described) or "").partition("\nAttributes:\n")[2].partition("\n\n")[0]
+    documented = [] if attrs.has(described) else re.findall(r"^    (\w+):", section, re.MULTILINE)
+    own = [
+        name
+        for name, value in vars(described).items()
+        if not inspect.ismemberdescriptor(value) and not hasattr(value, "__override__")
+    ]
+    return [name for name in documented if name not in own] + own
+
+
+def list_python_names() -> Iterator[str]:
+    """Yield each name in the API reference, with its signature or value."""
+    pages = "".join(page.read_text(encoding="utf-8") for page in sorted(GUIDE.glob("api-*.md")))
+    for path, internal in DESCRIBED.findall(pages):
         described = resolve_name(path)
         if not inspect.isclass(described):
             yield _format_member(path, described)
@@ -78,12 +93,9 @@ def _list_python_names() -> Iterator[str]:
                 "" if described.__name__ in MADE_BY_CALLBOARD else _format_signature(described).removesuffix(" -> None")
             )
             yield f"{path}{made}"
-        own = [name for name, value in vars(described).items() if not inspect.ismemberdescriptor(value)]
-        listed = re.findall(r"\w+", members.removeprefix("false"))
-        for name in listed if members else (each for each in own if each[0] != "_"):
-            if not hasattr(described, name) and not re.search(rf"self\.{name}\b", inspect.getsource(described)):
-                raise LookupError(f"the reference names {path}.{name}, which does not exist")
-            yield _format_member(f"{path}.{name}", getattr(described, name, None))
+        for name in _list_members(described):
+            if not re.search(internal or "^_", name):
+                yield _format_member(f"{path}.{name}", getattr(described, name, None))
 
 
 def _list_commands() -> Iterator[str]:
@@ -169,7 +181,7 @@ def _list_wire_contracts() -> Iterator[str]:
 
 
 def public_names() -> str:
-    """Return the text of the list. Raises LookupError if the guide's reference names a member that does not exist."""
+    """Return the text of the list."""
     files = (
         identity.IDENTITY_FILE,
         journal.JOURNAL_FILE,
@@ -178,7 +190,7 @@ def public_names() -> str:
         disk.REJECTIONS_FILE,
     )
     sections = {
-        "Python": _list_python_names(),
+        "Python": list_python_names(),
         "Commands and their options": _list_commands(),
         "JSON that is no message of callboard.admin.v1": _list_json_outputs(),
         "Metrics": testing.run(_list_metrics()),

@@ -91,6 +91,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sidecars,
         sized("harness.benchmarks.balancing", "--seconds 2"),
         sized("harness.benchmarks.deploys", "--turn 1"),
+        sized("harness.benchmarks.deploy_order", "--hosts 2 --keys 4"),
     ]
     return [
         Part("slow", "the tests that make test excludes", 17, [slow]),

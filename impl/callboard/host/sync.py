@@ -51,9 +51,11 @@ class SyncRouter:
     block ends, on `close`, or at program exit.
 
     Example:
+        ```python
         with SyncRouter() as router:
             cart = router.actor(Cart, "alice")
             print(router.run(cart.add("tea")))
+        ```
 
     Args:
         cluster: Comma-separated replica addresses; one is enough. Defaults to $CALLBOARD_ADDRESS, or 127.0.0.1:50005.

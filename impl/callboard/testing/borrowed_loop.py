@@ -5,8 +5,10 @@ faster than real time. A socket that gets no response for a second is assumed to
 keep counting real time.
 
 Example:
+    ```python
     async with virtual_time():
         await asyncio.sleep(3600)  # returns immediately
+    ```
 """
 # ruff: noqa: SLF001 - asyncio has no public API for replacing a loop's clock
 

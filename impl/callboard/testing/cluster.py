@@ -112,20 +112,19 @@ class ActorTestCluster:
     Attributes:
         hosts: Running hosts by name.
         store: The state store that all hosts share.
-        network: Cuts and delays links between hosts, replicas and the "client" node.
-        processes: Simulated processes by name, for injecting pauses and clock drift.
-        log: Forces elections and injects replica disk faults.
 
     Raises:
         TypeError: An actor class or the store is invalid.
         ValueError: `actors` is empty, or a setting is out of range.
 
     Example:
+        ```python
         async with ActorTestCluster(actors=[Cart], hosts=3) as cluster:
             cart = cluster.client.actor(Cart, "alice")
             await cart.add(2)
             await cluster.kill(cluster.owner(Cart, "alice"))
             assert await cart.add(1) == 3
+        ```
     """
 
     _running: ClassVar[list[ActorTestCluster]] = []
@@ -169,9 +168,11 @@ class ActorTestCluster:
         self.replicas: dict[str, Replica] = {}
         """Running replicas by name."""
         self.processes: dict[str, Process] = {}
-        """The processes of hosts, replicas and the client, by name."""
+        """The processes of hosts, replicas and the client by name, for injecting pauses and clock drift."""
         self.network: Network
+        """Cuts and delays links between hosts, replicas and the "client" node."""
         self.log: SharedLog
+        """Forces elections and injects replica disk faults."""
         self._replica_names = [f"replica-{number}" for number in range(1, replicas + 1)]
         self._host_service_settings = HostServiceSettings(policy=policy, slot_bits=slot_bits, handoff=handoff)
         self._actors = list(actors)

@@ -72,8 +72,10 @@ def check_values(
         ValueError: No valid value could be generated.
 
     Example:
+        ```python
         def test_values_round_trip() -> None:
             check_values(Cart)
+        ```
     """
     kind = ActorType.from_class(actor_class)
 
@@ -118,8 +120,10 @@ def check_releases(
         ValueError: No valid value could be generated.
 
     Example:
+        ```python
         def test_rollback_loses_nothing() -> None:
             check_releases(shop_1_4.Cart, Cart)
+        ```
     """
     if (name := ActorType.from_class(older).name) != ActorType.from_class(newer).name:
         raise TypeError(f'{newer.__qualname__} would not find the state of {name}: set `type_name = "{name}"` in it')

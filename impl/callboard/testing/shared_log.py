@@ -16,9 +16,11 @@ that started the engine, so they stop when that simulated process is frozen or k
 context that created the `SharedLog`.
 
 Example:
+    ```python
     log = SharedLog(Random(seed), ["r1", "r2", "r3"], network.reachable)
     engine = log.build_engine("r1", machine)  # a new engine for each restart
     await engine.start()
+    ```
 """
 
 from __future__ import annotations

@@ -158,14 +158,12 @@ class SqliteStore(StateStore):
     Args:
         path: The database file, which is created if necessary.
         timeout_ms: How long to wait for a database lock.
-
-    Attributes:
-        rejected: The number of operations rejected for a stale fencing token.
     """
 
     def __init__(self, path: str | Path, *, timeout_ms: int = 5000) -> None:
         self.path = Path(path)
         self.rejected = 0
+        """The number of operations rejected for a stale fencing token."""
         self._timeout_ms = timeout_ms
         self._thread = _create_thread()
         self._waiting = Permits("store accesses", WAITING_MAX)

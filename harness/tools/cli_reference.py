@@ -1,0 +1,74 @@
+"""Generates the guide's command reference from the commands' own help."""
+
+from __future__ import annotations
+
+import html
+import inspect
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+import click
+
+from callboard.cli.main import main
+from harness.tools.documents import format_markdown_table
+
+CODE = re.compile(r"`([^`]+)`|((?<![\w-])--[a-z][\w-]*|\$?CALLBOARD_[\w<>]+)")
+"""Help is plain text, in which options and environment variables have no backticks."""
+
+
+def _walk(context: click.Context) -> Iterator[click.Context]:
+    """Yield the contexts of all subcommands, in the order of --help."""
+    if isinstance(group := context.command, click.Group):
+        for name in group.list_commands(context):
+            command = group.get_command(context, name)
+            assert command is not None
+            inner = click.Context(command, parent=context, info_name=name)
+            yield inner
+            yield from _walk(inner)
+
+
+def _format_text(text: str) -> str:
+    """Return help text with HTML entities in place of the characters that Markdown would interpret."""
+    marked = CODE.sub(lambda found: f"`{found[1] or found[2]}`", " ".join(text.split()))
+    escaped = re.sub(r"[|*_\[\]]", lambda found: f"&#{ord(found[0])};", html.escape(marked, quote=False))
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escaped)
+
+
+def _format_help(command: click.Command) -> Iterator[str]:
+    # In click, \f ends the help, and \b begins a preformatted paragraph.
+    for paragraph in inspect.cleandoc(command.help or "").partition("\f")[0].strip().split("\n\n"):
+        if preformatted := re.fullmatch("(?:\b\n|Example: )(.*)", paragraph, re.DOTALL):
+            yield f"```text\n{preformatted[1]}\n```"
+        else:
+            yield _format_text(paragraph)
+
+
+def _list_options(context: click.Context) -> list[tuple[str, str]]:
+    options = (each for each in context.command.params if isinstance(each, click.Option))
+    return [record for option in options if (record := option.get_help_record(context))]
+
+
+def _format_options(options: Iterable[tuple[str, str]]) -> str:
+    rows = [(_format_text(f"`{name}`"), _format_text(text)) for name, text in options]
+    return format_markdown_table(("Option", "Description"), rows) if rows else ""
+
+
+def format_commands() -> str:
+    """Return Markdown that describes every command. Options that most commands share are described once."""
+    root = click.Context(main, info_name="callboard")
+    options = {context: _list_options(context) for context in _walk(root)}
+    uses = Counter(option for each in options.values() for option in each)
+    common = [option for option, count in uses.items() if count > len(options) / 2]
+    _summary, *blocks = _format_help(main)
+    blocks += [_format_options(_list_options(root)), "## Common options", _format_options(common)]
+    for context, own in options.items():
+        usage = " ".join([context.command_path, *context.command.collect_usage_pieces(context)])
+        _, *words = context.command_path.split()
+        blocks += [f"#{'#' * len(words)} {' '.join(words)}", f"```text\n{usage}\n```", *_format_help(context.command)]
+        if set(common) <= set(own):
+            specific = _format_options(each for each in own if each not in common)
+            blocks += [specific, "Accepts the [common options](#common-options)."]
+        else:
+            blocks.append(_format_options(own))
+    return "\n\n".join(filter(None, blocks))
