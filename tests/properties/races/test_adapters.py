@@ -20,11 +20,11 @@ from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.seeded_bugs import BUGS, inject_bug
-from tests.consensus.conformance import Cluster, settled
-from tests.consensus.engine_cluster import EngineCluster
-from tests.consensus.etcd.support import EtcdReplicas
 from tests.properties.races.sweep import LONG_MS, Adapter, Disruption, TcpAdapter, sweep
-from tests.transport.worlds import served
+from tests.support.consensus.conformance import Cluster, settled
+from tests.support.consensus.engine_cluster import EngineCluster
+from tests.support.consensus.etcd_replicas import EtcdReplicas
+from tests.support.transports import served
 
 each_disruption = pytest.mark.parametrize("disruption", Disruption)
 
@@ -81,6 +81,7 @@ async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> 
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
+@pytest.mark.catches("shared_dial_is_not_shielded")
 async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
     with inject_bug(BUGS["shared_dial_is_not_shielded"]), pytest.raises(AssertionError, match="nobody cancelled"):
         await sweep(GrpcAdapter(tmp_path), Disruption.TIMEOUT)

@@ -3,37 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import datetime as dt
 import shutil
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from attrs import define, evolve, field
-from cryptography import x509
+from attrs import evolve
 
 from callboard.protos.generated.console_pb2 import Question
 from callboard.server.dapr import sentry
-from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest, SignCertificateResponse
+from callboard.server.dapr.generated.sentry_pb2 import SignCertificateRequest
 from callboard.server.dapr.sentry import SentryError, SentryIdentity, SentrySettings
 from callboard.server.health import inspect_certificates
-from callboard.transport import Code, ServerCall, Service, StatusError
+from callboard.transport import ServerCall, Service, StatusError
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from callboard.transport.tunnels import Tunnels
-from harness.cluster.certificates import DAY, CertificateAuthority
-from tests.cli.test_doctor import says
-from tests.server import support
-from tests.server.support import memory_settings, until
-from tests.transport.worlds import Relay, served
-
-SENTRY = "spiffe://cluster.local/ns/dapr-system/dapr-sentry"
-TOKEN = "only this pod has it"  # noqa: S105
-PLACEMENT = "spiffe://cluster.local/ns/dapr-system/dapr-placement"
+from harness.cluster.certificates import CertificateAuthority
+from tests.support import replicas
+from tests.support.doctor import says
+from tests.support.replicas import memory_settings, until
+from tests.support.sentry import PLACEMENT, SENTRY, TOKEN, Sentry, serving
+from tests.support.transports import served
 
 
 async def who(_message: bytes, call: ServerCall) -> bytes:
@@ -41,44 +35,6 @@ async def who(_message: bytes, call: ServerCall) -> bytes:
 
 
 FOR_REPLICAS = Service("S", {"Who": who}, callers=(ReplicaIdentity,))
-
-
-@define
-class Sentry:
-    """Certifies whoever has the token."""
-
-    ca: CertificateAuthority
-    asked: list[SignCertificateRequest] = field(factory=list)
-    spoil: Callable[[SignCertificateResponse], None] = lambda _reply: None
-    """What else happens to an answer."""
-    token: str = TOKEN
-
-    async def sign(self, message: bytes, _call: ServerCall) -> bytes:
-        request = SignCertificateRequest.FromString(message)
-        self.asked.append(request)
-        if request.token != self.token:
-            raise StatusError(Code.PERMISSION_DENIED, "the token is not valid")
-        key = x509.load_pem_x509_csr(request.certificate_signing_request).public_key()
-        name = f"spiffe://{request.trust_domain}/ns/{request.namespace}/{request.id}"
-        reply = SignCertificateResponse(workload_certificate=self.ca.certify(key, name))
-        reply.valid_until.FromDatetime(dt.datetime.now(dt.UTC) + DAY)
-        self.spoil(reply)
-        return reply.SerializeToString()
-
-
-@asynccontextmanager
-async def serving(directory: Path, service: Sentry, name: str = SENTRY) -> AsyncIterator[SentrySettings]:
-    files = service.ca.write(directory, name, kind="Ed25519")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.certificate, files.key)
-    context.set_alpn_protocols(["h2"])
-    token = directory / "token"
-    token.write_text(TOKEN)
-    async with served(Service("dapr.proto.sentry.v1.CA", {"SignCertificate": service.sign})) as server:
-        relay = Relay(server.port, served=context)
-        port = await relay.start()
-        yield SentrySettings("127.0.0.1", port, files.ca, "cluster.local", "dapr-system", token, kubernetes=True)
-        await relay.close()
 
 
 async def test_a_replica_is_certified_as_the_placement_service(tmp_path: Path) -> None:
@@ -255,10 +211,10 @@ async def test_a_sentry_certificate_is_valid_but_grants_no_operator_access(tmp_p
     """Also with an engine that has no links between replicas."""
     files = CertificateAuthority().write(tmp_path, PLACEMENT)
     settings = evolve(memory_settings(), sentry=SentrySettings("sentry", 1, files.ca, "cluster.local", "dapr-system"))
-    async with support.serving(settings.with_certificates(files)) as replica:
+    async with replicas.serving(settings.with_certificates(files)) as replica:
         assert [list(each.problems) for each in inspect_certificates(replica.settings, replica.system.clock)] == [[]]
         await says([f"127.0.0.1:{replica.grpc_port}"], 3, r"from Dapr's Sentry.*Keep the certificate")
-    async with support.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
+    async with replicas.serving(evolve(memory_settings(), tls=files)) as replica:  # the certificate counts, not a flag
         await replica.wait_for_leader_epoch()
         own = CertificateReloader(files)
         channel = GrpcTransport().dial(f"127.0.0.1:{replica.grpc_port}", message_bytes=1000, certificates=own)
