@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from statistics import mean
+from statistics import fmean
 
 import click
 from rich.console import Console
@@ -72,8 +72,8 @@ ORDERS: dict[str, Order] = {
 }
 
 
-async def measure(order: Order, hosts: int = HOSTS, keys: int = KEYS) -> tuple[str, int]:
-    """Return the formatted mean and the maximum of the restarts per key."""
+async def measure(order: Order, hosts: int, keys: int) -> tuple[float, int]:
+    """Return the mean and the maximum of the restarts per key."""
     starts = Counter[str]()
 
     @owned("Tenant", keys=[f"tenant-{number}" for number in range(keys)])
@@ -87,7 +87,7 @@ async def measure(order: Order, hosts: int = HOSTS, keys: int = KEYS) -> tuple[s
         await order(cluster, sorted(cluster.hosts))
         await cluster.advance(BALANCE_MS)
     assert len(starts) == keys, "some keys never restarted"
-    return f"{mean(starts.values()):.1f}", max(starts.values())
+    return round(fmean(starts.values()), 1), max(starts.values())
 
 
 @click.command(help=__doc__)
@@ -97,7 +97,9 @@ def main(hosts: int, keys: int) -> None:
     """Measure, and print the table."""
     names = track(list(ORDERS), "deploys", console=Console(stderr=True), transient=True)
     rows = [(name, *run(measure(ORDERS[name], hosts, keys))) for name in names]
-    Console().print(make_terminal_table(f"restarts per key: {hosts} hosts, {keys} keys", ("order", "mean", "max"), rows))
+    Console().print(
+        make_terminal_table(f"restarts per key: {hosts} hosts, {keys} keys", ("order", "mean", "max"), rows)
+    )
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import html
 import inspect
 import re
-from collections import Counter
 from collections.abc import Iterable, Iterator
 
 import click
@@ -55,13 +54,14 @@ def _format_options(options: Iterable[tuple[str, str]]) -> str:
 
 
 def format_commands() -> str:
-    """Return Markdown that describes every command. Options that most commands share are described once."""
+    """Return Markdown that describes every command. The options for connecting are described once."""
     root = click.Context(main, info_name="callboard")
     options = {context: _list_options(context) for context in _walk(root)}
-    uses = Counter(option for each in options.values() for option in each)
-    common = [option for option, count in uses.items() if count > len(options) / 2]
+    # This command connects to the replicas, and has no options of its own.
+    (common,) = (own for context, own in options.items() if context.command_path == "callboard namespace list")
     _summary, *blocks = _format_help(main)
-    blocks += [_format_options(_list_options(root)), "## Common options", _format_options(common)]
+    blocks += [_format_options(_list_options(root)), "## Common options"]
+    blocks += ["These apply to the commands that link to them.", _format_options(common)]
     for context, own in options.items():
         usage = " ".join([context.command_path, *context.command.collect_usage_pieces(context)])
         _, *words = context.command_path.split()

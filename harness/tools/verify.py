@@ -70,7 +70,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
     matrix = sized(f"harness.matrix --jobs {jobs}", "leader/port/refused --seeds 1")
     live = f"pytest -v -n {jobs} --maxschedchunk 1 tests/faults/test_live.py -m"
     faults = sized(f"{live} live", "-k leaders-and-hosts-fail", "--fault-seeds 1-5", "--fault-seeds 1-24")
-    controls = sized(f"{live} control", "-k a_task_is_lost")
+    controls = sized(f"{live} control tests/docs/test_tutorials.py", "-k a_task_is_lost")
     proofs = sized("harness.proof.theorems", "--module Leases", "--mutants")
     traces = [
         sized("harness.conformance", "--spec Membership", "--runs 200 --slots 6"),

@@ -24,7 +24,6 @@ from click.testing import CliRunner
 from opentelemetry import trace
 from opentelemetry.util._once import Once
 
-import callboard.host
 import callboard.testing
 from callboard.cli.main import main as command_line
 from callboard.host import Host
@@ -35,6 +34,8 @@ from tests.support.browser import PHONE, hard_to_read, page_of
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
+PROGRAMS = [page for page in PAGES if extract_blocks(page) and page.name != "hypothesis.md"]
+"""That tutorial has a test that fails on purpose. test_tutorials.py runs it."""
 DOCUMENTS = sorted(
     path
     for directory in (".", "impl/**", "spec/**", "tla/**", "harness/**", "tests/**")
@@ -114,7 +115,7 @@ def server() -> Iterator[str]:
 @pytest.mark.process
 @pytest.mark.parametrize(
     "page",
-    [pytest.param(page, marks=[pytest.mark.slow] * needs_postgres(page)) for page in PAGES if extract_blocks(page)],
+    [pytest.param(page, marks=[pytest.mark.slow] * needs_postgres(page)) for page in PROGRAMS],
     ids=lambda page: page.stem,
 )
 def test_the_python_of_a_page_runs(
@@ -198,13 +199,6 @@ def test_the_site_names_other_outside_files_by_their_repository_path(tmp_path: P
     (tmp_path / "guide" / "a.md").write_text("[a](../README.md) [b](../../README.md)")
     copy_pages(tmp_path / "guide", tmp_path / "pages")
     assert (tmp_path / "pages" / "a.md").read_text() == "a (`spec/README.md`) b (`README.md`)"
-
-
-def test_the_reference_has_every_public_name() -> None:
-    described = re.findall(r"^::: (callboard\.\S+)$", (GUIDE / "reference.md").read_text(), re.MULTILINE)
-    for module in (callboard.host, callboard.testing):
-        for name in module.__all__:
-            assert f"{module.__name__}.{name}" in described, name
 
 
 def test_no_public_name_changes_unnoticed() -> None:

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 
 KEY = ActorKey("shop", "Cart", "ada")
 OURS = StoreOwnership("ours", 0, 6000)
-GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "sql.md"
+GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "postgres.md"
 GRANT = " ".join(GUIDE.read_text().split("```sql")[1].split("```")[0].split())
 REVOKE_WAL = "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC"
 DISABLE_WAL = (
