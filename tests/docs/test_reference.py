@@ -38,7 +38,7 @@ def test_every_export_is_listed() -> None:
 
 def test_guide_uses_only_public_members() -> None:
     pages = "\n".join(page.read_text() for page in GUIDE.glob("*.md"))
-    found = re.findall(rf"(?:[ (`]|self\.)({'|'.join(VARIABLES)})\.(?!md|py|pem|proto)(\w+)", pages)
+    found = re.findall(rf"(?:[ (`]|self\.)({'|'.join(VARIABLES)})\.(?!md|py|pem|proto|local)(\w+)", pages)
     assert ("key", "actor") in found
     unlisted = {f"callboard.{VARIABLES[variable]}.{member}" for variable, member in found} - PUBLIC
     assert not unlisted
