@@ -73,7 +73,7 @@ async def test_a_job_keeps_running_through_failures(
         await job.remove()
         await cluster.advance(3 * MINUTE_MS)
         assert len(hook.keys) == 8
-        assert await cluster.store.list_reminders(ReminderQuery("test", "Job")) == ()
+        assert await cluster.store.list_reminders(ReminderQuery("default", "Job")) == ()
 
 
 @pytest.mark.process

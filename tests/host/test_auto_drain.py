@@ -95,7 +95,7 @@ async def test_an_unreachable_host_is_drained_until_it_is_the_last(hosts: int, p
         assert await cluster.client.actor(Worker, "a").answer() == 1
         reason = "is drained automatically: its port is unreachable or slow"
         assert cluster.hosts[name].metrics.explain_unready() == f"this host {reason}"
-        assert await diagnose(cluster) == [f"Host {name} of namespace test {reason}."]
+        assert await diagnose(cluster) == [f"Host {name} {reason}."]
         assert count_by_fault(cluster, "auto_drained_members") == {"port": 1}
         for other in sorted(cluster.hosts.keys() - {name}):
             await cluster.stop(other)

@@ -262,7 +262,7 @@ async def test_too_hot_actor_stays_and_is_named() -> None:
         await channel.close()
         assert not list_moves(cluster)
         (finding,) = _check_hot_actors(DiagnosticReport([], handoff=reply))
-        assert f"Actor Worker/{hot} of namespace test is too hot for any host: it uses 0." in finding.what
+        assert f"Actor Worker/{hot} of namespace default is too hot for any host: it uses 0." in finding.what
         samples = cluster.replicas["replica-1"].metrics.registry.get_sample_value
         loads = [
             samples(f"callboard_namespace_{each}_host_cores", {"namespace": NAMESPACE}) for each in ("busiest", "mean")

@@ -158,7 +158,7 @@ async def test_a_turn_that_ignores_the_end_of_its_call_is_reported(caplog: pytes
             await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
         await cluster.advance(20_000)
         (line,) = [record.getMessage() for record in caplog.records if "long after its deadline" in record.message]
-        assert "turn='test/Order/a.resist'" in line
+        assert "turn='default/Order/a.resist'" in line
         await cluster.advance(100_000)
 
 

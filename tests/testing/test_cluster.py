@@ -129,7 +129,7 @@ def test_a_killed_host_does_nothing_when_the_test_ends(caplog: pytest.LogCapture
             await asyncio.gather(working, return_exceptions=True)
 
     run(kill())
-    assert asyncio.run(store.list_actors(ActorQuery("test", "Closing"))) == ()
+    assert asyncio.run(store.list_actors(ActorQuery("default", "Closing"))) == ()
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 

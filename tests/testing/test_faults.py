@@ -192,7 +192,7 @@ async def test_a_second_ctrl_c_cancels_the_turns_that_a_leaving_host_waits_for(
         (line,) = (record.getMessage() for record in caplog.records)
         assert line == (
             "shutting down; waiting for running turns; Ctrl-C again cancels them: "
-            f"host='{name}' turns='test/Cart/a.hold' longest_wait_s=20.0"
+            f"host='{name}' turns='default/Cart/a.hold' longest_wait_s=20.0"
         )
         assert not turn.done()
         process.send_signal(signal.SIGINT)

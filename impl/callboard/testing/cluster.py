@@ -54,7 +54,8 @@ from callboard.testing.virtual_time import (
 )
 from callboard.util.futures import TimeLimit
 
-NAMESPACE = "test"
+NAMESPACE = "default"
+"""The same as a host's default, so that an application's store queries also work in its tests."""
 LIMIT_MS = 600_000
 """Virtual-time limit for `run` and `until`."""
 REPLICA_PORT, HOST_PORT = 50005, 7301
@@ -89,8 +90,8 @@ class ActorTestCluster:
 
     When every task is waiting, the clock jumps to the next timer. Periods in which hosts would only renew leases are
     skipped. Calls to available actors take no virtual time unless `latency_ms` or `log_times` adds some. The cluster is
-    bound to the event loop in which it was entered, and raises RuntimeError in any other. Its namespace is "test", and
-    its wall clock starts on 14 November 2023.
+    bound to the event loop in which it was entered, and raises RuntimeError in any other. Its namespace is "default",
+    and its wall clock starts on 14 November 2023.
 
     Args:
         actors: Actor classes that every host serves.

@@ -113,7 +113,7 @@ def cart_in(kind: type) -> type[Cart]:
 
 
 async def stored(cluster: ActorTestCluster) -> Stored:
-    return await cluster.store.load(ActorKey("test", "Cart", "a"), 0)
+    return await cluster.store.load(ActorKey("default", "Cart", "a"), 0)
 
 
 @pytest.mark.parametrize("kind", [InDataclass, InAttrs, InStruct, InModel])
@@ -134,7 +134,9 @@ async def test_a_failed_turn_changes_nothing() -> None:
         with pytest.raises(ActorFailedError, match="ValueError: out of stock"):
             await cart.add("tea", fail=True)
         assert await cart.peek() == {"tea": 1}
-        with pytest.raises(ActorFailedError, match=r"StateError: Cart\.cart of test/Cart/a cannot be saved: Expected"):
+        with pytest.raises(
+            ActorFailedError, match=r"StateError: Cart\.cart of default/Cart/a cannot be saved: Expected"
+        ):
             await cart.put("tea", "two")
         assert await cart.peek() == {"tea": 1}
         assert await stored(cluster) == before, "and turns that only read write nothing"
@@ -292,7 +294,7 @@ async def test_earlier_versions_are_upgraded_and_later_ones_rejected() -> None:
         ("new", MARK + msgspec.msgpack.encode((3, {}))),
         ("odd", MARK + msgspec.msgpack.encode((2, {"cents": "many"}))),
     ):
-        await store.commit(Commit(ActorKey("test", "Priced", actor_id), value, expected_version=0, fence=0))
+        await store.commit(Commit(ActorKey("default", "Priced", actor_id), value, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Priced], store=store) as cluster:
         assert await cluster.client.actor(Priced, "blob").cents() == 250
         assert await cluster.client.actor(Priced, "old").cents() == 300
@@ -300,7 +302,7 @@ async def test_earlier_versions_are_upgraded_and_later_ones_rejected() -> None:
             await cluster.client.actor(Priced, "new").cents()
         with pytest.raises(ActivationFailedError, match=r"not fit Priced\.price: Expected `int`, .* higher `version`"):
             await cluster.client.actor(Priced, "odd").cents()
-        upgraded = (await store.load(ActorKey("test", "Priced", "old"), 0)).value
+        upgraded = (await store.load(ActorKey("default", "Priced", "old"), 0)).value
         assert upgraded == MARK + msgspec.msgpack.encode((2, {"cents": 300, "currency": "EUR"}))
 
 
@@ -321,13 +323,13 @@ async def test_an_added_field_keeps_the_first_value_that_was_made_for_it() -> No
 
     store, numbered = MemoryStore(), MARK + msgspec.msgpack.encode((1, {"number": 7}))
     for actor_id, value in (("a", MARK + msgspec.msgpack.encode((1, {"cents": 3}))), ("b", numbered)):
-        await store.commit(Commit(ActorKey("test", "Customer", actor_id), value, expected_version=0, fence=0))
+        await store.commit(Commit(ActorKey("default", "Customer", actor_id), value, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Customer], store=store) as cluster:
         customer = cluster.client.actor(Customer, "a")
         assert await customer.number() == await customer.number()
         assert await cluster.client.actor(Customer, "b").number() == 7
         complete = MARK + msgspec.msgpack.encode((1, Account(number=7)))
-        assert (await store.load(ActorKey("test", "Customer", "b"), 0)).value == complete
+        assert (await store.load(ActorKey("default", "Customer", "b"), 0)).value == complete
 
 
 TODAY = [0]
@@ -382,7 +384,7 @@ async def test_a_default_that_changes_slowly_is_computed_once(kind: type[Any], i
     store = MemoryStore()
     if is_added:
         earlier = MARK + msgspec.msgpack.encode((1, {}))
-        await store.commit(Commit(ActorKey("test", "Customer", "a"), earlier, expected_version=0, fence=0))
+        await store.commit(Commit(ActorKey("default", "Customer", "a"), earlier, expected_version=0, fence=0))
     async with ActorTestCluster(actors=[Customer], store=store) as cluster:
         TODAY[0] = 1
         first = await cluster.client.actor(Customer, "a").show()
@@ -628,7 +630,7 @@ async def test_unknown_fields_stay_unless_they_would_change_the_value(kind: Any)
         assert (await cluster.client.actor(after, "a").extend("!")).text == "first!"
         await cluster.move(after, "a")
         assert (await cluster.client.actor(after, "a").extend("?")).text == "first!?"
-    stored = await store.load(ActorKey("test", "Notes", "a"), 0)
+    stored = await store.load(ActorKey("default", "Notes", "a"), 0)
     assert stored.value == MARK + msgspec.msgpack.encode((1, [{"text": "first!?", "other": "kept"}]))
     async with ActorTestCluster([Before], store=store) as cluster:
         with pytest.raises(ActivationFailedError, match="Noted lacks 'note'"):

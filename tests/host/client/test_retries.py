@@ -22,7 +22,7 @@ async def test_an_unservable_call_is_logged_once_before_its_deadline(caplog: pyt
             listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._make_system("a")
         )
         for client, cause in (
-            (cluster.client, "no host serves actor type Unhosted in namespace test: its hosts serve Mail"),
+            (cluster.client, "no host serves actor type Unhosted in namespace default: its hosts serve Mail"),
             (router.client, "has not started its host or router: use `async with`"),
             (host.client, "has not started its host or router: use `async with`"),
         ):

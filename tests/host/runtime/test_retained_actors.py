@@ -128,7 +128,7 @@ async def move_to(cluster: ActorTestCluster, actor: type[Actor], name: str) -> N
     for draining in (False, True):
         for host in cluster.hosts:
             if (host != name) is draining:
-                mark = admin_pb2.MarkHostRequest(namespace="test", host=host, draining=draining)
+                mark = admin_pb2.MarkHostRequest(namespace="default", host=host, draining=draining)
                 await cluster.operate("MarkHost", mark)
     await cluster.until(lambda: cluster.owner(actor, "a") == name and cluster.settled(), f"{name} serves all")
 
@@ -193,7 +193,7 @@ async def test_operators_see_a_moved_turn_and_cancel_it(name: str, caplog: pytes
             [("a", name), ("b", name)]
         ]
         assert all(MINUTE_MS <= turn.runs_ms <= 2 * MINUTE_MS for named in loads for turn in named)
-        request = admin_pb2.CancelTurnRequest(namespace="test", actor_type="Export", actor_id="a")
+        request = admin_pb2.CancelTurnRequest(namespace="default", actor_type="Export", actor_id="a")
         await cluster.operate("CancelTurn", request)
         assert await cluster.client.actor(Export, "a").ask() == 1
         with pytest.raises(OutcomeUnknownError, match="an operator cancelled the turn"):
@@ -349,7 +349,7 @@ async def test_retained_turns_time_out_and_the_longest_are_reported(monkeypatch:
     async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
         calls = [await working(cluster, name) for name in "abc"]
         await cluster.add_host()
-        await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
+        await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="default", host="host-1", draining=True))
         await cluster.advance(10_000)
         assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.list_moved_turns()] == ["a", "b"]
         assert not any(call.done() for call in calls)

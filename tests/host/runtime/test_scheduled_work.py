@@ -101,7 +101,7 @@ async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
                 "reminder 'job' of Job/a keeps raising LookupError",
                 "key Poller/inbox keeps raising FileNotFoundError",
             ]
-        labels = {"namespace": "test", "problem": problems[0]}
+        labels = {"namespace": "default", "problem": problems[0]}
         assert replica.metrics.registry.get_sample_value("callboard_namespace_failing_work", labels) == 1
         is_broken = False
         await cluster.client.actor(Job, "a").plan()
@@ -117,5 +117,5 @@ async def test_doctor_does_not_wait_for_a_renewal() -> None:
     async with ActorTestCluster([follow], hosts=1) as cluster:
         await cluster.advance(10_000)
         health = cluster.hosts["host-1"]._health.report()
-    report = DiagnosticReport([], hosts=[HostReport("test", "host-1", "", is_member=True, health=health)])
+    report = DiagnosticReport([], hosts=[HostReport("default", "host-1", "", is_member=True, health=health)])
     assert ["news" in each.what for each in _check_reported_problems(report)] == [True]

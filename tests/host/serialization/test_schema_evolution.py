@@ -250,7 +250,7 @@ async def test_stored_arguments_keep_unknown_fields(actor: type[Desk], caplog: p
     people = [NewerPerson(name, f"{name}@example.com") for name in ("A", "Bo", "Cyd")]
     async with ActorTestCluster([actor]) as cluster:
         await asyncio.gather(*map(cluster.client.actor(DeskOfNewerRelease, "a").add, people))
-        stored = await cluster.store.load(ActorKey("test", "Desk", "a"), 0)
+        stored = await cluster.store.load(ActorKey("default", "Desk", "a"), 0)
     assert all(encode(person) in (stored.value or b"") for person in people)
     assert "dropping unknown fields" not in caplog.text
 
@@ -311,7 +311,7 @@ async def test_the_store_follows_objects_that_differ_only_in_unknown_fields(kind
             elif step == "replace":
                 self.people = [*self.people[1:], kind(name="Ann")]
 
-    store, key, raw = MemoryStore(), ActorKey("test", "Queue", "a"), Persistent(list[Any], 1, None)
+    store, key, raw = MemoryStore(), ActorKey("default", "Queue", "a"), Persistent(list[Any], 1, None)
     await store.commit(
         Commit(key, raw.encode([{"pin": pin, "name": "Ann"} for pin in (1, 2)]), expected_version=0, fence=0)
     )

@@ -49,7 +49,9 @@ async def test_a_new_default_does_not_change_a_chosen_value(stored: Any) -> None
 
     store = MemoryStore()
     if stored is not None:
-        await store.commit(Commit(ActorKey("test", "Profile", "a"), encode_state(stored), expected_version=0, fence=0))
+        await store.commit(
+            Commit(ActorKey("default", "Profile", "a"), encode_state(stored), expected_version=0, fence=0)
+        )
     for kind in (release("light"), release("dark")):
         async with ActorTestCluster([kind], store=store) as cluster:
             assert await cluster.client.actor(kind, "a").choose("light") == "light"
@@ -132,7 +134,7 @@ async def test_a_turn_may_only_clean_up_after_delete() -> None:
         with pytest.raises(ActorFailedError, match="changed after `delete`"):
             await product.delete_and_set(2)
         await product.delete_and_set(0)
-        assert (await cluster.store.load(ActorKey("test", "Product", "a"), 0)).value is None
+        assert (await cluster.store.load(ActorKey("default", "Product", "a"), 0)).value is None
 
 
 async def test_an_undeclared_key_in_a_dict_argument_is_rejected() -> None:
@@ -211,7 +213,7 @@ async def read_prices(kind: Any, store: MemoryStore) -> list[int]:
         return await cluster.client.actor(Catalog, "a").read()
 
 
-CATALOG = ActorKey("test", "Catalog", "a")
+CATALOG = ActorKey("default", "Catalog", "a")
 
 
 @pytest.mark.parametrize(

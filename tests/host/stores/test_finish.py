@@ -219,7 +219,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
     assert dict(await Job.database.run("SELECT job, count(*) FROM result GROUP BY job")) == once
     assert {name: await job.add(0) for name, job in jobs.items()} == once, "the activation knows what is stored"
     assert [await job.add(1) for job in jobs.values()] == [2] * len(ENDS), "and its version"
-    left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+    left = await cluster.store.list_reminders(ReminderQuery("default", "Job"))
     successors = {"reschedules and commits", "reschedules and commits_twice_without_state"}
     successors |= {"rolls_back_and_sets_itself_again", "commits_and_sets_itself_again"}
     assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
@@ -232,7 +232,7 @@ async def each_job_counts_once(cluster: ActorTestCluster, period_ms: int | None)
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
 async def test_each_job_takes_effect_once(cluster: ActorTestCluster, period_ms: int | None) -> None:
     await each_job_counts_once(cluster, period_ms)
-    with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which test/Job/a"):
+    with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which default/Job/a"):
         await cluster.client.actor(Job, "a").finish()
 
 
@@ -283,5 +283,5 @@ async def test_finish_commits_all_pending_changes(cluster: ActorTestCluster, mon
     await cluster.advance(1500)
     for how, outcome in expected.items():
         count = await cluster.client.actor(Job, how).add(0)
-        left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+        left = await cluster.store.list_reminders(ReminderQuery("default", "Job"))
         assert (count, [each.name for each in left if each.key.actor_id == how]) == outcome, how

@@ -14,7 +14,11 @@ from callboard.host import Actor, ReminderQuery, method, persistent
 from callboard.testing import ActorTestCluster
 from tests.host.stores.databases import Database
 
-DUMPS = {path.stem: path.read_text() for path in Path(__file__).with_name("eb4873f7").iterdir()}
+DUMPS = {
+    path.stem: path.read_text().replace("'test'", "'default'")
+    for path in Path(__file__).with_name("eb4873f7").iterdir()
+}
+"""The rows were written when the test cluster's namespace was "test"."""
 
 
 class Cart(Actor):
@@ -46,4 +50,4 @@ async def test_an_older_store_is_usable(kind: str, request: pytest.FixtureReques
     async with ActorTestCluster([Cart], store=Cart.database.store) as cluster:
         await cluster.advance(120_000)
         assert await cluster.client.actor(Cart, "a").add("jam") == {"tea": 2, "milk": 1, "jam": 1}
-        assert await cluster.store.list_reminders(ReminderQuery("test", "Cart")) == ()
+        assert await cluster.store.list_reminders(ReminderQuery("default", "Cart")) == ()

@@ -110,7 +110,7 @@ async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCa
         assert caplog.records == []
         assert await cluster.client.actor(Busy, "b").crunch(500) == "done"
         text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
-        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=500"]
+        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='default/Busy/b.crunch' ms=500"]
 
 
 def logged(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
@@ -138,14 +138,14 @@ async def test_exceptions_of_actors_are_logged_once_with_their_traceback(caplog:
                 await call()
         entries = logged(caplog, "an actor raised")
         assert len(entries) == 60
-        assert "test/Fails/a0.fail" in entries[0]
+        assert "default/Fails/a0.fail" in entries[0]
         assert 'raise KeyError("no such thing")\n' in entries[0], "no traceback that can be read"
         await cluster.advance(60_000)
         assert len(logged(caplog, "left_out=10")) == 1
-        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is not callable"):
+        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of default/Fails/a: 'fail' is not callable"):
             await cluster.client.actor(Fails, "a").forget_the_function()
         caplog.clear()
         await cluster.client.actor(Fails, "a").fail_later()
         await cluster.advance(10)
         (entry,) = caplog.records
-        assert "test/Fails/a.timer 't'" in entry.getMessage()
+        assert "default/Fails/a.timer 't'" in entry.getMessage()

@@ -25,7 +25,7 @@ async def test_operators_get_bounded_replies_and_may_send_bounded_backups(monkey
     async with ActorTestCluster([Cart, Endless], hosts=3) as cluster:
         for name in list(cluster.hosts):
             await cluster.kill(name)
-        await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace="test", host="host-1"))
+        await cluster.operate("RemoveHost", admin_pb2.RemoveHostRequest(namespace="default", host="host-1"))
         await cluster.advance(1000)
         channel = as_operator(cluster)
         reply = admin_pb2.HandoffReply.FromString(await channel.unary(f"/{SERVICE}/Handoff", b"", timeout_ms=1000))

@@ -27,7 +27,9 @@ async def test_console_history_and_view_cache_are_bounded(monkeypatch: pytest.Mo
 
         before = [await changes(actor_type) for actor_type in "abc"]
         for weight in (7, 8, 9):
-            await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", weight=weight))
+            await cluster.operate(
+                "MarkHost", admin_pb2.MarkHostRequest(namespace="default", host="host-1", weight=weight)
+            )
         newest = ["host-1 has weight 9", "host-1 has weight 8"]
         assert [await changes(actor_type) for actor_type in "abc"] == [*before[:2], newest]
         await cluster.advance(console.VIEW_MS)

@@ -113,9 +113,9 @@ async def test_host_that_comes_back_may_stay(monkeypatch: pytest.MonkeyPatch) ->
             await cluster.add_host()
         await cluster.advance(20_000)
         leader = cluster.replicas[cluster.log.leader or ""]
-        members, redials = leader.state.host_namespaces["test"].members, count_redials(cluster)
+        members, redials = leader.state.host_namespaces["default"].members, count_redials(cluster)
         await cluster.advance(20_000)
-        assert (len(members), leader.state.host_namespaces["test"].members) == (4, members)
+        assert (len(members), leader.state.host_namespaces["default"].members) == (4, members)
         assert count_redials(cluster) == redials > 0
 
 

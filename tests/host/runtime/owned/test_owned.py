@@ -41,7 +41,7 @@ async def test_keys_restart_without_a_caller_and_the_store_rejects_the_former_ow
         await cluster.advance(10_000)
         assert work.holds(KEYS)
         with pytest.raises(StaleFenceError):
-            await cluster.store.load(ActorKey("test", "Work", former.name), former.fence)
+            await cluster.store.load(ActorKey("default", "Work", former.name), former.fence)
         samples = [each for host in cluster.hosts.values() for kind in host.metrics.collect() for each in kind.samples]
         running = {"actor_type": "Work", "state": "running"}
         assert sum(each.value for each in samples if each.labels == running) == len(KEYS)
@@ -149,7 +149,7 @@ async def test_late_clearing_spares_the_next_marker() -> None:
         store.delay_s = 0
         await cluster.advance(7_000)
         assert work.holds(["only"])
-        assert (await store.load(ActorKey("test", "Work", "only"), 0)).value is not None
+        assert (await store.load(ActorKey("default", "Work", "only"), 0)).value is not None
 
 
 async def test_a_paused_owner_cleans_up_and_survives() -> None:
@@ -297,7 +297,7 @@ async def test_starts_are_paced() -> None:
 
 
 async def test_actor_state_under_the_same_name_is_never_overwritten(caplog: pytest.LogCaptureFixture) -> None:
-    work, store, key = Work(), MemoryStore(), ActorKey("test", "Work", "only")
+    work, store, key = Work(), MemoryStore(), ActorKey("default", "Work", "only")
     await store.commit(Commit(key, b"state", expected_version=0, fence=0))
     async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:
         await cluster.advance(20_000)

@@ -232,7 +232,7 @@ async def test_background_tasks_are_bounded_and_their_failures_logged(
 
     await play(cluster, lambda actor: actor.context.start_task(crash()))
     await cluster.advance(1)
-    assert caplog.text.count("test/Booking/a.task crash") == 1
+    assert caplog.text.count("default/Booking/a.task crash") == 1
     with pytest.raises(ActorFailedError, match="has 1000 tasks, the most allowed"):
         await play(cluster, lambda actor: [actor.context.start_task(asyncio.sleep(1)) for _ in range(1001)])
 
@@ -258,7 +258,7 @@ async def test_deploys_do_not_count_as_crashed_attempts(cluster: ActorTestCluste
     for deploys in range(4):
         await cluster.advance(10_000)
         assert Booking.log.count("connected") == deploys + 1
-        (stored,) = await cluster.store.list_reminders(ReminderQuery("test", "Booking"))
+        (stored,) = await cluster.store.list_reminders(ReminderQuery("default", "Booking"))
         assert stored.unfinished == 1, "only the running attempt"
         owner = cluster.owner(Booking, "a")
         await cluster.add_host()

@@ -46,7 +46,7 @@ async def test_a_host_remembers_the_newest_actors_whose_saves_may_still_arrive()
                     await tickets.take(1)
                 await settle()
         assert [await cluster.client.actor(Tickets, name).take(0) for name in "abcabc"] == [1] * 6
-        stored = [await cluster.store.load(ActorKey("test", "Tickets", name), 0) for name in "abc"]
+        stored = [await cluster.store.load(ActorKey("default", "Tickets", name), 0) for name in "abc"]
         assert [each.version for each in stored] == [1, 2, 2], "remembered actors write once, although they only read"
 
 

@@ -41,4 +41,6 @@ async def test_a_store_that_is_down_is_logged_once_and_no_actor_is_blamed(
                 await cluster.advance(2_000)
         assert await writer.add(0) == 1
     (line,) = caplog.messages
-    assert line == "turns fail because the state store is unavailable: turn='test/Tally/writer.add' error='no database'"
+    assert (
+        line == "turns fail because the state store is unavailable: turn='default/Tally/writer.add' error='no database'"
+    )
