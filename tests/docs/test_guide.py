@@ -30,7 +30,7 @@ from callboard.host import Host
 from harness.cluster.processes import REPOSITORY, Cluster
 from harness.tools.docs import NAME, build_navigation, copy_pages, extract_blocks, make
 from harness.tools.public_api import LIST, public_names
-from tests.support.browser import PHONE, hard_to_read, page_of
+from tests.support.browser import PHONE, find_readability_problems, open_page
 
 GUIDE = REPOSITORY / "spec" / "guide"
 PAGES = [REPOSITORY / "README.md", *sorted(GUIDE.glob("*.md"))]
@@ -99,7 +99,7 @@ def needs_postgres(page: Path) -> bool:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
-    """The address of a server, which runs as a process."""
+    """Start a server process, and provide its address."""
 
     @asynccontextmanager
     async def replica() -> AsyncIterator[str]:
@@ -118,7 +118,7 @@ def server() -> Iterator[str]:
     [pytest.param(page, marks=[pytest.mark.slow] * needs_postgres(page)) for page in PROGRAMS],
     ids=lambda page: page.stem,
 )
-def test_the_python_of_a_page_runs(
+def test_python_examples_run(
     page: Path, server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     async def ctrl_c_immediately(_host: Host) -> None: ...
@@ -194,14 +194,14 @@ def test_the_site_includes_images_from_outside_the_guide(tmp_path: Path) -> None
     assert (tmp_path / "pages" / "sources" / "plot.svg").read_text() == "<svg/>"
 
 
-def test_the_site_names_other_outside_files_by_their_repository_path(tmp_path: Path) -> None:
+def test_site_replaces_outside_links_with_paths(tmp_path: Path) -> None:
     (tmp_path / "guide").mkdir()
     (tmp_path / "guide" / "a.md").write_text("[a](../README.md) [b](../../README.md)")
     copy_pages(tmp_path / "guide", tmp_path / "pages")
     assert (tmp_path / "pages" / "a.md").read_text() == "a (`spec/README.md`) b (`README.md`)"
 
 
-def test_no_public_name_changes_unnoticed() -> None:
+def test_public_api_matches_snapshot() -> None:
     advice = "if stability.md allows this change, run `python -m harness.tools.public_api`"
     assert public_names().splitlines() == LIST.read_text(encoding="utf-8").splitlines(), advice
 
@@ -218,9 +218,9 @@ def test_every_page_is_in_the_navigation_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_dark(tmp_path: Path) -> None:
+async def test_site_works_offline_and_on_phones(tmp_path: Path) -> None:
     site = make(GUIDE, tmp_path / "guide")
-    async with page_of(site.as_uri()) as page:
+    async with open_page(site.as_uri()) as page:
         requests: list[str] = []
         page.on("request", lambda request: requests.append(request.url))
         await page.get_by_role("link", name="How callboard works").first.click()
@@ -228,17 +228,17 @@ async def test_the_site_needs_no_server_and_can_be_read_on_a_phone_in_light_and_
         await page.get_by_placeholder("Search").fill("fence")
         await page.get_by_text(re.compile(r"\d+ results")).wait_for()
         assert [url for url in requests if not url.startswith(("file:", "data:", "blob:"))] == []
-    async with page_of(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
+    async with open_page(site.as_uri(), java_script_enabled=False, reduced_motion="reduce", **PHONE) as page:
         for name in sorted(path.stem for path in GUIDE.glob("*.md")):
             await page.goto(site.with_name(f"{name}.html").as_uri())
             for scheme in ("default", "slate"):  # the theme's names of light and dark
                 await page.evaluate("(scheme) => (document.body.dataset.mdColorScheme = scheme)", scheme)
-                assert (name, scheme, await hard_to_read(page)) == (name, scheme, [])
+                assert (name, scheme, await find_readability_problems(page)) == (name, scheme, [])
 
 
 @pytest.mark.slow
 def test_the_guide_awaits_test_cluster_coroutines() -> None:
-    """A reader who copies `cluster.isolate(host)` gets a test that passes without any fault."""
+    """The guide must show `await` before calls like `cluster.isolate(host)`, or copied code would inject no fault."""
     called = {name for page in PAGES for name in re.findall(r"`cluster\.(\w+)\(", page.read_text())}
     members = inspect.getmembers(callboard.testing.ActorTestCluster, inspect.iscoroutinefunction)
     assert not called & {name for name, _ in members}

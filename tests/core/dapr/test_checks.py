@@ -23,13 +23,13 @@ GOOD = SidecarMessage(
 OWN = "prod", "shop"
 
 
-def rejected(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
+def get_rejection(message: SidecarMessage, certified: tuple[str, str] | None = None) -> tuple[str, str]:
     rejection = check_message(message, certified)
     assert rejection is not None
     return rejection.status, rejection.text
 
 
-def test_good_messages_pass() -> None:
+def test_valid_sidecar_messages_are_accepted() -> None:
     assert check_message(GOOD, None) is None
     assert check_message(GOOD, OWN) is None
     assert find_first_message_problem(GOOD) is None
@@ -98,38 +98,38 @@ def test_good_messages_pass() -> None:
         ),
     ],
 )
-def test_rejected_messages(message: SidecarMessage, status: str, text: str) -> None:
-    assert rejected(message) == (status, text)
+def test_invalid_sidecar_messages_are_rejected_with_a_reason(message: SidecarMessage, status: str, text: str) -> None:
+    assert get_rejection(message) == (status, text)
 
 
 def test_certificate_identity_is_checked() -> None:
-    assert rejected(GOOD, ("prod", "till")) == (
+    assert get_rejection(GOOD, ("prod", "till")) == (
         "PERMISSION_DENIED",
         "provided app ID shop doesn't match the one in the SPIFFE ID (till)",
     )
-    assert rejected(GOOD, ("test", "shop")) == (
+    assert get_rejection(GOOD, ("test", "shop")) == (
         "PERMISSION_DENIED",
         "provided client namespace prod doesn't match the one in the SPIFFE ID (test)",
     )
     for length, end in ((255, ""), (256, "...")):
-        assert f"app ID {'i' * 255}{end} doesn't" in rejected(evolve(GOOD, app_id="i" * length), OWN)[1]
+        assert f"app ID {'i' * 255}{end} doesn't" in get_rejection(evolve(GOOD, app_id="i" * length), OWN)[1]
 
 
-def test_order_of_checks() -> None:
+def test_sidecar_message_is_validated_in_a_fixed_order() -> None:
     everything = SidecarMessage(version=1, actor_types=("dapr.internal.x",))
-    assert "both operation and version" in rejected(everything, OWN)[1]
-    assert "must be provided" in rejected(evolve(everything, version=None), OWN)[1]
+    assert "both operation and version" in get_rejection(everything, OWN)[1]
+    assert "must be provided" in get_rejection(evolve(everything, version=None), OWN)[1]
     other = evolve(everything, version=None, app_id="till", namespace="test")
-    assert "app ID till" in rejected(other, OWN)[1]
-    assert "client namespace test" in rejected(evolve(other, app_id="shop"), OWN)[1]
-    assert "entity dapr.internal.x" in rejected(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
+    assert "app ID till" in get_rejection(other, OWN)[1]
+    assert "client namespace test" in get_rejection(evolve(other, app_id="shop"), OWN)[1]
+    assert "entity dapr.internal.x" in get_rejection(evolve(other, app_id="shop", namespace="prod"), OWN)[1]
 
 
 @pytest.mark.parametrize(
     "actor_type",
     ["dapr.internal.prod.shop", "dapr.internal.prod.shop.workflow", "dapr.internals", "dapr", "Dapr.internal"],
 )
-def test_own_internal_types_are_allowed(actor_type: str) -> None:
+def test_sidecar_may_host_internal_actor_types_of_its_own_app(actor_type: str) -> None:
     assert check_message(evolve(GOOD, actor_types=("Cart", actor_type)), None) is None
 
 
@@ -144,14 +144,14 @@ def test_own_internal_types_are_allowed(actor_type: str) -> None:
         "dapr.internal.test.shop.workflow",
     ],
 )
-def test_internal_types_of_others_are_rejected(actor_type: str) -> None:
-    assert rejected(evolve(GOOD, actor_types=("Cart", actor_type))) == (
+def test_internal_actor_types_of_other_apps_are_rejected(actor_type: str) -> None:
+    assert get_rejection(evolve(GOOD, actor_types=("Cart", actor_type))) == (
         "PERMISSION_DENIED",
         f"entity {actor_type} is not allowed for app ID shop in namespace prod",
     )
 
 
-def test_first_message_validation() -> None:
+def test_acknowledgement_as_first_message_is_rejected() -> None:
     assert find_first_message_problem(evolve(GOOD, operation=HostOperation.UNLOCK, version=1)) == Rejection(
         "INVALID_ARGUMENT", "the first message must be a report, not the acknowledgement UNLOCK"
     )
@@ -176,9 +176,8 @@ def test_reports_have_sorted_types() -> None:
         version=st.none() | st.integers(0, (1 << 64) - 1),
     )
 )
-def test_every_accepted_message_fits_the_log(message: SidecarMessage) -> None:
-    """A report that passes can be committed: the replicated state machine never has to refuse it. Of an acknowledgement
-    the leader takes in the version only."""
+def test_validated_sidecar_report_is_accepted_by_replicated_state(message: SidecarMessage) -> None:
+    # Acknowledgements are skipped, because the leader uses only their version.
     if message.operation not in ACKNOWLEDGED_PHASE and check_message(message, None) is None:
         report = report_of(message)
         host = SidecarRecord(report.name, report.app_id, report.actor_types, report.port)
@@ -207,4 +206,4 @@ def test_one_byte_beyond_the_largest_record_is_rejected() -> None:
     fitting = evolve(GOOD, name="10.0.0.1:500021", actor_types=(*types, "y" * (32 + 32768 - size)))
     assert check_message(fitting, None) is None
     beyond = evolve(fitting, name=fitting.name + "2")
-    assert "take 32769 bytes; the limit is 32768" in rejected(beyond)[1]
+    assert "take 32769 bytes; the limit is 32768" in get_rejection(beyond)[1]

@@ -55,7 +55,7 @@ async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_durable_calls_share_commits(tmp_path: Path) -> None:
-    find_postgres()  # the benchmark itself would go on without it
+    find_postgres()  # the benchmark would otherwise run without PostgreSQL
     measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold", "awaiting"], runs=1, seconds=0.2)
     postgres, _sqlite = measured.values()
     (ours,), (row_lock,), (orm,), _ = postgres["cold actors"].values()
@@ -65,7 +65,7 @@ async def test_durable_calls_share_commits(tmp_path: Path) -> None:
     assert len(plot_throughput(measured).axes) == 2
 
 
-def test_delta_size_compared_with_full_tables() -> None:
+def test_slot_benchmark_shows_deltas_smaller_than_full_tables() -> None:
     found = slots.measure((20,), (1, 3), slots.Clock(1), Progress(disable=True))
     changes = {(each.what, each.types, each.tables): each for each in found}
     assert len(changes) == slots.render_table(found).row_count == 2 * (2 + 3)

@@ -1,4 +1,4 @@
-"""Convergence is checked and timed, duplicate owners are measured, and the chart shows who is behind."""
+"""Tests the convergence checker, the measurement of duplicate owners, and the chart of table versions."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def healed(*samples: Note, **changes: Any) -> History:
         ([held("router", 60, 2), held("router", 300, 2, "locked"), held("router", 500, 2)], 400),
     ],
 )
-def test_convergence_lasts_until_the_last_process_agrees(samples: list[Note], took_ms: int) -> None:
+def test_convergence_time_is_set_by_slowest_process(samples: list[Note], took_ms: int) -> None:
     result = check_convergence(healed(*samples))
     assert (result.verdict, result.stats["took_ms"]) == (Verdict.VALID, took_ms)
 
@@ -58,7 +58,7 @@ def test_convergence_lasts_until_the_last_process_agrees(samples: list[Note], to
         (healed(version=None), "no leader had a table"),
     ],
 )
-def test_divergence_is_found(run: History, complaint: str) -> None:
+def test_diverging_placement_tables_are_detected(run: History, complaint: str) -> None:
     result = check_convergence(run)
     assert result.verdict is Verdict.INVALID
     assert complaint in " ".join(result.explanation)
@@ -73,13 +73,13 @@ def test_divergence_is_found(run: History, complaint: str) -> None:
     ],
     ids=["missed update", "relapse", "flapping"],
 )
-def test_convergence_must_last(later: list[Note], complaint: str) -> None:
+def test_stale_table_after_convergence_is_a_violation(later: list[Note], complaint: str) -> None:
     result = check_convergence(history(*healed(held("router", 60, 2)).notes, *later))
     assert result.verdict is Verdict.INVALID
     assert complaint in " ".join(result.explanation)
 
 
-def test_a_table_that_never_changes_does_not_exercise_convergence() -> None:
+def test_convergence_is_marked_not_exercised_if_table_never_changes() -> None:
     assert check_convergence(healed(held("router", 0, 2), initial_version=2)).verdict is Verdict.NOT_EXERCISED
 
 
@@ -90,7 +90,7 @@ def test_duplicates_count_only_while_both_owners_run() -> None:
     assert measure_duplicates(history(*successor, *stale[:4], stale[-1])) == (0, 0), "h1 was frozen"
 
 
-def test_the_chart_shows_who_is_behind() -> None:
+def test_chart_marks_stale_processes() -> None:
     chart = plot_versions(View(healed(held("router", 0, 1))))
     assert "router: version 1 (behind)" in chart
     assert "h1: version 2 (newest)" in chart

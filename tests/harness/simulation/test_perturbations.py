@@ -10,7 +10,7 @@ import pytest
 from harness.simulation.perturbations import Perturbation, Perturbations, PerturbedLoop
 
 
-def test_callbacks_run_in_the_order_of_their_registration_and_no_timer_is_early() -> None:
+def test_callbacks_keep_order_and_timers_are_not_early() -> None:
     random, loop = Random(1), PerturbedLoop()
     loop.perturbations = Perturbations(Random(2), delay_ms=20)
     registered, ran, due_and_fired = list[int](), list[int](), list[tuple[float, float]]()
@@ -31,7 +31,7 @@ def test_callbacks_run_in_the_order_of_their_registration_and_no_timer_is_early(
     assert loop.perturbations.effective[Perturbation.WAKE_UP]
 
 
-def test_a_caller_is_cancelled_just_as_its_wait_completes() -> None:
+def test_simulator_can_cancel_a_caller_just_as_its_reply_arrives() -> None:
     loop = PerturbedLoop()
     loop.perturbations.cancel_percent = 100
 

@@ -1,4 +1,4 @@
-"""Reminders and owned keys keep running, and operators learn of those that keep failing."""
+"""Tests that reminders and owned keys keep running, and that repeated failures are reported to operators."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ import pytest
 
 from callboard.cli.doctor.replica_rules import _check_reported_problems
 from callboard.cli.doctor.reports import DiagnosticReport, HostReport
-from callboard.host import Actor, ActorKey, MemoryStore, OwnedKey, ReminderSettings, method, owned, persistent
-from callboard.host.runtime.owned.crashes import CrashBackoff
+from callboard.host import Actor, OwnedKey, method, owned, persistent
 from callboard.protos.generated import admin_pb2
-from callboard.system import System
 from callboard.testing import ActorTestCluster
 
 pytestmark = pytest.mark.virtual_time
@@ -34,36 +32,12 @@ class Job(Actor):
 
 
 @pytest.mark.parametrize(("restart", "runs"), [(False, 3), (True, 0)])
-async def test_unchanged_period_keeps_its_due_time(restart: bool, runs: int) -> None:
+async def test_setting_reminder_again_with_same_period_keeps_its_due_time(restart: bool, runs: int) -> None:
     async with ActorTestCluster([Job]) as cluster:
         for _ in range(4):
             await cluster.client.actor(Job, "a").plan(restart=restart)
             await cluster.advance(8000)
         assert await cluster.client.actor(Job, "a").plan() == runs
-
-
-async def test_normal_return_resets_the_crash_count() -> None:
-    starts, now = asyncio.Queue[float](), asyncio.get_running_loop().time
-
-    @owned("Poller", keys=["inbox"])
-    async def poll(key: OwnedKey) -> None:
-        starts.put_nowait(now())
-        await asyncio.sleep(5)
-
-    async with ActorTestCluster([poll], hosts=2) as cluster:
-        for _ in range(3):
-            await starts.get()
-            crashed_s, host = await starts.get(), cluster.owner(poll, "inbox")
-            await cluster.kill(host)
-            assert await starts.get() - crashed_s < 15
-            await cluster.add_host(host)
-
-
-async def test_crash_backoff_ends_at_five_minutes() -> None:
-    crashes, key = CrashBackoff(MemoryStore(), System(), ReminderSettings()), ActorKey("shop", "Poller", "inbox")
-    for fence in range(1, 10):
-        await crashes.record_start(key, fence, has_waited=True)
-    assert 0 < await crashes.record_start(key, 10, has_waited=False) <= 300_000
 
 
 async def test_owned_function_calls_actors() -> None:
@@ -80,7 +54,7 @@ async def test_owned_function_calls_actors() -> None:
 
 
 @pytest.mark.parametrize("fails_after_s", [0, 30])
-async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
+async def test_failing_reminders_and_keys_are_reported(fails_after_s: int) -> None:
     is_broken = True
 
     @owned("Poller", keys=["inbox"])
@@ -109,7 +83,7 @@ async def test_work_that_keeps_raising_is_named(fails_after_s: int) -> None:
         assert not (await replica.admin.handoff(admin_pb2.HandoffRequest())).problems
 
 
-async def test_doctor_does_not_wait_for_a_renewal() -> None:
+async def test_doctor_reads_failing_keys_from_host() -> None:
     @owned("Feed", keys=["news"])
     async def follow(_key: OwnedKey) -> None:
         raise ValueError

@@ -1,4 +1,4 @@
-"""Tests lengthening a lease while hosts serve: the store records it first, and every wait covers it."""
+"""Tests lengthening a lease while hosts serve: the store records it first, and new owners wait for all of it."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from spec.model import leases as model
 from tests.support.cart import Cart
 from tests.support.datacenter import open_datacenter
 from tests.support.log_driver import LogDriver
-from tests.support.store_owners import host, live
+from tests.support.store_owners import host, run_cluster_once
 
 FIRST = StoreOwnership("us/1", 1 << 32, 6000)
 LONGER = StoreOwnership("us/1 lease 30000", 1 << 32, 30_000)
 
 
 class DurableStore(MemoryStore):
-    """A store that counts as outliving its hosts."""
+    """A memory store whose id makes the cluster treat it as durable."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,14 +55,14 @@ def list_leases(cluster: ActorTestCluster) -> list[int]:
     return [each.runner.protocol.settings.lease_ms for each in cluster.hosts.values()]
 
 
-async def join(store: MemoryStore, found: StoreOwnership, wanted: StoreOwnership) -> bool:
-    """Act on a first welcome, as a host that read `found` for its hello."""
+async def join(store: MemoryStore, found: StoreOwnership, claim: StoreOwnership) -> bool:
+    """Try to claim the store on joining, as a host that read the ownership record `found` before its hello."""
     protocol = HostProtocol("shop", Policy.EXCLUSIVE, HostRecord("h", "h:1", (), "p", store_floor=found))
-    return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), wanted))
+    return await set_ownership(store, protocol, Welcome(1, 1, Policy.EXCLUSIVE, 4, HandoffSettings(), claim))
 
 
 @given(st.lists(st.integers(1, 100_000), max_size=4), st.sampled_from(["db", "memory-1", ""]))
-def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
+def test_lengthening_lease_changes_settings_as_the_model_specifies(leases_ms: list[int], store_id: str) -> None:
     log = LogDriver()
     log.batch(host("a", StoreOwnership(), store_id))
     first = log.namespace.settings
@@ -76,10 +76,10 @@ def test_settings_match_the_model(leases_ms: list[int], store_id: str) -> None:
         assert model.is_valid(times)
 
 
-def test_lease_waits_for_a_claimed_store() -> None:
+def test_lease_can_be_lengthened_only_after_cluster_claims_store() -> None:
     log, longer = LogDriver(), ConfigureNamespace("shop", 30_000)
     for _ in range(2):
-        log.rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
+        log.assert_rejected(longer, ResultCode.INVALID, "lease 30s needs a durable state store")
         log.batch(host("a", StoreOwnership()))
         log.add(TakeStore("shop"))
 
@@ -87,8 +87,8 @@ def test_lease_waits_for_a_claimed_store() -> None:
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("kind", ["durable", "memory", "none"])
-async def test_restore_keeps_one_owner(kind: str) -> None:
-    """The backup has a lease of 6 s. Later, an operator asks for 30 s, and a host is cut off."""
+async def test_restore_of_backup_with_shorter_lease_keeps_one_owner(kind: str) -> None:
+    """A restored cluster must wait for a partitioned host's lease, even if leases were lengthened after the backup."""
     stores = {"none": None, "memory": MemoryStore(), "durable": DurableStore()}
 
     async def start_host(name: str, store: MemoryStore | None) -> HostProtocol:
@@ -124,7 +124,7 @@ async def test_restore_keeps_one_owner(kind: str) -> None:
         assert not old.live_runs()
 
 
-async def test_hosts_keep_serving() -> None:
+async def test_hosts_keep_serving_while_lease_is_lengthened() -> None:
     async with ActorTestCluster(actors=[Cart], hosts=2, store=DurableStore()) as cluster:
         cart = cluster.client.actor(Cart, "a")
         await cart.add()
@@ -150,7 +150,9 @@ async def test_failover_waits_for_the_longer_lease() -> None:
 
 
 @pytest.mark.slow
-async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_keeps_short_replica_timeouts_until_it_holds_the_longer_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with ActorTestCluster(actors=[Cart], hosts=3, replicas=3, slot_bits=4, store=DurableStore()) as cluster:
         replicas = {each.runner.connection.address.partition(":")[0]: each.runner for each in cluster.hosts.values()}
         replicas.pop(cluster.log.leader or "", None)
@@ -170,7 +172,7 @@ async def test_timeouts_stay_short_until_the_lease_is_longer(monkeypatch: pytest
         assert runner.protocol.settings.lease_ms == 30_000
 
 
-async def test_lease_is_unused_until_recorded() -> None:
+async def test_longer_lease_is_not_used_until_recorded_in_store() -> None:
     class ReadOnly(DurableStore):
         is_read_only = False
 
@@ -191,16 +193,16 @@ async def test_lease_is_unused_until_recorded() -> None:
 
 
 async def test_successor_waits_for_the_longer_lease() -> None:
-    """It has the earlier lease, like a cluster that was restored from an earlier backup."""
+    """A cluster that takes over a store must wait for the previous cluster's lease, even if its own is shorter."""
     store = DurableStore()
     async with ActorTestCluster(actors=[Cart], store=store) as cluster:
         await lengthen(cluster, 30_000)
         await cluster.advance(3000)
-    _, start_ms = await live(store, generation=1_700_000_000)
+    _, start_ms = await run_cluster_once(store, generation=1_700_000_000)
     assert start_ms > 30_000
 
 
-async def test_takeover_fails_if_the_lease_grew() -> None:
+async def test_store_takeover_fails_if_lease_was_lengthened_meanwhile() -> None:
     store = MemoryStore()
     await store.set_ownership("shop", FIRST, replaces="")
     assert await record_lease(store, "shop", LONGER)
@@ -208,18 +210,18 @@ async def test_takeover_fails_if_the_lease_grew() -> None:
     assert await store.get_ownership("shop") == LONGER
 
 
-def test_takeover_is_repeated_for_a_longer_lease() -> None:
+def test_take_store_must_be_repeated_if_previous_owner_lengthened_lease() -> None:
     log = LogDriver()
     log.add(TakeStore("shop"))
     log.batch(host("a", FIRST))
-    log.rejected(CommitHostBatch(1, "shop", (host("b", LONGER),)), ResultCode.CONFLICT, "take-store")
+    log.assert_rejected(CommitHostBatch(1, "shop", (host("b", LONGER),)), ResultCode.CONFLICT, "take-store")
     log.add(TakeStore("shop"))
     log.batch(host("b", LONGER))
     assert max(each.lease_ms for each in log.namespace.tombstones.values()) == 30_000
 
 
 @pytest.mark.parametrize("found", [FIRST, LONGER, StoreOwnership()])
-async def test_old_welcome_never_lowers_the_record(found: StoreOwnership) -> None:
+async def test_stale_welcome_does_not_shorten_recorded_lease(found: StoreOwnership) -> None:
     store = MemoryStore()
     await store.set_ownership("shop", LONGER, replaces="")
     assert await join(store, found, FIRST)
@@ -227,7 +229,7 @@ async def test_old_welcome_never_lowers_the_record(found: StoreOwnership) -> Non
 
 
 @pytest.mark.parametrize("owner", ["them/1", f"us/1{FAILOVER}7"])
-async def test_lost_store_is_left_alone(owner: str) -> None:
+async def test_lease_is_not_recorded_after_ownership_loss(owner: str) -> None:
     store, found = MemoryStore(), evolve(FIRST, owner=owner)
     await store.set_ownership("shop", found, replaces="")
     assert not await record_lease(store, "shop", LONGER)

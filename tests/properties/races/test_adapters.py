@@ -21,10 +21,10 @@ from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.races.sweep import LONG_MS, Adapter, Disruption, TcpAdapter, sweep
-from tests.support.consensus.conformance import Cluster, settled
+from tests.support.consensus.conformance import Cluster, wait_for_agreement
 from tests.support.consensus.engine_cluster import EngineCluster
 from tests.support.consensus.etcd_replicas import EtcdReplicas
-from tests.support.transports import served
+from tests.support.transports import run_server
 
 each_disruption = pytest.mark.parametrize("disruption", Disruption)
 
@@ -55,7 +55,7 @@ class GrpcAdapter(TcpAdapter):
     async def open(self, stack: AsyncExitStack) -> None:
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(grpc_transport, "CONNECT_MS", LONG_MS)
         service = Service("S", {"Echo": echo}, streams={"Stream": echo_stream}, callers=(HostIdentity,))
-        server = await stack.enter_async_context(served(service, certificates=self.server_tls))
+        server = await stack.enter_async_context(run_server(service, certificates=self.server_tls))
         address = await self.start_proxy(stack, server.port)
         self.channel = grpc_transport.GrpcChannel(address, message_bytes=1000, certificates=self.client_tls)
 
@@ -77,13 +77,18 @@ class GrpcAdapter(TcpAdapter):
 @pytest.mark.slow
 @each_disruption
 @pytest.mark.parametrize("tls", [False, True])
-async def test_grpc_sweep(disruption: Disruption, tls: bool, tmp_path: Path) -> None:
+async def test_grpc_transport_recovers_from_a_disruption_at_any_await(
+    disruption: Disruption, tls: bool, tmp_path: Path
+) -> None:
     await sweep(GrpcAdapter(tmp_path if tls else None), disruption)
 
 
 @pytest.mark.catches("shared_dial_is_not_shielded")
-async def test_finds_shared_dial_is_not_shielded(tmp_path: Path) -> None:
-    with inject_bug(BUGS["shared_dial_is_not_shielded"]), pytest.raises(AssertionError, match="nobody cancelled"):
+async def test_timeout_that_cancels_a_shared_dial_is_detected(tmp_path: Path) -> None:
+    with (
+        inject_bug(BUGS["shared_dial_is_not_shielded"]),
+        pytest.raises(AssertionError, match="without being cancelled"),
+    ):
         await sweep(GrpcAdapter(tmp_path), Disruption.TIMEOUT)
 
 
@@ -179,7 +184,7 @@ class EtcdEngineAdapter(EngineAdapter, TcpAdapter):
 @pytest.mark.process
 @each_disruption
 @pytest.mark.parametrize("adapter", [EtcdClientAdapter, EtcdEngineAdapter])
-async def test_etcd_sweep(
+async def test_etcd_adapters_recover_from_a_disruption_at_any_await(
     adapter: type[EtcdClientAdapter | EtcdEngineAdapter], disruption: Disruption, etcd: EtcdCluster
 ) -> None:
     await sweep(adapter(etcd), disruption)
@@ -207,17 +212,18 @@ class RaftAdapter(EngineAdapter):
 
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_sweep(disruption: Disruption) -> None:
+async def test_raft_engine_recovers_from_a_disruption_at_any_await(disruption: Disruption) -> None:
     await sweep(RaftAdapter(), disruption)
 
 
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @each_disruption
-async def test_raft_dial_sweep(disruption: Disruption) -> None:
-    """Replicas dial in background tasks, so this sweep counts messages instead of awaits. r2 dials r1."""
+async def test_replicas_reconnect_after_an_interrupted_handshake(disruption: Disruption) -> None:
+    """Replicas must end up with one stable connection per pair, whichever handshake message is interrupted."""
     async with EngineCluster(handshake_ms=1000, silence_ms=1000, reconnect_ms=100) as cluster:
         await cluster.leader()
+        # Replicas dial in background tasks, so this sweep counts messages instead of awaits. r2 dials r1.
         for messages, direction in product(range(5), (("r1", "r2"), ("r2", "r1"))):
             cluster.tcp.reset("r1", "r2")
             cluster.links.cut_after(messages, *direction)
@@ -241,5 +247,5 @@ async def test_raft_dial_sweep(disruption: Disruption) -> None:
             assert len(link) == 6, "each pair of replicas needs exactly one connection"
             await asyncio.sleep(2)
             await cluster.append(b"again")
-            await settled(cluster)
+            await wait_for_agreement(cluster)
             assert set(cluster.tcp.ends) == link, "a leftover timer closed a healthy connection"

@@ -1,11 +1,11 @@
-"""Random walks over everything that may happen in a `BarrierNetwork`."""
+"""Random walks over the events and faults of a `BarrierNetwork`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
 
-from tests.support.barrier.network import BarrierNetwork, Link, Sidecar, one_move
+from tests.support.barrier.network import BarrierNetwork, Link, Sidecar, move_one_message
 
 NAMES = ("a", "b", "c", "d", "e")
 TYPE_SETS: tuple[tuple[str, ...], ...] = ((), ("T1",), ("T1", "T2"), ("T2",))
@@ -13,15 +13,15 @@ TYPE_SETS: tuple[tuple[str, ...], ...] = ((), ("T1",), ("T1", "T2"), ("T2",))
 Step = Callable[[BarrierNetwork, Random, Sidecar], None]
 
 
-def _some_link(network: BarrierNetwork, random: Random) -> Link | None:
+def _pick_link(network: BarrierNetwork, random: Random) -> Link | None:
     return random.choice(list(network.links.values())) if network.links else None
 
 
-def _start(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _start_sidecar(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     network.start_sidecar(random.choice(NAMES), random.choice(TYPE_SETS), heartbeats=random.random() < 0.4)
 
 
-def _stop(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
+def _stop_sidecar(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
     network.stop_sidecar(sidecar)
 
 
@@ -29,12 +29,12 @@ def _change_types(network: BarrierNetwork, random: Random, sidecar: Sidecar) -> 
     network.change_types(sidecar, random.choice(TYPE_SETS))
 
 
-def _fall_silent_or_wake(_: BarrierNetwork, random: Random, sidecar: Sidecar) -> None:
+def _set_silent(_: BarrierNetwork, random: Random, sidecar: Sidecar) -> None:
     sidecar.silent = random.random() < 0.25
 
 
 def _hang_up(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+    link = _pick_link(network, random)
     if link is not None and not link.hung_up:
         network.hang_up(link)
 
@@ -44,7 +44,7 @@ def _reconnect(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
         network.connect(sidecar)
 
 
-def _heartbeat(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
+def _send_heartbeat(network: BarrierNetwork, _: Random, sidecar: Sidecar) -> None:
     network.heartbeat(sidecar)
 
 
@@ -61,43 +61,43 @@ def _raise_generation(network: BarrierNetwork, _random: Random, _: Sidecar) -> N
     network.raise_generation()
 
 
-def _advance(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+def _advance_time(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
     network.advance(random.choice([10, 100, 500, 1000]))
 
 
-def _flow(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+def _deliver_pending(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+    link = _pick_link(network, random)
     if link is not None:
-        network.flow(link)
+        network.deliver_pending(link)
 
 
-def _move(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
-    link = _some_link(network, random)
+def _move_one_message(network: BarrierNetwork, random: Random, _: Sidecar) -> None:
+    link = _pick_link(network, random)
     if link is not None:
-        one_move(network, link, random.randrange(3))
+        move_one_message(network, link, random.randrange(3))
 
 
 STEPS: dict[Step, int] = {
-    _start: 20,
-    _stop: 2,
+    _start_sidecar: 20,
+    _stop_sidecar: 2,
     _change_types: 20,
-    _fall_silent_or_wake: 20,
+    _set_silent: 20,
     _hang_up: 20,
     _reconnect: 70,
-    _heartbeat: 50,
+    _send_heartbeat: 50,
     _finish_batch: 200,
     _change_leader: 3,
     _raise_generation: 3,
-    _advance: 90,
-    _flow: 150,
-    _move: 450,
+    _advance_time: 90,
+    _deliver_pending: 150,
+    _move_one_message: 450,
 }
 
 
 def walk(network: BarrierNetwork, random: Random, steps: int) -> None:
-    """So many random steps, then the check of convergence. Raises PropertyViolation."""
+    """Take random steps, then check convergence. Raises PropertyViolation."""
     for _ in range(steps):
-        step = _start if not network.sidecars else random.choices(list(STEPS), list(STEPS.values()))[0]
+        step = _start_sidecar if not network.sidecars else random.choices(list(STEPS), list(STEPS.values()))[0]
         sidecar = random.choice(network.sidecars) if network.sidecars else Sidecar("", (), heartbeats=False)
         step(network, random, sidecar)
     network.settle()

@@ -74,7 +74,7 @@ class Machine:
         """Check the invariants after a step."""
 
     def check_at_rest(self) -> None:
-        """Check the invariants that apply when the loop is idle and no access is held."""
+        """Check the invariants that apply when the loop is idle and no operation is held."""
 
     async def reuse(self) -> None:
         """Use the script's ids and connections again, and require success."""
@@ -116,7 +116,7 @@ class Machine:
     async def check_reuse(self) -> None:
         """Let the pending timers fire, then require that the code still works.
 
-        Half of the scripts skip the wait, because it would hide timers that nobody cancelled.
+        Half of the scripts skip the wait, because it would hide timers that were never cancelled.
         """
         if self._waits_for_timers:
             delays_s = [due_s - self.loop.time() for due_s, _ in self._timers()]
@@ -147,28 +147,32 @@ class Machine:
                 await self._step(script[0], kind, target, gap)
                 await self._after_step()
         self.steps.append("all accesses are released")
-        self.gate.free()
+        self.gate.release()
         await settle()
         await self._after_step()
         self.check_at_rest()
         await self.end()
         await settle()
         self._raise_failures()
-        assert asyncio.all_tasks() == {asyncio.current_task()}, "a task leaked"
+        assert asyncio.all_tasks() == {asyncio.current_task()}, (
+            f"tasks leaked: {asyncio.all_tasks() - {asyncio.current_task()}}"
+        )
         left = [name for _, name in self._timers() if name.rpartition(".")[2] not in self.lingering]
-        assert not left, "a timer leaked"
+        assert not left, f"timers leaked: {left}"
 
     async def _step(self, profile: int, kind: int, target: int, gap: int) -> None:
         due_s, self._almost_due_s = self._almost_due_s, None
         if due_s is None:
-            await self._happen([*self.events(), *self.gate.events(), *self._times()], profile, kind, target)
+            await self._trigger_event(
+                [*self.events(), *self.gate.events(), *self._time_events()], profile, kind, target
+            )
         else:
             lead = LEADS[gap % len(LEADS)]
             if lead < 0:
                 self._reach(due_s)
                 await self._iterate(-lead)
             replies = [each for each in self.gate.events() if each[0] == "answered" and kind % 4]
-            await self._happen(replies or [*self.events(), *self.gate.events()], profile, kind // 4, target)
+            await self._trigger_event(replies or [*self.events(), *self.gate.events()], profile, kind // 4, target)
             if lead >= 0:
                 await self._iterate(lead)
                 self._reach(due_s)
@@ -176,7 +180,7 @@ class Machine:
         if self._almost_due_s is None:
             await self._iterate(GAPS[gap % len(GAPS)])
 
-    async def _happen(self, events: Iterable[Event], profile: int, kind: int, target: int) -> None:
+    async def _trigger_event(self, events: Iterable[Event], profile: int, kind: int, target: int) -> None:
         by_kind: dict[str, list[Event]] = {}
         for event in events:
             by_kind.setdefault(event[0], []).append(event)
@@ -211,7 +215,7 @@ class Machine:
 
     # -- time ------------------------------------------------------------------------------------------------------
 
-    def _times(self) -> Iterator[Event]:
+    def _time_events(self) -> Iterator[Event]:
         for pause_ms in self.pauses_ms:
             yield "time passes", f"{pause_ms} ms", partial(advance, pause_ms)
         now_s = self.loop.time()
@@ -256,7 +260,7 @@ def _no_exception_logged() -> Iterator[None]:
     finally:
         logger.removeHandler(handler)
     logged = [*(each for each in records if each.exc_info), *(each for each in lines if "exc_info" in each)]
-    assert not logged, "an exception was logged"
+    assert not logged, f"an exception was logged: {logged}"
 
 
 def play(machine: type[Machine], script: bytes) -> None:
@@ -279,7 +283,7 @@ def fixed_scripts(count: int) -> list[bytes]:
     return [Random(number).randbytes(SCRIPT_BYTES) for number in range(count)]
 
 
-def guarantees_hold(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
+def make_race_test(machine: type[Machine], *, scripts: int) -> Callable[[], None]:
     """Return a test that plays fixed scripts, for repeatable coverage, and then generated ones.
 
     Hypothesis generates a fifth as many as `scripts`, or twenty times as many with the `nightly` profile.

@@ -1,4 +1,4 @@
-"""Garbage collection pauses are told apart from turns that block the event loop."""
+"""Tests that a stall of the event loop is attributed to its cause: garbage collection, a turn or other code."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_a_stall_is_recorded_once_with_its_cause(
 
     monkeypatch.setattr("callboard.host.runtime.load.stalls.BLOCKED_MS", 100)
     monkeypatch.setattr("callboard.host.runtime.load.monitor.BLOCKING_MS", 100)
-    system, turn = System(), Turn(ActorKey("test", "Cart", "a"), "add")
+    system, turn = System(), Turn(ActorKey("default", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:
@@ -49,7 +49,9 @@ async def test_a_stall_is_recorded_once_with_its_cause(
     assert [each.cause for each in get_loop_stalls().newest] == [cause]
 
 
-async def test_blocking_web_handler_is_named(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_names_web_handler_that_blocks_the_event_loop(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def send_mail() -> None:
         while not watchdog._watchdogs[asyncio.get_running_loop()]._code:
             time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Tests `batch_turns` with deadlines, moves, timers and tasks. `test_atomic_turns` compares it with the model."""
+"""Tests `batch_turns` with deadlines, moves, timers and tasks. test_atomic_turns.py compares it with the model."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Log(Actor):
 
 
 class SlowStore(MemoryStore):
-    """Each commit takes a second, except for those that `fails` and `hangs` name by their number."""
+    """Takes a second per commit. Commit number `fails` raises, and commit number `hangs` takes an hour."""
 
     commits = fails = hangs = 0
 
@@ -164,6 +164,8 @@ def hides_await(self: Log) -> Any:
         (Log, {"batch_turns": 50}, "50 is neither"),
     ],
 )
-def test_unsound_classes_are_rejected(base: type[Actor], members: dict[str, Any], problem: str) -> None:
+def test_batch_turns_is_rejected_on_incompatible_actor_classes(
+    base: type[Actor], members: dict[str, Any], problem: str
+) -> None:
     with pytest.raises(TypeError, match=f"Bad.batch_turns.*{problem}"):
         ActorType.from_class(type("Bad", (base,), members))
