@@ -159,7 +159,7 @@ async def test_turn_that_ignores_deadline_is_reported(caplog: pytest.LogCaptureF
             await cluster.client.actor(Order, "a", timeout_ms=1000).resist()
         await cluster.advance(20_000)
         (line,) = [record.getMessage() for record in caplog.records if "long after its deadline" in record.message]
-        assert "turn='test/Order/a.resist'" in line
+        assert "turn='default/Order/a.resist'" in line
         await cluster.advance(100_000)
 
 
@@ -211,7 +211,7 @@ async def test_a_turn_that_holds_the_event_loop_is_reported(caplog: pytest.LogCa
         assert caplog.records == []
         assert await cluster.client.actor(Busy, "b").crunch(500) == "done"
         text = "a turn held the event loop and blocked its host; move blocking work to asyncio.to_thread"
-        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='test/Busy/b.crunch' ms=500"]
+        assert [record.getMessage() for record in caplog.records] == [f"{text}: turn='default/Busy/b.crunch' ms=500"]
 
 
 def find_log_entries(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
@@ -239,14 +239,14 @@ async def test_actor_exception_is_logged_once_with_traceback(caplog: pytest.LogC
                 await call()
         entries = find_log_entries(caplog, "an actor raised")
         assert len(entries) == 60
-        assert "test/Fails/a0.fail" in entries[0]
+        assert "default/Fails/a0.fail" in entries[0]
         assert 'raise KeyError("no such thing")\n' in entries[0], "the log entry has no readable traceback"
         await cluster.advance(60_000)
         assert len(find_log_entries(caplog, "left_out=10")) == 1
-        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of test/Fails/a: 'fail' is not callable"):
+        with pytest.raises(ActorFailedError, match="TypeError: timer 't' of default/Fails/a: 'fail' is not callable"):
             await cluster.client.actor(Fails, "a").forget_the_function()
         caplog.clear()
         await cluster.client.actor(Fails, "a").fail_later()
         await cluster.advance(10)
         (entry,) = caplog.records
-        assert "test/Fails/a.timer 't'" in entry.getMessage()
+        assert "default/Fails/a.timer 't'" in entry.getMessage()

@@ -28,6 +28,7 @@ from harness.cluster.processes import REPOSITORY, PortLease
 from harness.tools.docs import extract_blocks
 from tests.support.cart import Cart
 from tests.support.doctor import wait_for_findings
+from tests.support.metrics import find_lasting_alerts
 from tests.support.replicas import callboard, disk_settings, make_host, run_replica, until
 
 

@@ -190,7 +190,7 @@ async def test_second_ctrl_c_cancels_running_turns(caplog: pytest.LogCaptureFixt
         (line,) = (record.getMessage() for record in caplog.records)
         assert line == (
             "shutting down; waiting for running turns; Ctrl-C again cancels them: "
-            f"host='{name}' turns='test/Cart/a.hold' longest_wait_s=20.0"
+            f"host='{name}' turns='default/Cart/a.hold' longest_wait_s=20.0"
         )
         assert not turn.done()
         process.send_signal(signal.SIGINT)

@@ -131,7 +131,7 @@ async def move_to(cluster: ActorTestCluster, actor: type[Actor], name: str) -> N
     for draining in (False, True):
         for host in cluster.hosts:
             if (host != name) is draining:
-                mark = admin_pb2.MarkHostRequest(namespace="test", host=host, draining=draining)
+                mark = admin_pb2.MarkHostRequest(namespace="default", host=host, draining=draining)
                 await cluster.operate("MarkHost", mark)
     await cluster.until(lambda: cluster.owner(actor, "a") == name and cluster.settled(), f"{name} serves all")
 
@@ -195,7 +195,7 @@ async def test_operator_can_list_and_cancel_retained_turn(name: str, caplog: pyt
             [("a", name), ("b", name)]
         ]
         assert all(MINUTE_MS <= turn.runs_ms <= 2 * MINUTE_MS for named in loads for turn in named)
-        request = admin_pb2.CancelTurnRequest(namespace="test", actor_type="Export", actor_id="a")
+        request = admin_pb2.CancelTurnRequest(namespace="default", actor_type="Export", actor_id="a")
         await cluster.operate("CancelTurn", request)
         assert await cluster.client.actor(Export, "a").ask() == 1
         with pytest.raises(OutcomeUnknownError, match="an operator cancelled the turn"):
@@ -352,7 +352,7 @@ async def test_retained_turns_are_reported_and_time_out(monkeypatch: pytest.Monk
     async with ActorTestCluster([Endless], hosts=1, limits=RuntimeLimits(retain_ms=20_000)) as cluster:
         calls = [await start_endless_call(cluster, name) for name in "abc"]
         await cluster.add_host()
-        await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="test", host="host-1", draining=True))
+        await cluster.operate("MarkHost", admin_pb2.MarkHostRequest(namespace="default", host="host-1", draining=True))
         await cluster.advance(10_000)
         assert [name for _, name, *_ in cluster.hosts["host-1"].runtime.handoff.list_moved_turns()] == ["a", "b"]
         assert not any(call.done() for call in calls)

@@ -219,7 +219,7 @@ async def check_each_job_commits_once(cluster: ActorTestCluster, period_ms: int 
     assert dict(await Job.database.run("SELECT job, count(*) FROM result GROUP BY job")) == once
     assert {name: await job.add(0) for name, job in jobs.items()} == once, "an activation's state is wrong"
     assert [await job.add(1) for job in jobs.values()] == [2] * len(FIRST_ATTEMPTS), "an activation has a stale version"
-    left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+    left = await cluster.store.list_reminders(ReminderQuery("default", "Job"))
     successors = {"reschedules and commits", "reschedules and commits_twice_without_state"}
     successors |= {"rolls_back_and_sets_itself_again", "commits_and_sets_itself_again"}
     assert {each.key.actor_id: each.period_ms for each in left if each.payload} == dict.fromkeys(successors)
@@ -234,7 +234,7 @@ async def test_reminder_finished_in_application_transaction_takes_effect_once(
     cluster: ActorTestCluster, period_ms: int | None
 ) -> None:
     await check_each_job_commits_once(cluster, period_ms)
-    with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which test/Job/a"):
+    with pytest.raises(ActorFailedError, match="finish is only available in on_reminder, which default/Job/a"):
         await cluster.client.actor(Job, "a").finish()
 
 
@@ -287,5 +287,5 @@ async def test_finish_commits_all_pending_changes(cluster: ActorTestCluster, mon
     await cluster.advance(1500)
     for how, outcome in expected.items():
         count = await cluster.client.actor(Job, how).add(0)
-        left = await cluster.store.list_reminders(ReminderQuery("test", "Job"))
+        left = await cluster.store.list_reminders(ReminderQuery("default", "Job"))
         assert (count, [each.name for each in left if each.key.actor_id == how]) == outcome, how

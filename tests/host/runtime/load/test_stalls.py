@@ -37,7 +37,7 @@ async def test_a_stall_is_recorded_once_with_its_cause(
 
     monkeypatch.setattr("callboard.host.runtime.load.stalls.BLOCKED_MS", 100)
     monkeypatch.setattr("callboard.host.runtime.load.monitor.BLOCKING_MS", 100)
-    system, turn = System(), Turn(ActorKey("test", "Cart", "a"), "add")
+    system, turn = System(), Turn(ActorKey("default", "Cart", "a"), "add")
     detector, now_ms = StallDetector(system), system.clock.now_ms()
     detector.record_tick(now_ms, "host")
     if in_turn:

@@ -41,7 +41,7 @@ async def test_owned_functions_restart_after_crash_and_old_owner_is_fenced() -> 
         await cluster.advance(10_000)
         assert work.holds(KEYS)
         with pytest.raises(StaleFenceError):
-            await cluster.store.load(ActorKey("test", "Work", former.name), former.fence)
+            await cluster.store.load(ActorKey("default", "Work", former.name), former.fence)
         samples = [each for host in cluster.hosts.values() for kind in host.metrics.collect() for each in kind.samples]
         running = {"actor_type": "Work", "state": "running"}
         assert sum(each.value for each in samples if each.labels == running) == len(KEYS)
@@ -151,7 +151,7 @@ async def test_late_record_of_clean_stop_does_not_mark_next_run_as_stopped() -> 
         store.delay_s = 0
         await cluster.advance(7_000)
         assert work.holds(["only"])
-        assert (await store.load(ActorKey("test", "Work", "only"), 0)).value is not None
+        assert (await store.load(ActorKey("default", "Work", "only"), 0)).value is not None
 
 
 async def test_a_paused_owner_cleans_up_and_survives() -> None:
@@ -300,7 +300,7 @@ async def test_owned_function_starts_are_rate_limited() -> None:
 
 
 async def test_actor_state_with_same_name_is_not_overwritten(caplog: pytest.LogCaptureFixture) -> None:
-    work, store, key = Work(), MemoryStore(), ActorKey("test", "Work", "only")
+    work, store, key = Work(), MemoryStore(), ActorKey("default", "Work", "only")
     await store.commit(Commit(key, b"state", expected_version=0, fence=0))
     async with ActorTestCluster([owned("Work", keys=["only"])(work.run)], store=store) as cluster:
         await cluster.advance(20_000)

@@ -46,7 +46,7 @@ async def test_host_tracks_only_newest_unresolved_commits() -> None:
                     await tickets.take(1)
                 await settle()
         assert [await cluster.client.actor(Tickets, name).take(0) for name in "abcabc"] == [1] * 6
-        stored = [await cluster.store.load(ActorKey("test", "Tickets", name), 0) for name in "abc"]
+        stored = [await cluster.store.load(ActorKey("default", "Tickets", name), 0) for name in "abc"]
         assert [each.version for each in stored] == [1, 2, 2], "only tracked actors must write once on their next read"
 
 
