@@ -1,0 +1,21 @@
+"""Tests what `make properties` reports about a search."""
+
+from __future__ import annotations
+
+from hypothesis import assume, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule
+
+from tests.properties.search import run_batch
+
+
+def test_counting_continues_after_a_failed_assumption() -> None:
+    class Machine(RuleBasedStateMachine):
+        @rule(number=st.integers())
+        def reject_zero(self, number: int) -> None:
+            assume(number)  # Hypothesis tries zero first
+
+    Machine.TestCase.settings = settings(stateful_step_count=2)
+    batch = run_batch(Machine, 1, print, examples=10)
+    assert not batch.failure
+    assert batch.counts["examples"] >= 10
