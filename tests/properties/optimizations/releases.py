@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
+from copy import deepcopy
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from callboard.core.hosts.known_hosts import Liveness, Releases
-from callboard.core.hosts.leases import NEVER_MS
+from callboard.core.hosts.leases import NEVER_MS, overdue_after_ms
 from callboard.core.hosts.messages import HeldSpan, Renewal, RetainedActors
 from callboard.core.hosts.slot_index import Slot, SlotIndex
 from callboard.core.state.commands import RemoveTombstones
@@ -29,12 +31,17 @@ class ReleaseMachine(RuleBasedStateMachine):
         self.liveness = Liveness(self.log.namespace, 0)
         self.hosts = self.liveness.hosts
         self.releases = Releases(SlotIndex(self.log.namespace), self.hosts)
+        self.now_ms = 0
+        self.owed: dict[int, Counter[int]] = {}
+        """For each host, the number of unreleased slots by the version that moved them."""
+        self.stuck_from_ms: dict[int, dict[int, int]] = {}
+        """For each host and version, when the host installed it or last released some of its slots."""
         self.join("a", ("A", "B"))
         self.report("a", kept=0, busy=set())
         self.join("b", ("A", "B"))
 
     def follow_log(self) -> None:
-        for incarnation in self.releases.update(self.log.namespace, 0) & self.hosts.keys():
+        for incarnation in self.releases.update(self.log.namespace, self.now_ms) & self.hosts.keys():
             self.hosts[incarnation].grants = None
         self.liveness.follow(self.log.namespace, 0)
 
@@ -83,7 +90,7 @@ class ReleaseMachine(RuleBasedStateMachine):
         taken = (*held.values(), *self.releases.list_due_grants(host))
         actors = tuple(RetainedActors(*key, tuple(each)) for key, each in retained.items())
         host.apply_report(Renewal(1, host.incarnation, 1, 1, namespace.version.wire, taken=taken, retained=actors))
-        self.releases.find_clear_slots(host, 0)
+        self.releases.find_clear_slots(host, self.now_ms)
 
     @rule()
     def confirm(self) -> None:
@@ -92,6 +99,18 @@ class ReleaseMachine(RuleBasedStateMachine):
             self.log.add(command)
             self.follow_log()
         assert self.list_pending() == expected, "other slots were confirmed than are clear"
+
+    @rule(position=st.integers(0, 2))
+    def check_unknown_owner(self, position: int) -> None:
+        """A slot is not clear while the leader has no record of one of its earlier owners."""
+        hosts = deepcopy(self.hosts)
+        if waiting := sorted(self.releases.index.waiting):
+            del hosts[unknown := waiting[position % len(waiting)]]
+            releases = Releases(self.releases.index, hosts)
+            for host in hosts.values():
+                releases.find_clear_slots(host, self.now_ms)
+            for kind, slot in (*releases._ready, *releases.retained):
+                assert unknown not in self.log.namespace.grants[kind].pending[slot], "an unknown owner was ignored"
 
     def list_pending(self) -> list[Slot]:
         return [(kind, slot) for kind, grants in self.log.namespace.grants.items() for slot in grants.pending]
@@ -128,11 +147,22 @@ class ReleaseMachine(RuleBasedStateMachine):
 
     @invariant()
     def compare_deadlines(self) -> None:
-        """A host has a deadline exactly if it holds a slot that it knows has moved."""
-        expected = set()
-        for kind, slot in self.list_pending():
-            since = self.log.namespace.tables[kind].since[slot]
-            for each in self.log.namespace.grants[kind].pending[slot]:
-                if self.hosts[each].version >= since and self.hosts[each].holding.has_before(kind, slot, since):
-                    expected.add(each)
-        assert set(self.releases.find_overdue(NEVER_MS)) == expected, "other hosts would become overdue"
+        """A host has a deadline exactly if it holds a slot that it knows has moved. Progress postpones it."""
+        expected = {}
+        for incarnation, host in self.hosts.items():
+            owed = Counter[int]()
+            for kind, slot in self.list_pending():
+                since = self.log.namespace.tables[kind].since[slot]
+                is_earlier_owner = incarnation in self.log.namespace.grants[kind].pending[slot]
+                if is_earlier_owner and (host.version < since or host.holding.has_before(kind, slot, since)):
+                    owed[since] += 1
+            before, stuck = self.owed.get(incarnation, Counter()), self.stuck_from_ms.get(incarnation, {})
+            if owed.total() < before.total():
+                stuck = {since: at_ms for since, at_ms in stuck.items() if owed[since] >= before[since]}
+            stuck = {since: stuck.get(since, self.now_ms) for since in owed if since <= host.version}
+            self.owed[incarnation], self.stuck_from_ms[incarnation] = owed, stuck
+            if stuck:
+                expected[incarnation] = min(stuck.values()) + overdue_after_ms(self.log.namespace.settings)
+        assert set(self.releases.find_overdue(NEVER_MS)) == expected.keys(), "other hosts would become overdue"
+        assert self.releases._overdue_from_ms == expected, "hosts would become overdue at other times"
+        self.now_ms += 1  # each step has its own time

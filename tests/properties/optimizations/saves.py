@@ -48,6 +48,14 @@ class CheckedOrder(Order):
             raise ValueError("each line needs a number")
 
 
+class RenamedOrder(msgspec.Struct, rename={"numbers": "lines", "lines": "numbers", "by_id": "byId"}):
+    note: str = ""
+    numbers: list[int] = []
+    seen: set[int] = set()
+    lines: list[Line] = []
+    by_id: dict[int, Line | None] = {}
+
+
 class UnionOrder(pydantic.BaseModel):
     note: str = ""
     numbers: list[int] | list[str] = []
@@ -82,7 +90,7 @@ class SaveMachine(RuleBasedStateMachine):
     """A state is accepted exactly if another host would load it unchanged, and no change goes unsaved."""
 
     @initialize(
-        kind=st.sampled_from([Order, BoundedOrder, CheckedOrder, UnionOrder]),
+        kind=st.sampled_from([Order, BoundedOrder, CheckedOrder, RenamedOrder, UnionOrder]),
         length=st.sampled_from([3, 15, 16]),  # the msgpack header grows at 16 items
         note_bytes=st.sampled_from([0, 20_000]),  # small states take another path
     )

@@ -11,6 +11,7 @@ from tests.support.machines import assert_finds
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.hypothesis  # automatic only for `given` and `TestCase`
 @pytest.mark.parametrize("name", MACHINES)
 def test_matches_plain_version(name: str) -> None:
     run_state_machine_as_test(MACHINES[name])
