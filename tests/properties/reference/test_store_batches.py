@@ -182,6 +182,7 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.hypothesis
 def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
     limits = settings(max_examples=settings().max_examples // 2, stateful_step_count=8)
     run_state_machine_as_test(machine, settings=limits)  # type: ignore[arg-type]  # any factory works
