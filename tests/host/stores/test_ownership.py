@@ -125,7 +125,7 @@ async def test_second_cluster_cannot_take_store_in_use() -> None:
     store = MemoryStore()
     async with ActorTestCluster(actors=[Cart], hosts=2, store=store) as first:
         assert await first.client.actor(Cart, "a").add() == 1
-        with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
+        with pytest.raises(HostRefusedError, match=f"callboard namespace take-store {NAMESPACE}"):
             async with ActorTestCluster(actors=[Cart], store=store):
                 pass
         assert await first.client.actor(Cart, "a").add() == 2
@@ -159,7 +159,7 @@ async def test_take_store_recovers_from_any_stored_generation(fence: int) -> Non
             store._fences = dict.fromkeys(store._fences, fence)
             with pytest.raises(ActorFailedError, match="StoreTakenError"):
                 await cart.add()
-            with pytest.raises(HostRefusedError, match="callboard namespace take-store test"):
+            with pytest.raises(HostRefusedError, match=f"callboard namespace take-store {NAMESPACE}"):
                 await cluster.add_host()
             await cluster.operate("TakeStore", admin_pb2.TakeStoreRequest(namespace=NAMESPACE))
             await cluster.until(lambda: not cluster.settled(), "the hosts start to rejoin")
