@@ -53,6 +53,22 @@ async def test_deposit_counts_twice_without_the_check(load: Load) -> None:
     await load(broken.replace("== 500", "== 1000").replace("== 501", "== 1001")).test_deposit_counts_once()
 
 
+async def test_definite_error_does_not_hide_an_earlier_commit(load: Load) -> None:
+    recipe = load(RECIPE)
+    store = recipe.SlowStore()
+    async with ActorTestCluster([recipe.Account], hosts=1, store=store) as cluster:
+        alice = cluster.client.actor(recipe.Account, "alice")
+        call = asyncio.create_task(recipe.deposit(alice, "a", 500))
+        await cluster.until(lambda: store.has_committed)
+        await cluster.kill("host-1")
+        with pytest.raises(recipe.UnconfirmedError) as caught:
+            await call
+        assert caught.value.__cause__.definite
+        await cluster.add_host()
+        assert await recipe.deposit(alice, "b", 1) == 501
+        assert await recipe.deposit(alice, "a", 500) == 500
+
+
 async def test_receipts_expire(load: Load) -> None:
     recipe = load(RECIPE)
     async with ActorTestCluster([recipe.Account]) as cluster:
