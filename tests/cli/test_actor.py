@@ -125,10 +125,10 @@ async def fail(*arguments: str, code: int = 1) -> str:
 async def test_call_then_list_and_show(location: str) -> None:
     async with run_replica() as replica, make_host(replica, "h", Basket, Alarm, store=create_store(location)):
         for name in ("alice", "deleted"):
-            result = await callboard(replica, "actor", "call", "Basket", name, *ADD, "-o", "json")
+            result = await callboard(replica, "actor", "call", "Basket", name, *ADD, "-o", "json", "--timeout=1m")
             assert json.loads(result.stdout) == {"result": {"lines": [LINE]}}
         for call in ("Basket deleted clear", "Alarm a set"):
-            assert (await callboard(replica, "actor", "call", *call.split())).output == "null\n"
+            assert (await callboard(replica, "actor", "call", *call.split(), "--timeout=1m")).stdout == "null\n"
         shown = await read("show", "Basket", "alice")
     assert await read("show", "Basket", "alice") == shown
     assert (shown["state"], shown["version"], shown["schema_version"]) == ({"lines": [LINE]}, 1, 1)
@@ -156,6 +156,7 @@ async def test_list_is_paged(location: str) -> None:
         ({(1, 2): b"\xff", 3: None}, {"[1, 2]": "/w==", "3": None}),
         ({1: "a", "1": "b"}, [[1, "a"], ["1", "b"]]),
         ([2**70, float("nan"), re.compile(r"a+")], [2**70, "nan", "a+"]),
+        ([16**4000], ["0x1" + "0" * 4000]),
         (datetime(2026, 1, 2, tzinfo=UTC), "2026-01-02T00:00:00Z"),
         ("\x9b\x1b", "\x9b\x1b"),
     ],
@@ -164,6 +165,17 @@ async def test_state_becomes_json(location: str, value: object, shown: object) -
     await save(location, {"a": MARK + encode((2, value))})
     assert (await read("show", "T", "a"))["state"] == shown
     assert (await run("actor", "show", "T", "a")).stdout.replace("\n", "").isprintable()
+
+
+async def test_blank_id_is_shown_and_paged(location: str) -> None:
+    await save(location, {" ": b"", "a": b""})
+    assert (await read("show", "T", " "))["id"] == " "
+    assert (await read("list", "T", "--after= "))["ids"] == ["a"]
+
+
+@pytest.mark.parametrize("number", ["12345678901234567.89", "1.000000000000000001", "1e999"])
+async def test_number_is_never_rounded(number: str) -> None:
+    assert "would be rounded" in await fail("call", "T", "a", "add", f'{{"a": 1.10, "b": {number}}}', code=2)
 
 
 async def test_raw_and_corrupt_state(location: str) -> None:

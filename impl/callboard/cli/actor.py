@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 from collections.abc import Awaitable, Callable
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -33,8 +34,10 @@ from callboard.util.addresses import NAMESPACE_VARIABLE
 
 Result = TypeVar("Result")
 
-_UNDECODABLE = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError, re.error)
+_UNDECODABLE = (msgspec.DecodeError, ValueError, TypeError, ArithmeticError, RecursionError, re.error)
 _PAYLOAD_BYTES_SHOWN = 40
+_INTEGER_BITS_MAX = 14_000
+"""Python refuses to print more than 4,300 decimal digits."""
 
 
 def _parse_store(_context: click.Context, _option: click.Parameter, text: str) -> Path | DatabaseUrl:
@@ -48,10 +51,18 @@ def _parse_store(_context: click.Context, _option: click.Parameter, text: str) -
         raise click.BadParameter(f"neither a file nor a valid URL: {error}") from None
 
 
+def _parse_float(text: str) -> float:
+    # The parameter may be a Decimal, which would silently receive the rounded number.
+    number = float(text)
+    if Decimal(repr(number)) != Decimal(text):
+        raise click.BadParameter(f"{text:.80} would be rounded to {number}: round it, or quote it for a Decimal")
+    return number
+
+
 def _encode_arguments(_context: click.Context, _argument: click.Parameter, text: str) -> bytes:
     advice = """pass an object of parameter names and values, such as '{"number": 2}'"""
     try:
-        arguments = msgspec.json.decode(text)
+        arguments = msgspec.json.Decoder(float_hook=_parse_float).decode(text)
     except _UNDECODABLE as error:
         raise click.BadParameter(f"{text!r:.80}: {error}; {advice}") from None
     if not isinstance(arguments, dict):
@@ -60,7 +71,7 @@ def _encode_arguments(_context: click.Context, _argument: click.Parameter, text:
 
 
 _type_argument = click.argument("actor_type", metavar="TYPE", type=Name())
-_id_argument = click.argument("actor_id", metavar="ID", type=Name())
+_id_argument = click.argument("actor_id", metavar="ID", type=Name(may_be_blank=True))
 _store_options = stack_decorators(
     click.option(
         "--store",
@@ -90,7 +101,9 @@ def actor() -> None:
 
 @actor.command("list")
 @_type_argument
-@click.option("--after", type=Name(), metavar="ID", help="Start after this id, the last of the previous page.")
+@click.option(
+    "--after", type=Name(may_be_blank=True), metavar="ID", help="Start after this id, the last of the previous page."
+)
 @click.option(
     "--limit", type=click.IntRange(1, PAGE_MAX), metavar="N", default=100, show_default=True, help="Page size."
 )
@@ -178,8 +191,11 @@ def show(actor_type: str, actor_id: str, namespace: str, output: str, **options:
 def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: str, **options: Any) -> None:
     """Call a method of an actor, and print its result.
 
-    JSON is an object of parameter names and values. Streaming methods are not supported. Like any router, this command
-    connects to the actor's host. With TLS, it needs a client certificate for the namespace, not an operator's.
+    JSON is an object of parameter names and values. Pass times, UUIDs and decimals as strings. Bytes, keys other than
+    strings, and streaming methods are not supported.
+
+    Like any router, this command connects to the actor's host. With TLS, it needs a client certificate for the
+    namespace, not an operator's.
 
     Exits with 1 if the call was rejected, so that the method did not run. Exits with 3 if it may have had an effect,
     because it raised or timed out, and also if no replica responded.
@@ -252,6 +268,8 @@ def _to_json(value: Any) -> Any:
             return list(map(_to_json, value))
         case float() if not math.isfinite(value):
             return str(value)
+        case int() if value.bit_length() > _INTEGER_BITS_MAX:
+            return hex(value)
         case re.Pattern():
             return _to_json(value.pattern)
     return msgspec.to_builtins(value)

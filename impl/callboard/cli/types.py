@@ -118,14 +118,17 @@ class Addresses(click.ParamType[tuple[str, ...]]):
 
 
 class Name(click.ParamType[str]):
-    """A non-blank name of a host, namespace, actor type or actor."""
+    """The name of a host, namespace, actor type or actor. With `may_be_blank`, it can consist of whitespace."""
 
     name = "name"
+
+    def __init__(self, *, may_be_blank: bool = False) -> None:
+        self._may_be_blank = may_be_blank
 
     @override
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> str:
         text = str(value)
-        if not text.strip():
+        if not (text if self._may_be_blank else text.strip()):
             self.fail(f"{text!r} is not a valid name", param, ctx)
         if text.encode(errors="ignore").decode() != text:
             self.fail(f"{text!r} is not UTF-8", param, ctx)
