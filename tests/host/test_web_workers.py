@@ -20,7 +20,6 @@ import pytest
 
 from callboard.cli.dependent import wrap_command
 from callboard.host import Host, HostSettings, MemoryStore
-from callboard.server.hosts.history import STARTUP_S
 from callboard.testing import ActorTestCluster
 from callboard.transport import listener
 from harness.cluster.alerts import HOSTS, scrape
@@ -28,6 +27,7 @@ from harness.cluster.processes import REPOSITORY, PortLease
 from harness.tools.docs import extract_blocks
 from tests.support.cart import Cart
 from tests.support.doctor import wait_for_findings
+from tests.support.metrics import find_lasting_alerts
 from tests.support.replicas import callboard, disk_settings, make_host, run_replica, until
 
 
@@ -64,8 +64,9 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
     async def list_members() -> Any:
         return json.loads((await callboard(replica, "members", "-o", "json")).stdout)["members"]
 
-    async def is_past_startup() -> bool:
-        return all(each["joined_ago_s"] > STARTUP_S + 2 for each in await list_members())  # plus a renewal
+    def is_settled() -> bool:
+        namespace = replica.state.host_namespaces["default"]
+        return len(namespace.members) == 2 and not any(each.pending for each in namespace.grants.values())
 
     async def scrape_workers() -> dict[str, str]:
         for target in targets:
@@ -82,7 +83,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             stack.callback(os.killpg, server.pid, signal.SIGKILL)
             await wait_for_status(f"{web}/ready", 200)
             await scrape_workers()
-            await until(is_past_startup, "the workers have run for a while")
+            await until(is_settled, "the workers have shared the slots")
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "1")}
             texts = "".join((await scrape_workers()).values())
             visits = list(map(float, re.findall(r'turn_seconds_count\{.*"visit"\} (.*)', texts)))
@@ -95,7 +96,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             assert f"{victim['name']} was replaced" in (await callboard(replica, "members")).stdout
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "2")}
             samples = scrape(await scrape_workers(), HOSTS) | scrape({"r1": replica.metrics.exposition().decode()})
-            firing = await asyncio.to_thread(lasting, samples)
+            firing = await asyncio.to_thread(find_lasting_alerts, samples)
             assert not [each for each in firing if not re.search("Disk|Replica", each)]  # those judge this machine
 
 

@@ -77,9 +77,10 @@ def test_a_name_keeps_its_last_join_and_its_newest_departures() -> None:
     for number in range(2, 14):
         log.add(CommitHostBatch(1, "n", (python_host(address=f"h:{number}", process=str(number)),), at_s=number))
     newest = tuple(Departure(number + 1, number, Cause.REPLACED) for number in range(3, 13))
-    assert log.state.host_namespaces["n"].history == {
-        "h": HostHistory("h:13", 13, newest),
-        "stays": HostHistory("h:1", 1),
+    history = log.state.host_namespaces["n"].history
+    assert {name: (each.address, each.joined_s, each.departures) for name, each in history.items()} == {
+        "h": ("h:13", 13, newest),
+        "stays": ("h:1", 1, ()),
     }
 
 
@@ -88,7 +89,9 @@ def test_removing_a_lost_host_clears_its_loss_only_if_incarnation_matches() -> N
     log = Log(NAMESPACE, CommitHostBatch(1, "n", (python_host(),)))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT),), at_s=1))
     log.add(CommitHostBatch(1, "n", (), (Removal("h", 1, Cause.SILENT), Removal("stranger", 1)), at_s=2))
-    assert log.state.host_namespaces["n"].history == {"h": HostHistory("h:1", 0, (Departure(1, 1, Cause.SILENT),))}
+    assert log.state.host_namespaces["n"].history == {
+        "h": HostHistory("h:1", 0, (Departure(1, 1, Cause.SILENT),), outlived=1)
+    }
     log.add(CommitHostBatch(1, "n", (python_host(process="q"),), at_s=2))
     assert host_history.find_recent_loss(log.state.host_namespaces["n"], "h", 2) is None, (
         "a host that rejoined is still reported as lost"

@@ -5,52 +5,105 @@ from __future__ import annotations
 import json
 import re
 import time
+from itertools import count
+from typing import Any
 
 import pytest
+from attrs import evolve
+from typing_extensions import override
 
-from callboard.core.state.commands import CommitHostBatch, CreateHostNamespace, Removal
-from callboard.core.state.slot_records import Cause
+from callboard.core.state.commands import CommitHostBatch, Removal
+from callboard.core.state.records import CommandResult
+from callboard.core.state.slot_records import Cause, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import MemoryStore
 from callboard.server.hosts.history import list_departures
 from harness.cluster.alerts import scrape
 from tests.support.cart import Cart
-from tests.support.log_driver import Log, python_host
+from tests.support.leader_driver import NAME, SETTINGS, LeaderDriver, record
+from tests.support.log_driver import python_host
 from tests.support.metrics import find_lasting_alerts
 from tests.support.replicas import callboard, make_host, run_replica
+
+
+class TimedDriver(LeaderDriver):
+    """Adds the time to each batch, as the server does."""
+
+    @override
+    def add(self, *commands: Any, **options: Any) -> CommandResult:
+        return super().add(
+            *(
+                evolve(each, at_s=self.now_ms // 1000) if isinstance(each, CommitHostBatch) else each
+                for each in commands
+            ),
+            **options,
+        )
 
 
 @pytest.mark.parametrize(
     ("events", "vanished"),
     [
-        pytest.param("67 a1 silent", "a1", id="lost capacity"),
-        pytest.param("60 a1 crashed, 62 a3 joins", "", id="replaced"),
-        pytest.param("60 a3 joins, 67 a1 silent", "", id="replaced before the removal"),
-        pytest.param("59 a3 joins, 60 a1 crashed", "", id="replaced before the crash report"),
-        pytest.param("3 a3 joins, 9 a1 silent", "", id="replaced after a short life"),
-        pytest.param("9 a1 silent", "a1", id="sibling"),
-        pytest.param("50 a3 joins, 67 a1 silent", "a1", id="earlier join"),
-        pytest.param("60 a1 crashed, 62 b1 joins", "a1", id="other machine"),
-        pytest.param("60 a1 crashed, 61 a2 crashed, 62 a3 joins", "a1", id="one join for two losses"),
-        pytest.param("60 a1 crashed, 70 a2 left, 71 a3 joins", "a1", id="survivor restarts"),
-        pytest.param("60 a1 crashed, 70 a2 silent, 71 a2 joins", "a1", id="survivor rejoins"),
-        pytest.param("30 a2 left, 60 a1 crashed, 62 a3 joins", "", id="earlier scale-down"),
-        pytest.param("60 a1 crashed, 62 a3 joins, 70 a3 left", "", id="replacement leaves"),
-        pytest.param("60 a1 crashed, 62 a3 joins, 63 a3 crashed", "a3", id="replacement is lost"),
-        pytest.param("60 a1 crashed, 61 a2 crashed, 62 a3 joins, 70 a2 removed", "a1", id="other loss acknowledged"),
+        pytest.param("a1 dies", "a1", id="lost capacity"),
+        pytest.param("a1 dies, a1 expires, a3 joins", "", id="replaced"),
+        pytest.param("a1 dies, a3 joins", "", id="replaced before the removal"),
+        pytest.param("a1 dies, a3 joins, a1 reported", "", id="replaced before the crash report"),
+        pytest.param("a1 dies, a3 joins, a3 dies, a4 joins", "", id="replaced after a short life"),
+        pytest.param("a1 dies, leader changes, a3 joins", "", id="replaced after an election"),
+        pytest.param("a1 dies, a3 joins, a1 expires, leader changes", "", id="later election"),
+        pytest.param("a3 joins, a1 dies, leader changes", "a1", id="election hides no loss"),
+        pytest.param("a3 joins, a1 dies", "a1", id="earlier join"),
+        pytest.param("a1 dies, b1 joins", "a1", id="other machine"),
+        pytest.param("a1 dies, a3 joins lamp", "a1", id="other application"),
+        pytest.param("a1 dies, a2 dies, a3 joins", "a1", id="one join for two losses"),
+        pytest.param("a1 dies, a1 expires, a2 leaves, a3 joins", "a1", id="survivor restarts"),
+        pytest.param("a1 dies" + ", a2 dies, a2 expires, a2 joins" * 11, "a1", id="survivor rejoins"),
+        pytest.param("a1 dies, a3 joins, a3 dies, a3 expires, a3 joins", "", id="replacement rejoins"),
+        pytest.param("a2 leaves, a1 dies, a3 joins", "", id="earlier scale-down"),
+        pytest.param("a1 dies, a3 joins, a3 leaves", "", id="replacement leaves"),
+        pytest.param("a1 dies, a3 joins, a3 dies", "a3", id="replacement is lost"),
+        pytest.param("a1 dies, a2 dies, a3 joins, a2 expires, a2 acknowledged", "a1", id="other loss acknowledged"),
     ],
 )
 def test_join_offsets_one_loss(events: str, vanished: str) -> None:
-    """An event has a time in seconds, and a host named after its machine and port. The failure timeout is 7 s."""
-    log, incarnations = Log(CreateHostNamespace("n", Policy.EXCLUSIVE, 4)), {}
-    for at_s, name, what in map(str.split, f"1 a1 joins, 2 a2 joins, {events}".split(",")):
-        if what == "joins":
-            host = python_host(name=name, address=":".join(name), process=at_s)
-            log.add(CommitHostBatch(1, "n", (host,), at_s=int(at_s)))
-            incarnations[name] = log.state.host_namespaces["n"].members[name].incarnation
-        else:
-            log.add(CommitHostBatch(1, "n", (), (Removal(name, incarnations[name], Cause(what)),), at_s=int(at_s)))
-    departed = list_departures("n", log.state.host_namespaces["n"], 100)
+    """Hosts are named after their machine and port. Events are one tick apart, and live hosts renew between them."""
+    driver, numbers = TimedDriver(Policy.EVENTUAL), count(1)
+    streams, incarnations = dict[str, int](), dict[str, int]()
+
+    def tick() -> None:
+        for name, stream in streams.items():
+            driver.renew(stream, incarnations[name], next(numbers), connection=stream)
+        driver.at(driver.now_ms + SETTINGS.tick_ms)
+        driver.commit_all()
+
+    def connect(name: str, host: HostRecord, incarnation: int = 0) -> None:
+        streams[name] = next(numbers)
+        driver.hello(streams[name], host, incarnation, streams[name])
+
+    for name, what, *kinds in map(str.split, f"a1 joins, a2 joins, {events}, all expires".split(",")):
+        match what:
+            case "joins":
+                connect(name, evolve(record(name, *kinds, process=str(next(numbers))), address=":".join(name)))
+                driver.at(driver.now_ms + SETTINGS.tick_ms)
+                driver.commit_all()
+                incarnations[name] = driver.namespace.members[name].incarnation
+            case "dies":
+                driver.end(streams.pop(name))
+            case "leaves":
+                driver.deregistration(streams.pop(name), incarnations[name])
+            case "reported":
+                driver.deregistration(next(numbers), incarnations[name], driver.namespace.members[name].host.process)
+            case "acknowledged":
+                driver.log(CommitHostBatch(driver.state.epoch, NAME, (), (Removal(name, incarnations[name]),)))
+            case "changes":
+                driver.new_leader()
+                for each in streams:
+                    connect(each, driver.namespace.members[each].host, incarnations[each])
+            case "expires":
+                for _ in range(SETTINGS.failure_timeout_ms // SETTINGS.tick_ms + 2):
+                    tick()
+                assert driver.namespace.members.keys() == streams.keys()
+        tick()
+    departed = list_departures(NAME, driver.namespace, driver.now_ms // 1000)
     assert [each.name for each in departed if each.has_vanished] == vanished.split()
 
 

@@ -5,6 +5,7 @@ Timestamps are Unix time on the clock of the leader that proposed the change.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 
 from attrs import evolve
@@ -24,8 +25,10 @@ LOSSES = frozenset({Cause.SILENT, Cause.OVERDUE, Cause.CRASHED, Cause.REPLACED})
 """The causes of unplanned departures."""
 
 
-def record_history(before: HostNamespace, after: HostNamespace, command: CommitHostBatch) -> HostNamespace:
+def record_history(before: HostNamespace, after: HostNamespace, command: CommitHostBatch, newest: int) -> HostNamespace:
     """Return `after` with the command's joins and departures added to its history, and old entries pruned.
+
+    `newest` is the last incarnation that was issued before the command.
 
     An operator can acknowledge a lost host by removing it, after which it no longer counts as lost.
     """
@@ -33,11 +36,13 @@ def record_history(before: HostNamespace, after: HostNamespace, command: CommitH
         return after
     history = dict(before.history)
     causes = {(each.name, each.incarnation): each.cause for each in command.removals}
+    outlived = {each.incarnation: each.outlived for each in command.removals}
     for name, member in before.members.items():
         present = after.members.get(name)
         if present is None or present.incarnation != member.incarnation:
             cause = causes.get((name, member.incarnation), Cause.REMOVED if present is None else Cause.REPLACED)
             known = history.get(name, HostHistory(member.host.address, 0))
+            known = evolve(known, outlived=outlived.get(member.incarnation) or newest)
             history[name] = _add_departure(known, Departure(command.at_s, member.incarnation, cause))
     for (name, incarnation), cause in causes.items():
         last = find_recent_loss(before, name, command.at_s)
@@ -45,8 +50,9 @@ def record_history(before: HostNamespace, after: HostNamespace, command: CommitH
             history[name] = _add_departure(history[name], Departure(command.at_s, incarnation, cause))
     for name, member in after.members.items():
         if name not in before.members or before.members[name].incarnation != member.incarnation:
-            departures = history[name].departures if name in history else ()
-            history[name] = HostHistory(member.host.address, command.at_s, departures)
+            known = history.get(name, HostHistory("", 0, first_incarnation=member.incarnation))
+            checksum = zlib.crc32("\0".join(member.host.actor_types).encode())
+            history[name] = evolve(known, address=member.host.address, joined_s=command.at_s, types_checksum=checksum)
     if history == before.history:
         return after
     return evolve(after, history=_prune(history, after, command.at_s))

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from callboard.core.state.host_history import LOSSES, RECENT_S, find_recent_loss, list_recent_departures
-from callboard.core.state.slot_records import Cause, HostHistory, HostNamespace, describe_fault
+from callboard.core.state.slot_records import Cause, HostNamespace, describe_fault
 from callboard.protos.convert import build_description
 from callboard.protos.generated import admin_pb2
 from callboard.server.logs import get_logger
@@ -14,8 +14,6 @@ from callboard.server.metrics import Metrics
 
 log = get_logger(__name__)
 
-STARTUP_S = 5
-"""Workers that are started together join within this time of each other."""
 REASONS = {
     Cause.LEFT: "it left gracefully",
     Cause.REMOVED: "an operator removed it",
@@ -95,36 +93,26 @@ def list_departures(name: str, namespace: HostNamespace, now_s: int) -> Iterator
 def _find_replaced(namespace: HostNamespace) -> set[str]:
     """Return the former hosts whose place another has taken, as when a web server restarts a worker on a new port.
 
-    Each join of a new name offsets the latest departure from its machine that no other join has. Graceful departures
-    count too, or the restart of a healthy worker would hide the loss of another.
+    The first join of each name offsets the latest departure before it that no other join has, among the hosts with its
+    machine and actor types. Graceful departures count too, or the restart of a healthy worker would hide the loss of
+    another. A host departs when the leader last hears from it, because a replacement usually joins before the removal.
     """
     events = []
     for name, known in namespace.history.items():
-        is_member = name in namespace.members
-        if not is_member and known.departures:
-            events.append((_estimate_exit_s(known, namespace.settings.failure_timeout_ms), False, name))
-        if len({each.incarnation for each in known.departures}) + is_member == 1:  # a rejoin takes its own place
-            events.append((known.joined_s, True, name))
-    vacancies, replaced = defaultdict[str, list[str]](list), set()
-    for _, is_join, name in sorted(events):
-        vacant = vacancies[_get_machine(namespace.history[name].address)]
-        if not is_join:
+        events.append((known.first_incarnation, False, 0, name))
+        if name not in namespace.members and known.departures:
+            # An operator's acknowledgement is a second departure of the same incarnation.
+            last = next(each for each in known.departures if each.incarnation == known.departures[-1].incarnation)
+            events.append((known.outlived, True, last.at_s, name))
+    vacancies, replaced = defaultdict[tuple[str, int], list[str]](list), set()
+    for _, is_departure, _, name in sorted(events):
+        known = namespace.history[name]
+        vacant = vacancies[_get_machine(known.address), known.types_checksum]
+        if is_departure:
             vacant.append(name)
         elif vacant:
             replaced.add(vacant.pop())
     return replaced
-
-
-def _estimate_exit_s(known: HostHistory, failure_timeout_ms: int) -> int:
-    """Return the time from which a join can be the replacement of a former host."""
-    # An operator's acknowledgement is a second departure of the same incarnation.
-    last = next(each for each in known.departures if each.incarnation == known.departures[-1].incarnation)
-    if last.cause not in LOSSES:
-        return last.at_s
-    # A replacement usually joins before the failure timeout has removed its predecessor.
-    exit_s = max(known.joined_s, last.at_s - (failure_timeout_ms // 1000 if last.cause is Cause.SILENT else 0))
-    # Whole seconds cannot order a join that is close to the exit. Just after a start, it is more likely a sibling's.
-    return exit_s + 1 if exit_s - known.joined_s <= STARTUP_S else exit_s - 1
 
 
 def _get_machine(address: str) -> str:
