@@ -20,7 +20,6 @@ import pytest
 
 from callboard.cli.dependent import wrap_command
 from callboard.host import Host, HostSettings, MemoryStore
-from callboard.server.hosts.history import STARTUP_S
 from callboard.testing import ActorTestCluster
 from callboard.transport import listener
 from harness.cluster.alerts import HOSTS, scrape
@@ -65,8 +64,9 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
     async def list_members() -> Any:
         return json.loads((await callboard(replica, "members", "-o", "json")).stdout)["members"]
 
-    async def is_past_startup() -> bool:
-        return all(each["joined_ago_s"] > STARTUP_S + 2 for each in await list_members())  # plus a renewal
+    def is_settled() -> bool:
+        namespace = replica.state.host_namespaces["default"]
+        return len(namespace.members) == 2 and not any(each.pending for each in namespace.grants.values())
 
     async def scrape_workers() -> dict[str, str]:
         for target in targets:
@@ -83,7 +83,7 @@ async def test_guide_application_survives_killed_worker(tmp_path: Path, ip: str)
             stack.callback(os.killpg, server.pid, signal.SIGKILL)
             await wait_for_status(f"{web}/ready", 200)
             await scrape_workers()
-            await until(is_past_startup, "the workers have run for a while")
+            await until(is_settled, "the workers have shared the slots")
             assert {await fetch(f"{web}/pages/{page}", "POST") for page in range(30)} == {(200, "1")}
             texts = "".join((await scrape_workers()).values())
             visits = list(map(float, re.findall(r'turn_seconds_count\{.*"visit"\} (.*)', texts)))
