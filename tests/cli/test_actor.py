@@ -153,7 +153,7 @@ async def test_list_is_paged(location: str) -> None:
 @pytest.mark.parametrize(
     ("value", "shown"),
     [
-        ({(1, 2): b"\xff", 3: None}, {"[1, 2]": "/w==", "3": None}),
+        ({(1, 2): b"\xff", 3: None}, {"[1, 2]": {"base64": "/w=="}, "3": None}),
         ({1: "a", "1": "b"}, [[1, "a"], ["1", "b"]]),
         ([2**70, float("nan"), re.compile(r"a+")], [2**70, "nan", "a+"]),
         ([16**4000], ["0x1" + "0" * 4000]),
@@ -255,7 +255,7 @@ async def test_exit_code_tells_whether_method_may_have_run() -> None:
             ("Other a add --timeout=2s", 1, "Other"),
         ):
             assert text in await fail("call", address, "--timeout=1m", *call.split(), code=code)
-    assert "was not sent" in await fail("call", "Basket", "a", "fail", address, "--timeout=100ms", code=3)
+    assert "was not sent" in await fail("call", "Basket", "a", "fail", address, "--timeout=100ms", code=1)
 
 
 @pytest.mark.slow

@@ -156,13 +156,13 @@ def show(actor_type: str, actor_id: str, namespace: str, output: str, **options:
     if stored.value is not None:
         try:
             schema_version, payload = split_state(stored.value)
-            state = _to_json(decode_plain(payload) if schema_version else stored.value)
+            state = _to_json(decode_plain(payload)) if schema_version else msgspec.to_builtins(stored.value)
         except _UNDECODABLE as error:
             found = f"version {stored.version}, {len(stored.value):,} bytes, starting with {stored.value[:8].hex()}"
             raise RejectedError(f"cannot decode the state of {name} ({found}): {error}") from None
     if output == "json":
         fields = ("name", "due_at_ms", "period_ms", "schedule", "attempts", "payload")
-        listed = [{field: _to_json(getattr(each, field)) for field in fields} for each in reminders]
+        listed = [{field: msgspec.to_builtins(getattr(each, field)) for field in fields} for each in reminders]
         shown = {"namespace": namespace, "type": actor_type, "id": actor_id, "version": stored.version}
         click.echo(
             json.dumps(shown | {"schema_version": schema_version, "state": state, "reminders": listed}, indent=2)
@@ -192,20 +192,21 @@ def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: 
     """Call a method of an actor, and print its result.
 
     JSON is an object of parameter names and values. Pass times, UUIDs and decimals as strings. Bytes, keys other than
-    strings, and streaming methods are not supported.
+    strings, and streaming methods are not supported. The result omits fields that were never set: only the
+    application knows their defaults.
 
     Like any router, this command connects to the actor's host. With TLS, it needs a client certificate for the
     namespace, not an operator's.
 
-    Exits with 1 if the call was rejected, so that the method did not run. Exits with 3 if it may have had an effect,
-    because it raised or timed out, and also if no replica responded.
+    Exits with 1 if the call was rejected or never sent, so that the method did not run. Exits with 3 if it may have
+    had an effect, because it raised or timed out.
 
     Example: callboard actor call Counter alice add '{"number": 2}'
     \f
 
     Raises:
         RejectedError: The method did not run.
-        UnknownError: The method may have run, or no replica responded.
+        UnknownError: The method may have run.
     """
 
     async def send() -> bytes:
@@ -213,7 +214,7 @@ def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: 
             try:
                 await router.ready(options["timeout_ms"])
             except NotServedError as error:
-                raise UnknownError(f"the call was not sent: {error}") from None
+                raise RejectedError(f"the call was not sent: {error}") from None
             return await router.client.call(actor_type, actor_id, method, arguments, timeout_ms=options["timeout_ms"])
 
     logger, quiet = logging.getLogger("callboard"), logging.NullHandler()
@@ -222,8 +223,8 @@ def call(actor_type: str, actor_id: str, method: str, arguments: bytes, output: 
         encoded = asyncio.run(send())
     except CallError as error:
         if error.definite:
-            raise RejectedError(escape_unprintable(str(error))) from None
-        raise UnknownError(f"{escape_unprintable(str(error))}\nThe call may have had an effect.") from None
+            raise RejectedError(_escape_lines(str(error))) from None
+        raise UnknownError(f"{_escape_lines(str(error))}\nThe call may have had an effect.") from None
     except KeyboardInterrupt:  # click would exit with 1
         raise UnknownError("interrupted\nThe call may have had an effect.") from None
     finally:
@@ -270,13 +271,19 @@ def _to_json(value: Any) -> Any:
             return str(value)
         case int() if value.bit_length() > _INTEGER_BITS_MAX:
             return hex(value)
+        case bytes():  # as a plain string, pydantic would accept a copy in `call`, and store the base64 text itself
+            return {"base64": msgspec.to_builtins(value)}
         case re.Pattern():
             return _to_json(value.pattern)
     return msgspec.to_builtins(value)
 
 
 def _format_value(value: Any) -> str:
-    return "\n".join(map(escape_unprintable, json.dumps(value, indent=2, ensure_ascii=False).split("\n")))
+    return _escape_lines(json.dumps(value, indent=2, ensure_ascii=False))
+
+
+def _escape_lines(text: str) -> str:
+    return "\n".join(map(escape_unprintable, text.split("\n")))
 
 
 def _format_reminder(reminder: Reminder) -> dict[str, str]:
