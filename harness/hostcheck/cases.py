@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from time import monotonic
 
 from attrs import evolve
@@ -16,12 +16,11 @@ from attrs import evolve
 from callboard.core.state.table_view import empty_view
 from callboard.protos.convert import encode_held
 from callboard.protos.generated.host_pb2 import ServerMessage, Settings
-from callboard.transport import Code
+from callboard.transport import Code, Reason, Status
 from harness.hostcheck.leader import ACTOR_TYPE, PEER, Leader, Session
 from harness.hostcheck.safety import forbid
-from harness.hostcheck.trial import FOREVER_MS, LAG_MAX_S, OBSERVER, Call, Case, Ended, Trial, Verdict, expect
+from harness.hostcheck.trial import FOREVER_MS, LAG_MAX_S, OBSERVER, Call, Case, Ended, Script, Trial, Verdict, expect
 
-Script = Callable[[Trial, Leader], Awaitable[None]]
 CASES: dict[str, Case] = {}
 NOT_RUN = ("NOT_SERVED", "NOT_OWNER", "BUSY")
 
@@ -107,11 +106,23 @@ async def redirect(trial: Trial, leader: Leader) -> None:
     """Dial another replica if one rejects the hello, and the named one after a redirect."""
     leader.ignores = lambda session: session in leader.dialed[:1]
     await trial.until(lambda: leader.dialed, "a hello")
-    leader.disconnect(leader.dialed[0], Code.FAILED_PRECONDITION)
+    leader.disconnect(leader.dialed[0], Status(Code.FAILED_PRECONDITION))
     await trial.join()
     target = next(each for each in [leader.dialed[0].address, *trial.replicas] if each != leader.session.address)
     leader.send(redirect=target)
     await trial.until(lambda: leader.session.address == target, f"a hello at {target}")
+
+
+@case("Connection.LeaveSilentReplica")
+async def moved_cluster(trial: Trial, leader: Leader) -> None:
+    """Dial an unknown address after MOVED, but not after a redirect."""
+    await trial.join()
+    first, target = leader.session, trial.unlisted_replica
+    leader.send(redirect=target)
+    await trial.until(lambda: leader.session is not first, "a new stream after a redirect")
+    expect(leader.session.address != target, "a hello at a known address")
+    leader.disconnect(status=Status(Code.UNAVAILABLE, reason=Reason.MOVED, addresses=(target,)))
+    await trial.until(lambda: leader.session.address == target, f"a hello at {target} after MOVED")
 
 
 @case("ExclusiveHandoff.RecvEpoch")
@@ -174,11 +185,13 @@ async def other_cluster(trial: Trial, leader: Leader) -> None:
     await trial.until(lambda: leader.session.host, "the host to return to its own cluster")
     await trial.install()
     await trial.serves(0)
+    turn = await trial.begin(0, 5000, mode="shielded")
     leader.disconnect()
     leader.session, leader.foreign, leader.cluster_id = Session(), set(), "second"
     leader.epoch, leader.fence, leader.view = 1, 0, empty_view(4)  # all lower than the first cluster's
     await trial.until(lambda: leader.host is not old, "a new incarnation in the second cluster")
     await trial.join()
+    await trial.ends(turn)
     await trial.rejects(0)
     forbid(old.deregistrations, "the host sent its deregistration to another cluster (Adopt)")
 
@@ -247,15 +260,19 @@ async def renewal_rate(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.LeaseStarts")
 async def first_lease(trial: Trial, leader: Leader) -> None:
-    """Accept no grant and admit no turn before the first reply."""
+    """Accept no grant and admit no turn before the first reply. Never run a call that you have rejected."""
     leader.replies = False
     await trial.until(lambda: leader.host.renewals, "a renewal")
     leader.grant(0)
     leader.push(leader.offers[0].span)
     await trial.install()
     await trial.rejects(0)
+    await trial.ends(rejected := await trial.call(0, FOREVER_MS, name="b"), "NOT_SERVED")
     _resume_replies(leader)
     await trial.serves(0)
+    await trial.renewals()
+    await trial.ends(call := await trial.call(0), "a result")
+    forbid(call.result and call.result.running, f"a call of {rejected.actor} ran after it had failed with NOT_SERVED")
 
 
 @case("Leases.Admit")
@@ -350,10 +367,11 @@ async def blocked_turn(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.RaiseFence", SHORT_LEASE)
 async def ended_grant(trial: Trial, leader: Leader) -> None:
-    """Request an expired grant in every renewal until it is granted or moves, and accept only a higher token."""
+    """Request an expired grant until it is granted or moves. Accept only a higher token, and only with a lease."""
     await trial.join(0, 1)
     host, leader.raises_fences = leader.host, False
     await _withhold_replies(leader, host.serves_until_s)
+    leader.push(leader.make_span(2))  # without a lease
     _resume_replies(leader)  # they repeat the expired grants
     await trial.until(lambda: host.renewals[-1].requests, "a request for the expired grants")
     await trial.renewals()
@@ -597,12 +615,11 @@ async def graceful_leave(trial: Trial, leader: Leader) -> None:
 async def deregistration(trial: Trial, leader: Leader) -> None:
     """Deregister again on `awaits_deregistration`. Send `last_call` before closing a call stream."""
     await trial.join(0)
-    host, call, leader.confirms = leader.host, await trial.call(0), False
+    host, call = leader.host, await trial.call(0)
+    leader.lose_deregistration = lambda session: leader.send_gone(host, session)
     await trial.ends(call, "a result")
     await _leave(trial, leader)
-    await trial.until(lambda: host.deregistrations, "a deregistration")
-    host.deregistrations, leader.confirms = 0, True
-    leader.send_gone(host, leader.dialed[-1])
+    await trial.until(lambda: host.is_removed, "a deregistration")
     await trial.until(lambda: host.deregistrations, "a second deregistration")
     await trial.until(lambda: any(each.last_call == 1 for each in call.stream.messages), "`last_call` 1")
 
@@ -630,7 +647,8 @@ async def gone(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.LearnGone")
 async def omitted_from_table(trial: Trial, leader: Leader) -> None:
-    """Treat a table that omits your incarnation like Gone."""
+    """Treat a table that omits your incarnation like Gone. Repeat a deregistration that was not confirmed."""
+    leader.lose_deregistration = leader.disconnect
     await _remove(trial, leader, lambda: leader.send(table=leader.commit(*range(16))))
     await trial.join()
 

@@ -1,4 +1,4 @@
-"""Three replicas that act like a healthy cluster, until a case changes their attributes or sends its own messages."""
+"""Replicas that act like a healthy cluster, until a case changes their attributes or sends its own messages."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from harness.hostcheck.safety import Grant, Incarnation, Violation, forbid
 NAMESPACE, ACTOR_TYPE = "conformance", "Sleeper"
 PEER = HostEntry(1, "peer", "127.0.0.1:1", (("zone", "b"),))
 """Another member, which exists only in the tables."""
+UNAVAILABLE = Status(Code.UNAVAILABLE)
 MESSAGES_MAX = 5000
 """For each case. A correct host sends a few hundred at most."""
 
@@ -51,8 +52,10 @@ class Leader:
         self.incarnations: dict[str, Incarnation] = {}
         self.offers: dict[int, Grant] = {}
         """The grants that replies repeat until the host reports them, by slot."""
-        self.replies = self.raises_fences = self.confirms = True
-        """Whether the leader answers renewals, their `requests`, and deregistrations."""
+        self.replies = self.raises_fences = True
+        """Whether the leader answers renewals, and their `requests`."""
+        self.lose_deregistration: Callable[[Session], None] | None = None
+        """What to do, once, instead of confirming a deregistration on the incarnation's own stream."""
         self.reply_fields: dict[str, Any] = {}
         self.ignores: Callable[[Session], bool] = lambda _session: False
         self.foreign: set[str] = set()
@@ -67,10 +70,10 @@ class Leader:
         self._log("leader", message)
         (session or self.session).outbox.put_nowait(message)
 
-    def disconnect(self, session: Session | None = None, code: Code = Code.UNAVAILABLE) -> None:
+    def disconnect(self, session: Session | None = None, status: Status = UNAVAILABLE) -> None:
         """End a stream, by default the newest."""
-        self._log("leader", f"ends the stream with {code}")
-        (session or self.session).outbox.put_nowait(Status(code, "ended by the conformance suite"))
+        self._log("leader", f"ends the stream with {status.code} {status.reason or ''} {','.join(status.addresses)}")
+        (session or self.session).outbox.put_nowait(evolve(status, text="ended by the conformance suite"))
 
     def _address(self, fields: dict[str, Any]) -> dict[str, Any]:
         return {"incarnation": self.host.number, "epoch": self.epoch} | fields
@@ -200,7 +203,7 @@ class Leader:
         cluster_id = "foreign" if session.address in self.foreign else self.cluster_id
         if hello.cluster_id not in {"", cluster_id}:
             self.send(session, cluster_id=cluster_id)
-            self.disconnect(session, Code.ABORTED)
+            self.disconnect(session, Status(Code.ABORTED))
             return
         if host is None:
             forbid(hello.incarnation, f"incarnation {hello.incarnation} has changed its process token (Start)")
@@ -251,8 +254,11 @@ class Leader:
         if host is None or host.number != message.incarnation:
             raise ValueError(f"the deregistration of incarnation {message.incarnation} lacks its process token")
         host.is_removed, host.ended_s = True, min(host.ended_s, monotonic())
-        host.deregistrations += 1
-        if self.confirms:
+        if self.lose_deregistration and session.host is host:
+            self.lose_deregistration(session)
+            self.lose_deregistration = None
+        else:
+            host.deregistrations += 1
             self.send_gone(host, session)
 
 

@@ -38,7 +38,7 @@ def main() -> None:
         signal_all(number[0])
     while signal_all(signal.SIGKILL):
         with suppress(ChildProcessError):
-            os.wait()
+            os.waitpid(-1, os.WNOHANG)  # the only child left may be one that was forked after the search
 
 
 if __name__ == "__main__":

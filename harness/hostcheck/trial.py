@@ -43,6 +43,7 @@ PATIENCE = 32
 LAG_MAX_S = 1.0
 """A longer delay can make a correct host miss a step, or hide a bug. Only violations count after it."""
 MESSAGE_BYTES = 3 << 20
+Script = Callable[["Trial", Leader], Awaitable[None]]
 
 
 class Verdict(StrEnum):
@@ -72,7 +73,7 @@ class Case:
     rule: str
     action: str
     settings: Settings
-    script: Callable[[Trial, Leader], Awaitable[None]]
+    script: Script
 
 
 @frozen
@@ -154,11 +155,11 @@ class Trial:
         return verdict, reason
 
     async def _start(self, stack: AsyncExitStack) -> None:
-        lease = PortLease(4)
+        lease = PortLease(5)
         stack.callback(lease.release)
-        listen, *self.replicas = (f"{HOST}:{port}" for port in lease.ports)
-        for port, address in zip(lease.ports[1:], self.replicas, strict=True):
-            services = [self.leader.build_service(address)]
+        listen, self.unlisted_replica, *self.replicas = (f"{HOST}:{port}" for port in lease.ports)
+        for port in lease.ports[1:]:
+            services = [self.leader.build_service(f"{HOST}:{port}")]
             server = GrpcTransport.bind(HOST, port, services, ServerLimits(MESSAGE_BYTES), flag="replica")
             stack.push_async_callback(server.stop, 0)
             await server.start()
@@ -276,7 +277,7 @@ class Trial:
         host, session, delta = self.leader.host, self.leader.session, self.leader.commit(*slots, **owner)
         self.leader.send(table=delta)
         what = f"a report of table {delta.to_version}"
-        await self.until(lambda: host.renewals[-1].version >= delta.to_version or host.deregistrations, what)
+        await self.until(lambda: host.renewals[-1].version >= delta.to_version or host.is_removed, what)
         if session is not self.leader.session:
             raise Ended(Verdict.INCONCLUSIVE, "the host reconnected, and may have missed a message")
 

@@ -13,6 +13,7 @@ from callboard.core.hosts.grants import HeldGrants
 from callboard.core.hosts.host import HostProtocol, SentRenewals
 from callboard.core.hosts.leases import compute_deadlines
 from callboard.core.hosts.messages import HeldSpan, Tick, Welcome
+from callboard.core.hosts.replicas import ReplicaAddresses
 from callboard.core.hosts.tables import TableDelta
 from callboard.host import driver
 from callboard.host.client.stream import ServerCallStream
@@ -43,6 +44,12 @@ def spans_lose_a_slot(patched: pytest.MonkeyPatch) -> None:
 def redirects_are_ignored(patched: pytest.MonkeyPatch) -> None:
     """A host stays at a replica that redirects it."""
     _alter(patched, Connection, "handle", lambda _, event: Tick() if isinstance(event, Redirected) else event)
+
+
+@bug(SERVED)
+def moved_status_is_ignored(patched: pytest.MonkeyPatch) -> None:
+    """A host keeps dialing the replicas from which its cluster has moved."""
+    patched.setattr(ReplicaAddresses, "follow", lambda self, moved: False)
 
 
 @bug(SINGLE)

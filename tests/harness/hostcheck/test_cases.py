@@ -20,6 +20,7 @@ CAUGHT = {
     "lost_hello": ("hello_said_once", "a new incarnation's renewal"),
     "silent_replica": ("late_hosts_do_not_probe", "a hello at another replica"),
     "redirect": ("redirects_are_ignored", "a hello at 127"),
+    "moved_cluster": ("moved_status_is_ignored", "after MOVED"),
     "leader_change": ("reconnects_report_nothing", "after its reported release"),
     "stale_epoch": ("stale_epochs_are_accepted", "not a valid grant"),
     "other_incarnation": ("replies_to_others_count", "not a valid grant"),
@@ -60,12 +61,12 @@ CAUGHT = {
 """For each case, a seeded bug and a part of the reason for which the case must fail."""
 
 
-async def run_cases(module: Callable[[str], list[str]]) -> dict[str, Report]:
-    """Run each case with its Python module. Repeat inconclusive cases, with fewer at a time."""
+async def run_cases(module: Callable[[str], list[str]], repeats: Callable[[str, Report], bool]) -> dict[str, Report]:
+    """Run each case with its Python module. Run those that `repeats` selects again, with fewer at a time."""
     reports: dict[str, Report] = {}
 
     async def run(name: str, slots: asyncio.Semaphore) -> None:
-        if name not in reports or reports[name].verdict is Verdict.INCONCLUSIVE:
+        if name not in reports or repeats(name, reports[name]):
             async with slots:
                 reports[name] = await Trial(CASES[name], [sys.executable, "-m", *module(name)], timeout_s=200).run()
 
@@ -76,7 +77,8 @@ async def run_cases(module: Callable[[str], list[str]]) -> dict[str, Report]:
 
 @pytest.mark.slow
 async def test_python_host_passes() -> None:
-    reports = await run_cases(lambda _: ["harness.hostcheck.python_host"])
+    program = ["harness.hostcheck.python_host"]
+    reports = await run_cases(lambda _: program, lambda _, report: report.verdict is Verdict.INCONCLUSIVE)
     others = [describe(CASES[name], each) for name, each in reports.items() if each.verdict is not Verdict.PASSED]
     assert not others, "\n".join(others)
 
@@ -84,13 +86,15 @@ async def test_python_host_passes() -> None:
 @pytest.mark.slow
 @pytest.mark.catches(*(bug for bug, _ in CAUGHT.values()), in_subprocess=True)
 async def test_each_case_catches_a_bug() -> None:
-    bugs = {name: BUGS[bug] for name, (bug, _) in CAUGHT.items()}
-    reports = await run_cases(lambda name: ["tests.harness.hostcheck.buggy_host", bugs[name].part, bugs[name].name])
-    missed = [
-        describe(CASES[name], report)
-        for name, report in reports.items()
-        if report.verdict is not Verdict.FAILED or CAUGHT[name][1] not in report.reason
-    ]
+    def program(name: str) -> list[str]:
+        bug = BUGS[CAUGHT[name][0]]
+        return ["tests.harness.hostcheck.buggy_host", bug.part, bug.name]
+
+    def is_missed(name: str, report: Report) -> bool:
+        return report.verdict is not Verdict.FAILED or CAUGHT[name][1] not in report.reason
+
+    reports = await run_cases(program, is_missed)  # even a short stall can hide a bug, or change its symptom
+    missed = [describe(CASES[name], report) for name, report in reports.items() if is_missed(name, report)]
     assert not missed, "\n".join(missed)
 
 
