@@ -11,7 +11,7 @@ from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.interface import EngineSettings, Leadership, flag, list_engine_flags
 
 
-def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_observer_is_logged_and_isolated(caplog: pytest.LogCaptureFixture) -> None:
     feed, observer = LeadershipFeed(), Mock()
     feed.observe(Mock(side_effect=KeyError))
     feed.observe(observer)
@@ -19,7 +19,7 @@ def test_an_observer_that_raises_is_logged_and_stops_no_other(caplog: pytest.Log
     assert (observer.call_count, len(caplog.records)) == (1, 1)
 
 
-def test_flagged_settings_fields_become_engine_flags() -> None:
+def test_settings_with_flag_metadata_become_command_line_flags() -> None:
     @frozen
     class Settings(EngineSettings):
         size: int = field(default=0, metadata=flag("--size", "A size."))

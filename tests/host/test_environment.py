@@ -16,7 +16,7 @@ from callboard.transport.identity import HostIdentity
 from callboard.util.addresses import TLS_VARIABLES
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from tests.support.cart import Cart
-from tests.support.replicas import callboard, memory_settings, serving
+from tests.support.replicas import callboard, memory_settings, run_replica
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
 
@@ -34,7 +34,9 @@ LOCAL, REMOTE = "127.0.0.1", "192.0.2.7"
         ("127.0.0.1:9", "proxy:80", REMOTE, False, "127.0.0.1:9", "proxy:80"),
     ],
 )
-def test_address(*, listen: str, advertise: str, route: str, has_tls: bool, listens: str, advertises: str) -> None:
+def test_listen_and_advertised_addresses_are_derived(
+    *, listen: str, advertise: str, route: str, has_tls: bool, listens: str, advertises: str
+) -> None:
     for endpoint in (
         Endpoint(listen, advertise, None, "", {}),
         Endpoint(None, advertise, None, "", {"CALLBOARD_LISTEN": listen}),
@@ -54,12 +56,14 @@ def test_address(*, listen: str, advertise: str, route: str, has_tls: bool, list
         (None, "proxy:80", "^advertise: proxy:80 needs `listen`"),
     ],
 )
-def test_address_is_rejected_with_remote_replicas(listen: str | None, advertise: str | None, problem: str) -> None:
+def test_unreachable_or_insecure_address_is_rejected_if_replicas_are_remote(
+    listen: str | None, advertise: str | None, problem: str
+) -> None:
     with pytest.raises(SettingError, match=problem):
         Endpoint(listen, advertise, None, "", {}).set_route(REMOTE, has_tls=False)
 
 
-async def test_route_waits_for_a_name_and_prefers_remote(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_address_discovery_retries_dns_and_prefers_non_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([None, None, None, LOCAL, None, REMOTE])
 
     async def find_local_address(_host: str, _port: int) -> str:
@@ -73,7 +77,7 @@ async def test_route_waits_for_a_name_and_prefers_remote(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("missing", TLS_VARIABLES)
-def test_partial_tls_is_an_error(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_tls_configuration_is_rejected(missing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in TLS_VARIABLES:
         monkeypatch.setenv(name, "" if name == missing else "file")
     for create in (Router, lambda: Host(actors=[Cart])):
@@ -81,7 +85,7 @@ def test_partial_tls_is_an_error(missing: str, monkeypatch: pytest.MonkeyPatch) 
             create()
 
 
-def test_namespace_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_namespace_argument_overrides_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CALLBOARD_NAMESPACE", "shop")
     assert Host(actors=[Cart]).namespace == "shop"
     assert Host(actors=[Cart], namespace="own").namespace == "own"
@@ -95,7 +99,7 @@ def test_namespace_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_workers_share_one_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca, store, quick = CertificateAuthority(), MemoryStore(), HostSettings(linger_ms=0)
     own = ca.write(tmp_path / "cart", HostIdentity("shop", "cart"))
-    async with serving(evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))) as replica:
+    async with run_replica(evolve(memory_settings(), tls=ca.write(tmp_path / "r1", replica_identity("r1")))) as replica:
         monkeypatch.setenv("CALLBOARD_ADDRESS", f"localhost:{replica.grpc_port}")
         for name, file in zip(TLS_VARIABLES, (own.ca, own.certificate, own.key), strict=True):
             monkeypatch.setenv(name, str(file))

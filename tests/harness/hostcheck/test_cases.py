@@ -17,7 +17,7 @@ from harness.seeded_bugs import BUGS
 
 CAUGHT = {
     "join": ("spans_lose_a_slot", "a report of the granted slots"),
-    "lost_hello": ("hello_said_once", "a new incarnation's renewal"),
+    "lost_hello": ("hello_is_not_retried", "a new incarnation's renewal"),
     "silent_replica": ("late_hosts_do_not_probe", "a hello at another replica"),
     "redirect": ("redirects_are_ignored", "a hello at 127"),
     "moved_cluster": ("moved_status_is_ignored", "after MOVED"),
@@ -33,7 +33,7 @@ CAUGHT = {
     "admission": ("admits_up_to_the_cancel_deadline", "T + L - D - M"),
     "late_reply": ("lease_from_receipt", "T + L - D - M"),
     "longer_lease": ("any_settings_are_adopted", "T + L - D - M"),
-    "lease_expiry": ("leases_have_no_end", "after its lease expired"),
+    "lease_expiry": ("leases_never_expire", "after its lease expired"),
     "paused_host": ("grants_survive_lapse", "after its lease expired"),
     "blocked_turn": ("lease_check_ignores_expiry", "after its lease expired"),
     "ended_grant": ("grant_accepted_twice", "violation"),
@@ -49,13 +49,13 @@ CAUGHT = {
     "retained_actor": ("cancel_requests_are_ignored", "to be cancelled"),
     "wrong_host": ("hosts_serve_any_cluster", "cluster_id 'other'"),
     "call_stream": ("only_replies_acknowledge", "messages_read"),
-    "one_turn": ("always_the_turn", "at the same time"),
+    "one_turn": ("calls_skip_the_turn_lock", "at the same time"),
     "abandoned_call": ("abandoned_turns_keep_running", "given_up"),
     "call_cycle": ("call_cycles_deadlock", "a reply from slot0"),
     "graceful_leave": ("leaves_is_ignored", "not a valid grant"),
     "deregistration": ("deregistration_is_sent_once", "a second deregistration"),
     "gone": ("deregisters_while_serving", "had deregistered"),
-    "omitted_from_table": ("gone_is_not_heard", "but got a result"),
+    "omitted_from_table": ("host_ignores_removal_notice", "but got a result"),
     "replaced": ("replaced_hosts_rejoin", "no new incarnation"),
 }
 """For each case, a seeded bug and a part of the reason for which the case must fail."""

@@ -19,11 +19,11 @@ def fake_java(directory: Path, version: str) -> Path:
 
 
 @pytest.mark.parametrize(("version", "major"), [("17.0.15", 17), ("11", 11), ("1.8.0_292", 8), ("25-ea", 25)])
-def test_the_major_version_is_read(tmp_path: Path, version: str, major: int) -> None:
+def test_java_major_version_is_parsed(tmp_path: Path, version: str, major: int) -> None:
     assert tools.java_major_version(fake_java(tmp_path, version)) == major
 
 
-def test_java_home_comes_first_and_an_old_java_is_passed_over(tmp_path: Path) -> None:
+def test_java_home_is_preferred_unless_too_old(tmp_path: Path) -> None:
     new, old = fake_java(tmp_path / "new", "21.0.1"), fake_java(tmp_path / "old", "1.8.0")
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "new"), "PATH": str(old.parent)}) == new
     assert tools.find_java({"JAVA_HOME": str(tmp_path / "old"), "PATH": str(new.parent)}) == new
@@ -43,7 +43,7 @@ def test_missing_tlc_is_reported_with_the_remedy(monkeypatch: pytest.MonkeyPatch
         tools.find_tlc({})
 
 
-def test_another_tlc_is_used_on_request_only_and_with_a_note(tmp_path: Path) -> None:
+def test_tlc_override_is_used_with_warning(tmp_path: Path) -> None:
     jar = tmp_path / "tla2tools.jar"
     jar.write_bytes(b"another TLC")
     found, notes = tools.find_tlc({"TLA2TOOLS_JAR": str(jar)})
@@ -53,7 +53,7 @@ def test_another_tlc_is_used_on_request_only_and_with_a_note(tmp_path: Path) -> 
         tools.find_tlc({"TLA2TOOLS_JAR": str(tmp_path / "none.jar")})
 
 
-def test_the_wheels_jar_must_be_the_pinned_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tlc_jar_from_the_wheel_must_match_the_pinned_one(monkeypatch: pytest.MonkeyPatch) -> None:
     assert tools.find_tlc({})[1] == ()
     monkeypatch.setattr(tools, "PINNED_TLC_SHA256", "0" * 64)
     with pytest.raises(TlaError, match="is pinned"):

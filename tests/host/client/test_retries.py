@@ -12,17 +12,17 @@ from tests.support.mail import Mail
 
 
 class Unhosted(Mail):
-    """Was left out of `actors`."""
+    """An actor type that no host serves."""
 
 
-async def test_an_unservable_call_is_logged_once_before_its_deadline(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unservable_call_is_logged_once_before_deadline(caplog: pytest.LogCaptureFixture) -> None:
     async with ActorTestCluster(actors=[Mail]) as cluster:
         router = Router(cluster="nowhere:1", system=cluster._make_system("router"))
         host = Host(
             listen="a:1", cluster="nowhere:1", actors=[Mail], store=MemoryStore(), system=cluster._make_system("a")
         )
         for client, cause in (
-            (cluster.client, "no host serves actor type Unhosted in namespace test: its hosts serve Mail"),
+            (cluster.client, "no host serves actor type Unhosted in namespace default: its hosts serve Mail"),
             (router.client, "has not started its host or router: use `async with`"),
             (host.client, "has not started its host or router: use `async with`"),
         ):

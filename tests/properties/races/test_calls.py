@@ -21,8 +21,8 @@ from callboard.testing.virtual_time import advance, compute, settle
 from callboard.transport import Server, ServerCall, ServerLimits, Service, Status
 from callboard.util.changes import ChangeNotifier
 from tests.support.call_handlers import TaskHandler
-from tests.support.races.held import Event, nothing
-from tests.support.races.machine import Machine, guarantees_hold
+from tests.support.races.held import Event, do_nothing
+from tests.support.races.machine import Machine, make_race_test
 
 HOSTS = {number: HostEntry(number, f"h{number}", f"h{number}:1") for number in (1, 2, 3)}
 BYTES_MAX = 1 << 20
@@ -32,7 +32,7 @@ STREAMED = 3
 class Callers(Machine):
     """A call runs at most once, gets its own reply, and has not run if its error is definite.
 
-    It fails only if a fault affects it, and its turn is cancelled when its caller gives up. The machine is the client's
+    A call fails only under a fault, and its turn is cancelled when its caller gives up. The machine is the client's
     `TableSource`.
     """
 
@@ -91,7 +91,7 @@ class Callers(Machine):
                 assert results is not None
                 await results.wait_until_read(lambda: None)
                 await results.put(request.arguments)
-            await self.gate.access("turn", nothing)
+            await self.gate.run("turn", do_nothing)
         finally:
             self.running.remove(number)
         return request.arguments
@@ -129,10 +129,10 @@ class Callers(Machine):
     async def _read(self, results: Results | None, read: list[bytes]) -> None:
         while results is not None and (result := await results.take()) is not None:
             read.append(result)
-            await self.gate.access("reader", nothing)
+            await self.gate.run("reader", do_nothing)
 
     def has_cause(self, number: int, error: CallError) -> bool:
-        """Whether a call may fail before its deadline."""
+        """Return whether an injected fault explains why a call failed before its deadline."""
         return number in self.may_fail and isinstance(error, OutcomeUnknownError)
 
     def events(self) -> Iterator[Event]:
@@ -141,7 +141,9 @@ class Callers(Machine):
             yield "cancelled", number, self.calls[number].cancel
 
     async def check(self) -> None:
-        assert self.ran.isdisjoint(self.not_run), "a call ran despite a definite error"
+        assert self.ran.isdisjoint(self.not_run), (
+            f"calls {self.ran.intersection(self.not_run)} ran despite a definite error"
+        )
 
     def check_at_rest(self) -> None:
         self.broken = False
@@ -153,12 +155,12 @@ class Callers(Machine):
 
     async def end(self) -> None:
         await advance(CallSettings().pause_max_ms + 1)
-        assert not self.open_calls(), "a call is not served"
+        assert not self.open_calls(), f"calls {self.open_calls()} were never served"
         await self.check_reuse()
         for served in self.served:
             served.retire()
         await settle()
-        assert not self.served, "a stream on which nothing runs does not end"
+        assert not self.served, "an idle stream stayed open after it was retired"
         await self.client.close()
         for server in self.servers.values():
             await server.stop(0)
@@ -203,7 +205,7 @@ class OneStream(Callers):
             assert self.running <= set(self.open_calls()), "a turn continues after its caller gave up"
 
 
-test_calls_on_one_stream = guarantees_hold(OneStream, scripts=400)
+test_calls_tolerate_a_stream_that_stalls_closes_or_breaks = make_race_test(OneStream, scripts=400)
 
 
 class Redirections(Callers):
@@ -217,7 +219,7 @@ class Redirections(Callers):
         """The newest version, and the owner in it."""
         self.known = dict.fromkeys(HOSTS, self.table)
         self.former: int | None = None
-        """The host where the actor, which has moved, finishes a turn."""
+        """The former owner, while the moved actor finishes a turn there."""
         self.began_ms, self.news = self.loop.now_ms(), 0
         await super().begin()
 
@@ -261,7 +263,9 @@ class Redirections(Callers):
     async def check(self) -> None:
         await super().check()
         pauses = (self.loop.now_ms() - self.began_ms) // CallSettings().pause_ms
-        assert max(self.attempts.values(), default=0) <= 3 * (1 + self.news + pauses), "a call is tried without a pause"
+        assert max(self.attempts.values(), default=0) <= 3 * (1 + self.news + pauses), (
+            "a call was retried without backoff"
+        )
 
     async def end(self) -> None:
         self.former = None
@@ -270,7 +274,7 @@ class Redirections(Callers):
         await super().end()
 
 
-test_a_call_finds_the_owner = guarantees_hold(Redirections, scripts=150)
+test_a_call_finds_the_owner = make_race_test(Redirections, scripts=150)
 
 
 # -- regressions -----------------------------------------------------------------------------------------------------
@@ -289,14 +293,14 @@ async def test_expired_call_is_not_sent() -> None:
     await settle()
     compute(200)
     await asyncio.sleep(0)
-    machine.gate.free()  # the writer resumes after the call's timer, and before its caller
+    machine.gate.release()  # the writer resumes after the call's timer, and before its caller
     await settle()
     assert (machine.ran, machine.not_run) == ({0, 1}, {2})
     await machine.end()
 
 
 @pytest.mark.virtual_time
-async def test_call_abandoned_before_start() -> None:
+async def test_call_can_be_cancelled_before_the_host_starts_it() -> None:
     machine = OneStream()
     await machine.begin()
     machine.call()
@@ -306,15 +310,15 @@ async def test_call_abandoned_before_start() -> None:
     await settle()
     machine.calls[1].cancel()
     await settle()
-    machine.gate.free()  # the host reads the call and its end in one iteration
+    machine.gate.release()  # the host reads the call and its end in one iteration
     await machine.end()
 
 
 @pytest.mark.virtual_time
-async def test_stream_aborted_before_start() -> None:
+async def test_stream_can_be_aborted_before_it_starts() -> None:
     machine = OneStream()
     await machine.begin()
-    machine.gate.free()
+    machine.gate.release()
     machine.call()
     while not machine.client.pool._open:  # noqa: ASYNC110
         await asyncio.sleep(0)
@@ -323,7 +327,7 @@ async def test_stream_aborted_before_start() -> None:
 
 
 @pytest.mark.virtual_time
-async def test_redirect_needs_no_pause() -> None:
+async def test_redirect_is_followed_without_backoff() -> None:
     machine = Redirections()
     await machine.begin()
     machine._move(2, None)

@@ -1,4 +1,4 @@
-"""Every store operation of an actor, held while the actor moves, the lease expires or the caller gives up."""
+"""Suspends each store operation of an actor while the actor moves, the lease expires or the caller gives up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from callboard.testing.virtual_time import advance, settle
 from harness.seeded_bugs import BUGS, inject_bug
 from tests.properties.races.one_host import OneHost
 from tests.support.races.held import Event
-from tests.support.races.machine import guarantees_hold, play
+from tests.support.races.machine import make_race_test, play
 from tests.support.single_host import SETTINGS
 
 OPERATIONS: dict[str, Callable[[Ledger], Awaitable[object]]] = {
@@ -129,11 +129,11 @@ class LostGrants(OneHost):
         await super().end()
 
 
-test_no_access_begins_without_a_grant = guarantees_hold(LostGrants, scripts=30)
+test_no_access_begins_without_a_grant = make_race_test(LostGrants, scripts=30)
 
 
 def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> bool:
-    """Queue an operation behind a slow save, answer `position` accesses, and disrupt the next one if there is one."""
+    """Queue an operation behind a slow save, release `position` accesses, and disrupt the next one if there is one."""
     reached = False
 
     class Trial(LostGrants):
@@ -156,7 +156,7 @@ def disrupt_at(position: int, caller: str, operation: str, disruption: str) -> b
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_disruption_at_each_access(operation: str) -> None:
+def test_store_is_not_accessed_after_grant_is_lost_mid_operation(operation: str) -> None:
     callers = ("in_turn",) if operation == "delete" else CALLERS  # a task may not delete
     for caller, disruption in product(callers, DISRUPTIONS):
         accesses = next(each for each in count() if not disrupt_at(each, caller, operation, disruption))
@@ -164,9 +164,9 @@ def test_disruption_at_each_access(operation: str) -> None:
 
 
 @pytest.mark.catches("save_checks_the_lease_before_the_lock")
-def test_finds_save_checks_the_lease_before_the_lock() -> None:
+def test_queued_save_that_runs_after_losing_the_grant_is_detected() -> None:
     with (
         inject_bug(BUGS["save_checks_the_lease_before_the_lock"]),
         pytest.raises(AssertionError, match="commit begins without"),
     ):
-        test_disruption_at_each_access("save")
+        test_store_is_not_accessed_after_grant_is_lost_mid_operation("save")

@@ -182,6 +182,7 @@ def machine(kind: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+@pytest.mark.hypothesis
 def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
     limits = settings(max_examples=settings().max_examples // 2, stateful_step_count=8)
     run_state_machine_as_test(machine, settings=limits)  # type: ignore[arg-type]  # any factory works
@@ -189,12 +190,12 @@ def test_batches_are_serializable(machine: Callable[[], BatchMachine]) -> None:
 
 @pytest.mark.parametrize("kind", ["postgres"])
 @pytest.mark.catches("batch_uses_one_namespace")
-def test_finds_batch_uses_one_namespace(machine: Callable[[], BatchMachine]) -> None:
+def test_batched_request_in_the_wrong_namespace_is_detected(machine: Callable[[], BatchMachine]) -> None:
     assert_finds(machine, "batch_uses_one_namespace", "no order explains")
 
 
 @pytest.mark.catches("update_ignores_token")
-def test_finds_update_ignores_token(database_server: PostgresServer) -> None:
+def test_update_that_ignores_the_fencing_token_is_detected(database_server: PostgresServer) -> None:
     store = PostgresStore(database_server.new_database(), timeout_ms=60_000)
     with asyncio.Runner() as runner, inject_bug(BUGS["update_ignores_token"]):  # `open` installs the functions
         runner.run(store.open())

@@ -12,7 +12,7 @@ from itertools import chain
 from attrs import frozen
 
 from callboard.cli.doctor.fleet_rules import check_addresses, check_leases, check_slot_counts
-from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections
+from callboard.cli.doctor.host_rules import FINDINGS_MAX, RENEW, check_hosts, describe_rejections, describe_symptom
 from callboard.cli.doctor.link_rules import check_links
 from callboard.cli.doctor.reports import (
     DiagnosticReport,
@@ -39,7 +39,6 @@ from callboard.core.state.slot_records import EARLIER_HOSTS
 from callboard.core.state.versions import Policy
 from callboard.protos.generated import admin_pb2
 from callboard.server.degradation import Degradation
-from callboard.server.hosts.history import list_recent_losses
 from callboard.server.hosts.views import UNSERVED_TYPES_MAX
 
 SERVES = "The cluster is serving:"
@@ -157,7 +156,7 @@ def _find_newest(found: DiagnosticReport) -> admin_pb2.StatusReply:
 def _is_closed(found: DiagnosticReport) -> bool:
     """Return whether the group is closed to hosts, according to the most up-to-date replica."""
     newest = _find_newest(found)
-    return bool(newest.epoch) and newest.admission != admin_pb2.ADMISSION_OPEN
+    return bool(newest.epoch) and newest.group_state != admin_pb2.GROUP_STATE_OPEN
 
 
 def list_recent_events(found: DiagnosticReport) -> list[str]:
@@ -166,7 +165,7 @@ def list_recent_events(found: DiagnosticReport) -> list[str]:
         f"host {each.full_name} was lost {format_times(len(lost))}, last {format_age(lost[-1].ago_s)}: "
         f"{lost[-1].reason}"
         for each in found.hosts
-        if each.departed is not None and not each.departed.has_vanished and not list_recent_losses(each.departed)
+        if each.departed is not None and not describe_symptom(each, found)
         if (lost := [departure for departure in each.departed.departures if departure.is_loss])
     ]
     return [
@@ -396,7 +395,7 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
     if not _is_closed(found):
         return
     newest = _find_newest(found)
-    if newest.admission == admin_pb2.ADMISSION_MOVED:
+    if newest.group_state == admin_pb2.GROUP_STATE_MOVED:
         addresses = ",".join(newest.successor_addresses)
         yield Finding(
             f"This replica group is retired: the cluster has moved to {addresses}.",
@@ -405,7 +404,7 @@ def _check_restore(found: DiagnosticReport) -> Iterator[Finding]:
             "with its addresses. Check the new group:",
             f"callboard doctor --address {addresses}",
         )
-    elif newest.admission == admin_pb2.ADMISSION_AWAITING_RESTORE:
+    elif newest.group_state == admin_pb2.GROUP_STATE_AWAITING_RESTORE:
         yield Finding(
             "This group is empty and waiting for a restore.",
             "To move a cluster here, or to finish an interrupted move, use `callboard resize`. To start a new "

@@ -53,6 +53,8 @@ from callboard.util.permits import Permits
 
 Result = TypeVar("Result")
 
+DEFAULT_FILE = "callboard-state.db"
+"""The store of a host that is given none, in its working directory."""
 FORMAT = 1
 """The format version of new stores. Existing stores keep theirs, so that older hosts can still use them."""
 _ADDED = (
@@ -158,14 +160,12 @@ class SqliteStore(StateStore):
     Args:
         path: The database file, which is created if necessary.
         timeout_ms: How long to wait for a database lock.
-
-    Attributes:
-        rejected: The number of operations rejected for a stale fencing token.
     """
 
     def __init__(self, path: str | Path, *, timeout_ms: int = 5000) -> None:
         self.path = Path(path)
         self.rejected = 0
+        """The number of operations rejected for a stale fencing token."""
         self._timeout_ms = timeout_ms
         self._thread = _create_thread()
         self._waiting = Permits("store accesses", WAITING_MAX)
@@ -269,6 +269,7 @@ class SqliteStore(StateStore):
             raise StoreUnavailableError(text)
         self._use_wal(connection)
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # only affects macOS; see `portability.sync`
         if connection.execute(_LACKS_SCHEMA).fetchone()[0]:
             connection.executescript(f"BEGIN IMMEDIATE; {_SCHEMA} COMMIT")
         connection.execute("BEGIN IMMEDIATE")
