@@ -22,6 +22,22 @@ def _wrap(label: str, text: str) -> str:
     return textwrap.fill(printable, 80, initial_indent=f"  {label:<14}", subsequent_indent=" " * 16)
 
 
+def _abridge(exchange: list[tuple[float, str, str]]) -> list[tuple[float, str, str]]:
+    """Return the last messages, and the renewal that each reply among them answers."""
+    # Idle renewals and polls would push out the messages that matter, so keep only the first and last of each.
+    keys = [re.sub(r"number: \d+", "", text) for _, _, text in exchange]
+    shown = set([i for i, key in enumerate(keys) if key not in keys[:i] or key not in keys[i + 1 :]][-MESSAGES_SHOWN:])
+    renewals: dict[str, int] = {}
+    for i, (_, _, text) in enumerate(exchange):
+        if match := re.match(r"(renewal|reply).*? number: (\d+)", text):
+            kind, number = match.groups()
+            if kind == "renewal":
+                renewals[number] = i
+            elif i in shown and number in renewals:
+                shown.add(renewals[number])
+    return [exchange[i] for i in sorted(shown)]
+
+
 def describe(case: Case, report: Report) -> str:
     """Return the verdict and, unless the case passed, the evidence."""
     lines = [f"{report.verdict:<16}{case.name}"]
@@ -30,22 +46,22 @@ def describe(case: Case, report: Report) -> str:
     if report.verdict in {Verdict.FAILED, Verdict.ERROR}:
         if report.exchange:
             lines += [_wrap("rule", case.rule), _wrap("TLA+ action", case.action)]
-            # Idle renewals and polls would push out the messages that matter.
-            keys = [re.sub(r"number: \d+", "", text) for _, _, text in report.exchange]
-            kept = [each for i, each in enumerate(report.exchange) if keys[i] not in {*keys[:i]} & {*keys[i + 1 :]}]
-            lines.append(_wrap("exchange", "the last messages; of similar ones, only the first and last"))
-            lines += [_wrap(f"{at_s:5.2f}s {sender}", text) for at_s, sender, text in kept[-MESSAGES_SHOWN:]]
+            lines.append(_wrap("exchange", "the last messages; most repetitions are omitted"))
+            lines += [_wrap(f"{at_s:5.2f}s {sender}", text) for at_s, sender, text in _abridge(report.exchange)]
         lines += [_wrap("output", line[:300]) for line in report.output.splitlines()[-15:] if line.strip()]
     return "\n".join(lines)
 
 
 async def _run(cases: list[Case], command: Sequence[str], jobs: int, timeout_s: int) -> Counter[str]:
     verdicts, slots = Counter[str](), asyncio.Semaphore(jobs)
+    names: dict[Verdict, list[str]] = {}
 
     async def run(case: Case) -> None:
         async with slots:
             report = await Trial(case, command, timeout_s).run()
         verdicts[report.verdict] += 1
+        if report.verdict is not Verdict.PASSED:
+            names.setdefault(report.verdict, []).append(case.name)
         click.echo(describe(case, report))
 
     await run(cases[0])
@@ -53,7 +69,10 @@ async def _run(cases: list[Case], command: Sequence[str], jobs: int, timeout_s: 
         verdicts["not run"] = len(cases) - 1
     else:
         await asyncio.gather(*map(run, cases[1:]))
-    return +verdicts
+    click.echo(", ".join(f"{count} {verdict}" for verdict, count in verdicts.items() if count))
+    for verdict, listed in names.items():
+        click.echo(_wrap(verdict, ", ".join(listed)))
+    return verdicts
 
 
 @click.command(context_settings={"allow_interspersed_args": False}, epilog=f"Cases: {', '.join(CASES)}.")
@@ -69,7 +88,6 @@ def main(names: tuple[str, ...], jobs: int, timeout: int, program: tuple[str, ..
     cases = [CASES[name] for name in names or CASES]
     click.echo(f"Running {len(cases)} of {len(CASES)} cases, each with a new process")
     verdicts = asyncio.run(_run(cases, program, jobs, timeout))
-    click.echo(", ".join(f"{count} {verdict}" for verdict, count in verdicts.items()))
     sys.exit(1 if verdicts[Verdict.FAILED] or verdicts[Verdict.ERROR] else 3 if verdicts[Verdict.INCONCLUSIVE] else 0)
 
 

@@ -57,6 +57,14 @@ def _resume_replies(leader: Leader) -> None:
     leader.reply()
 
 
+async def _change_leader(trial: Trial, leader: Leader) -> None:
+    """Make the host report to a new leader, which repeats no earlier grant."""
+    host = leader.host
+    leader.disconnect()
+    leader.session, leader.epoch, leader.offers, host.known_number = Session(), leader.epoch + 1, {}, 0
+    await trial.until(lambda: host.known_number and host.renewals[-1].epoch == leader.epoch, "a new epoch's report")
+
+
 def _require_running(turn: Call, at_s: float | None = None) -> None:
     if (at_s or monotonic()) > turn.ends_s:
         raise Ended(Verdict.INCONCLUSIVE, f"the turn of {turn.actor} may have ended before the step that needed it")
@@ -129,11 +137,9 @@ async def moved_cluster(trial: Trial, leader: Leader) -> None:
 async def leader_change(trial: Trial, leader: Leader) -> None:
     """Keep grants and turns across a reconnect, and report them to the new leader, even in a draining slot."""
     await trial.join(0, 1)
-    host, turn = leader.host, await trial.begin(0, 3000)
+    turn = await trial.begin(0, 3000)
     await trial.install(0)
-    leader.disconnect()
-    leader.session, leader.epoch, leader.offers, host.known_number = Session(), leader.epoch + 1, {}, 0
-    await trial.until(lambda: host.known_number and host.renewals[-1].epoch == leader.epoch, "a new epoch's report")
+    await _change_leader(trial, leader)
     _require_running(turn)
     await trial.serves(1)
     await trial.ends(turn, "a result")
@@ -402,7 +408,7 @@ async def stale_turn(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.Accept")
 async def grant_matches_table(trial: Trial, leader: Leader) -> None:
-    """Serve only granted slots. Accept each slot of a span only if you own it and its `since` equals the grant's."""
+    """Serve only granted slots. Accept each only if you own it in its actor type's table, with an equal `since`."""
     await trial.join()
     late, partial = leader.make_span(1), leader.make_span(4, count=2)
     await trial.install(1, 3, 5)
@@ -411,6 +417,7 @@ async def grant_matches_table(trial: Trial, leader: Leader) -> None:
     partial = evolve(partial, fence=leader.offers.pop(4).span.fence)  # no reply repeats it
     await trial.serves(OBSERVER)
     leader.push(late, leader.make_span(2, since=leader.view.version + 1), leader.make_span(3), partial)
+    leader.push(leader.make_span(0, actor_type="Other"))
     await trial.renewals(2)  # another table would end a grant with the wrong `since` before it is reported
     await trial.rejects(0, 1, 2)
     await trial.serves(4)
@@ -429,11 +436,14 @@ async def live_grant(trial: Trial, leader: Leader) -> None:
 
 @case("RetainedActors.Serve")
 async def excluded_actors(trial: Trial, leader: Leader) -> None:
-    """Serve a slot except for the actors in `without`, and report that list as later grants shorten it."""
+    """Serve a slot except for the actors in `without`, even under a new leader. Report the list as it shrinks."""
     await trial.join()
     leader.grant(0, without=(trial.actor(0, "a"), trial.actor(0, "b")), retained_by=(PEER.incarnation,) * 2)
     host, grant = leader.host, leader.offers[0]
     await trial.serves(0, "c")
+    await _change_leader(trial, leader)
+    await trial.rejects(0)
+    leader.offers[0] = grant
     for name in "ab":
         leader.push(leader.make_span(0, fence=1))  # another grant's list says nothing about this one
         await trial.install()
@@ -547,6 +557,11 @@ async def call_stream(trial: Trial, _leader: Leader) -> None:
     await trial.ends(await trial.call(OBSERVER, on=stream, method="missing"), "BAD_CALL")
 
 
+async def _check_exclusive(trial: Trial, call: Call) -> None:
+    await trial.ends(call, "a result", *NOT_RUN)
+    forbid(call.result and call.actor in call.result.running, f"two turns of {call.actor} ran at the same time")
+
+
 @case("ExclusiveTurns.EndTurn")
 async def one_turn(trial: Trial, _leader: Leader) -> None:
     """Run one turn of an actor at a time. A cancelled turn keeps its actor until it really ends."""
@@ -557,14 +572,13 @@ async def one_turn(trial: Trial, _leader: Leader) -> None:
     calls = [await trial.call(slot, 100) for slot in (0, 0, 1, 2)]
     _require_running(turns[0])
     for call in calls:
-        await trial.ends(call, "a result", *NOT_RUN)
-        forbid(call.result and call.actor in call.result.running, f"two turns of {call.actor} ran at the same time")
+        await _check_exclusive(trial, call)
 
 
 @case("ExclusiveTurns.EndTurn")
 async def abandoned_call(trial: Trial, _leader: Leader) -> None:
-    """Cancel a call at its timeout, when its stream breaks, and when its number is in `given_up`."""
-    await trial.join(0, 1, 2)
+    """Cancel a call at its timeout, on `given_up`, or when its stream breaks. It keeps its actor until it ends."""
+    await trial.join(0, 1, 2, 3)
     given_up, broken, timed_out = await trial.begin(0), await trial.begin(1), await trial.begin(2, timeout_ms=1500)
     await trial.write(given_up.stream, given_up=[1])
     broken.stream.grpc.close()
@@ -572,6 +586,11 @@ async def abandoned_call(trial: Trial, _leader: Leader) -> None:
     await trial.cancels(broken, "when its stream broke")
     await trial.cancels(timed_out, "at its timeout")
     forbid(timed_out.outcome in NOT_RUN, f"a call that ran failed with {timed_out.outcome}")
+    shielded = await trial.begin(3, 2000, mode="shielded")
+    shielded.stream.grpc.close()
+    call = await trial.call(3)
+    _require_running(shielded)
+    await _check_exclusive(trial, call)
 
 
 @case("ExclusiveTurns.Admit")

@@ -14,9 +14,10 @@ import pytest
 from attrs import evolve
 
 from harness.cluster.processes import open_channel, run_command, wait_until
+from harness.hostcheck.__main__ import describe
 from harness.hostcheck.cases import CASES
 from harness.hostcheck.leader import Leader
-from harness.hostcheck.trial import Trial, Verdict
+from harness.hostcheck.trial import Report, Trial, Verdict
 
 pytestmark = pytest.mark.slow
 HOST = [sys.executable, "-m", "harness.hostcheck.python_host"]
@@ -46,6 +47,15 @@ async def test_failure_shows_rule_action_and_exchange() -> None:
     for text in ("violation:", "Keep all 64 bits", "ExclusiveHandoff.Install", "leader welcome {", "host   renewal {"):
         assert text in result.stdout
     assert max(map(len, result.stdout.splitlines())) <= 80
+    assert result.stdout.splitlines()[-1].split() == ["FAILED", "large_numbers"]
+
+
+def test_failure_shows_the_answered_renewal() -> None:
+    exchange = [(0.0, "host", f"renewal {{ number: {number} }}") for number in range(1, 5)]
+    exchange.append((1.0, "leader", "reply { number: 2 }"))
+    text = describe(CASES["late_reply"], Report(Verdict.FAILED, "", exchange, ""))
+    assert "renewal { number: 2 }" in text
+    assert "renewal { number: 3 }" not in text
 
 
 async def test_noisy_program_and_its_daemon_are_killed(tmp_path: Path) -> None:
