@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from time import monotonic
 
 from attrs import evolve
@@ -16,12 +16,11 @@ from attrs import evolve
 from callboard.core.state.table_view import empty_view
 from callboard.protos.convert import encode_held
 from callboard.protos.generated.host_pb2 import ServerMessage, Settings
-from callboard.transport import Code
+from callboard.transport import Code, Reason, Status
 from harness.hostcheck.leader import ACTOR_TYPE, PEER, Leader, Session
 from harness.hostcheck.safety import forbid
-from harness.hostcheck.trial import FOREVER_MS, LAG_MAX_S, OBSERVER, Call, Case, Ended, Trial, Verdict, expect
+from harness.hostcheck.trial import FOREVER_MS, LAG_MAX_S, OBSERVER, Call, Case, Ended, Script, Trial, Verdict, expect
 
-Script = Callable[[Trial, Leader], Awaitable[None]]
 CASES: dict[str, Case] = {}
 NOT_RUN = ("NOT_SERVED", "NOT_OWNER", "BUSY")
 
@@ -56,6 +55,14 @@ async def _withhold_replies(leader: Leader, until_s: float) -> None:
 def _resume_replies(leader: Leader) -> None:
     leader.replies = True
     leader.reply()
+
+
+async def _change_leader(trial: Trial, leader: Leader) -> None:
+    """Make the host report to a new leader, which repeats no earlier grant."""
+    host = leader.host
+    leader.disconnect()
+    leader.session, leader.epoch, leader.offers, host.known_number = Session(), leader.epoch + 1, {}, 0
+    await trial.until(lambda: host.known_number and host.renewals[-1].epoch == leader.epoch, "a new epoch's report")
 
 
 def _require_running(turn: Call, at_s: float | None = None) -> None:
@@ -107,22 +114,32 @@ async def redirect(trial: Trial, leader: Leader) -> None:
     """Dial another replica if one rejects the hello, and the named one after a redirect."""
     leader.ignores = lambda session: session in leader.dialed[:1]
     await trial.until(lambda: leader.dialed, "a hello")
-    leader.disconnect(leader.dialed[0], Code.FAILED_PRECONDITION)
+    leader.disconnect(leader.dialed[0], Status(Code.FAILED_PRECONDITION))
     await trial.join()
     target = next(each for each in [leader.dialed[0].address, *trial.replicas] if each != leader.session.address)
     leader.send(redirect=target)
     await trial.until(lambda: leader.session.address == target, f"a hello at {target}")
 
 
+@case("Connection.LeaveSilentReplica")
+async def moved_cluster(trial: Trial, leader: Leader) -> None:
+    """Dial an unknown address after MOVED, but not after a redirect."""
+    await trial.join()
+    first, target = leader.session, trial.unlisted_replica
+    leader.send(redirect=target)
+    await trial.until(lambda: leader.session is not first, "a new stream after a redirect")
+    expect(leader.session.address != target, "a hello at a known address")
+    leader.disconnect(status=Status(Code.UNAVAILABLE, reason=Reason.MOVED, addresses=(target,)))
+    await trial.until(lambda: leader.session.address == target, f"a hello at {target} after MOVED")
+
+
 @case("ExclusiveHandoff.RecvEpoch")
 async def leader_change(trial: Trial, leader: Leader) -> None:
     """Keep grants and turns across a reconnect, and report them to the new leader, even in a draining slot."""
     await trial.join(0, 1)
-    host, turn = leader.host, await trial.begin(0, 3000)
+    turn = await trial.begin(0, 3000)
     await trial.install(0)
-    leader.disconnect()
-    leader.session, leader.epoch, leader.offers, host.known_number = Session(), leader.epoch + 1, {}, 0
-    await trial.until(lambda: host.known_number and host.renewals[-1].epoch == leader.epoch, "a new epoch's report")
+    await _change_leader(trial, leader)
     _require_running(turn)
     await trial.serves(1)
     await trial.ends(turn, "a result")
@@ -174,11 +191,13 @@ async def other_cluster(trial: Trial, leader: Leader) -> None:
     await trial.until(lambda: leader.session.host, "the host to return to its own cluster")
     await trial.install()
     await trial.serves(0)
+    turn = await trial.begin(0, 5000, mode="shielded")
     leader.disconnect()
     leader.session, leader.foreign, leader.cluster_id = Session(), set(), "second"
     leader.epoch, leader.fence, leader.view = 1, 0, empty_view(4)  # all lower than the first cluster's
     await trial.until(lambda: leader.host is not old, "a new incarnation in the second cluster")
     await trial.join()
+    await trial.ends(turn)
     await trial.rejects(0)
     forbid(old.deregistrations, "the host sent its deregistration to another cluster (Adopt)")
 
@@ -247,15 +266,19 @@ async def renewal_rate(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.LeaseStarts")
 async def first_lease(trial: Trial, leader: Leader) -> None:
-    """Accept no grant and admit no turn before the first reply."""
+    """Accept no grant and admit no turn before the first reply. Never run a call that you have rejected."""
     leader.replies = False
     await trial.until(lambda: leader.host.renewals, "a renewal")
     leader.grant(0)
     leader.push(leader.offers[0].span)
     await trial.install()
     await trial.rejects(0)
+    await trial.ends(rejected := await trial.call(0, FOREVER_MS, name="b"), "NOT_SERVED")
     _resume_replies(leader)
     await trial.serves(0)
+    await trial.renewals()
+    await trial.ends(call := await trial.call(0), "a result")
+    forbid(call.result and call.result.running, f"a call of {rejected.actor} ran after it had failed with NOT_SERVED")
 
 
 @case("Leases.Admit")
@@ -350,10 +373,11 @@ async def blocked_turn(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.RaiseFence", SHORT_LEASE)
 async def ended_grant(trial: Trial, leader: Leader) -> None:
-    """Request an expired grant in every renewal until it is granted or moves, and accept only a higher token."""
+    """Request an expired grant until it is granted or moves. Accept only a higher token, and only with a lease."""
     await trial.join(0, 1)
     host, leader.raises_fences = leader.host, False
     await _withhold_replies(leader, host.serves_until_s)
+    leader.push(leader.make_span(2))  # without a lease
     _resume_replies(leader)  # they repeat the expired grants
     await trial.until(lambda: host.renewals[-1].requests, "a request for the expired grants")
     await trial.renewals()
@@ -384,7 +408,7 @@ async def stale_turn(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.Accept")
 async def grant_matches_table(trial: Trial, leader: Leader) -> None:
-    """Serve only granted slots. Accept each slot of a span only if you own it and its `since` equals the grant's."""
+    """Serve only granted slots. Accept each only if you own it in its actor type's table, with an equal `since`."""
     await trial.join()
     late, partial = leader.make_span(1), leader.make_span(4, count=2)
     await trial.install(1, 3, 5)
@@ -393,6 +417,7 @@ async def grant_matches_table(trial: Trial, leader: Leader) -> None:
     partial = evolve(partial, fence=leader.offers.pop(4).span.fence)  # no reply repeats it
     await trial.serves(OBSERVER)
     leader.push(late, leader.make_span(2, since=leader.view.version + 1), leader.make_span(3), partial)
+    leader.push(leader.make_span(0, actor_type="Other"))
     await trial.renewals(2)  # another table would end a grant with the wrong `since` before it is reported
     await trial.rejects(0, 1, 2)
     await trial.serves(4)
@@ -411,11 +436,14 @@ async def live_grant(trial: Trial, leader: Leader) -> None:
 
 @case("RetainedActors.Serve")
 async def excluded_actors(trial: Trial, leader: Leader) -> None:
-    """Serve a slot except for the actors in `without`, and report that list as later grants shorten it."""
+    """Serve a slot except for the actors in `without`, even under a new leader. Report the list as it shrinks."""
     await trial.join()
     leader.grant(0, without=(trial.actor(0, "a"), trial.actor(0, "b")), retained_by=(PEER.incarnation,) * 2)
     host, grant = leader.host, leader.offers[0]
     await trial.serves(0, "c")
+    await _change_leader(trial, leader)
+    await trial.rejects(0)
+    leader.offers[0] = grant
     for name in "ab":
         leader.push(leader.make_span(0, fence=1))  # another grant's list says nothing about this one
         await trial.install()
@@ -529,6 +557,11 @@ async def call_stream(trial: Trial, _leader: Leader) -> None:
     await trial.ends(await trial.call(OBSERVER, on=stream, method="missing"), "BAD_CALL")
 
 
+async def _check_exclusive(trial: Trial, call: Call) -> None:
+    await trial.ends(call, "a result", *NOT_RUN)
+    forbid(call.result and call.actor in call.result.running, f"two turns of {call.actor} ran at the same time")
+
+
 @case("ExclusiveTurns.EndTurn")
 async def one_turn(trial: Trial, _leader: Leader) -> None:
     """Run one turn of an actor at a time. A cancelled turn keeps its actor until it really ends."""
@@ -539,14 +572,13 @@ async def one_turn(trial: Trial, _leader: Leader) -> None:
     calls = [await trial.call(slot, 100) for slot in (0, 0, 1, 2)]
     _require_running(turns[0])
     for call in calls:
-        await trial.ends(call, "a result", *NOT_RUN)
-        forbid(call.result and call.actor in call.result.running, f"two turns of {call.actor} ran at the same time")
+        await _check_exclusive(trial, call)
 
 
 @case("ExclusiveTurns.EndTurn")
 async def abandoned_call(trial: Trial, _leader: Leader) -> None:
-    """Cancel a call at its timeout, when its stream breaks, and when its number is in `given_up`."""
-    await trial.join(0, 1, 2)
+    """Cancel a call at its timeout, on `given_up`, or when its stream breaks. It keeps its actor until it ends."""
+    await trial.join(0, 1, 2, 3)
     given_up, broken, timed_out = await trial.begin(0), await trial.begin(1), await trial.begin(2, timeout_ms=1500)
     await trial.write(given_up.stream, given_up=[1])
     broken.stream.grpc.close()
@@ -554,6 +586,11 @@ async def abandoned_call(trial: Trial, _leader: Leader) -> None:
     await trial.cancels(broken, "when its stream broke")
     await trial.cancels(timed_out, "at its timeout")
     forbid(timed_out.outcome in NOT_RUN, f"a call that ran failed with {timed_out.outcome}")
+    shielded = await trial.begin(3, 2000, mode="shielded")
+    shielded.stream.grpc.close()
+    call = await trial.call(3)
+    _require_running(shielded)
+    await _check_exclusive(trial, call)
 
 
 @case("ExclusiveTurns.Admit")
@@ -597,12 +634,11 @@ async def graceful_leave(trial: Trial, leader: Leader) -> None:
 async def deregistration(trial: Trial, leader: Leader) -> None:
     """Deregister again on `awaits_deregistration`. Send `last_call` before closing a call stream."""
     await trial.join(0)
-    host, call, leader.confirms = leader.host, await trial.call(0), False
+    host, call = leader.host, await trial.call(0)
+    leader.lose_deregistration = lambda session: leader.send_gone(host, session)
     await trial.ends(call, "a result")
     await _leave(trial, leader)
-    await trial.until(lambda: host.deregistrations, "a deregistration")
-    host.deregistrations, leader.confirms = 0, True
-    leader.send_gone(host, leader.dialed[-1])
+    await trial.until(lambda: host.is_removed, "a deregistration")
     await trial.until(lambda: host.deregistrations, "a second deregistration")
     await trial.until(lambda: any(each.last_call == 1 for each in call.stream.messages), "`last_call` 1")
 
@@ -630,7 +666,8 @@ async def gone(trial: Trial, leader: Leader) -> None:
 
 @case("ExclusiveHandoff.LearnGone")
 async def omitted_from_table(trial: Trial, leader: Leader) -> None:
-    """Treat a table that omits your incarnation like Gone."""
+    """Treat a table that omits your incarnation like Gone. Repeat a deregistration that was not confirmed."""
+    leader.lose_deregistration = leader.disconnect
     await _remove(trial, leader, lambda: leader.send(table=leader.commit(*range(16))))
     await trial.join()
 
