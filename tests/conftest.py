@@ -28,7 +28,8 @@ _EXCLUDED = pytest.StashKey[int]()
 _SLOW = [HealthCheck.too_slow, HealthCheck.data_too_large]
 
 pytest_plugins = ["harness.faults.pytest_plugin", "tests.support.claims"]
-pytest.register_assert_rewrite("tests.support.consensus.conformance")  # so that its tests print the compared values
+# So that their assertions print the compared values.
+pytest.register_assert_rewrite("tests.support.consensus.conformance", "tests.support.transcripts")
 
 # Where CI is set, Hypothesis would always draw the same examples. Ours are random without --hypothesis-seed.
 settings.register_profile(

@@ -30,7 +30,8 @@ def check_search(command: str, quoted: str) -> None:
     with inject_bug(BUGS[bug]):
         violation = replay(steps)
     assert violation is not None, f"update the tutorial: {command}"
-    assert f"\n{violation.name}: " in quoted
+    finding = quoted[quoted.index(f"\n{violation.name}: ") :].splitlines()[1]
+    assert re.sub(r"\d+", "N", finding) in re.sub(r"\d+", "N", str(violation))
 
 
 def check_control(command: str, quoted: str) -> None:

@@ -75,7 +75,7 @@ print(add(own.in_thread()))
 router = host(listen=os.environ["CALLBOARD_ADDRESS"]).in_thread()
 print(add(router), add(router), sep="\\n")
 """,
-        r"(Address\w+: .*in use.*\n){2}exit 0",
+        r"(PortInUseError: .*in use.*\n){2}exit 0",
     ),
     "SIGTERM ends the block in order, also if it is repeated": (
         """
