@@ -64,7 +64,9 @@ def test_commands_print_what_is_quoted(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.control
 @pytest.mark.parametrize("name", TUTORIALS)
-def test_search_finds_its_bug(name: str) -> None:
+def test_search_finds_its_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable in ("MAKEFLAGS", "ONLY"):  # `make verify ONLY=controls` would pass its selection on
+        monkeypatch.delenv(variable, raising=False)
     commands = COMMAND.findall((GUIDE / f"{name}.md").read_text())
     ((command, quoted),) = (each for each in commands if each[0].startswith("make properties"))
     assert quoted.splitlines()[0] in run(f"{command} --assume-old=setup-pytest", REPOSITORY)
