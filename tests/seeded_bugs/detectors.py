@@ -15,6 +15,7 @@ import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -143,10 +144,15 @@ def marked_tests(bug: Bug, _limits: Limits) -> Finding:
     """Run the tests that claim the bug with the `catches` marker. All must pass."""
     if not (tests := collect_claims().get(bug.name)):
         return NOT_APPLICABLE
-    command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", *tests]
+    return Finding(all(map(_passes, tests)), ", ".join(tests))
+
+
+@cache  # one test can claim dozens of bugs
+def _passes(test: str) -> bool:
+    command = [sys.executable, "-m", "pytest", "-q", "--hypothesis-seed=0", test]
     # With CI set, a test that lacks a program fails. If it were skipped, the bug would count as caught.
     result = subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "1"}, capture_output=True, check=False)
-    return Finding(result.returncode == 0, ", ".join(tests))
+    return result.returncode == 0
 
 
 def simulator(bug: Bug, limits: Limits) -> Finding:
