@@ -32,7 +32,6 @@ from callboard.host import (
 )
 from callboard.host.actor.definition import ActorType
 from callboard.testing import ActorTestCluster
-from tests.support.mail import Mail
 
 
 class Account(Actor):
@@ -397,6 +396,10 @@ class Totals:
 
 async def yields(self: Actor) -> int:  # type: ignore[misc]
     yield 1
+
+
+class Mail(Actor):
+    pass
 
 
 async def takes_actor(self: Actor, mail: Mail) -> None:
