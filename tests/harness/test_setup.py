@@ -10,10 +10,15 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
+import venv
+from collections.abc import Iterable
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from harness.cluster.processes import DEADLINE_S, REPOSITORY
@@ -36,6 +41,10 @@ case "$*" in
     *) echo "Python 3.11" ;;
 esac
 """
+TARGETS = "demo serve bench model-check prove explore properties faults compare fault-matrix test lint docs"
+"""The make targets that install only some dependency groups."""
+INDIRECT_COMMANDS = {"test": ["pytest -q"], "properties": ["pytest -q tests/properties"], "lint": ["mypy"]}
+"""Arguments of `python -m` that a make target runs, although its recipe does not show them."""
 
 
 class Checkout:
@@ -154,3 +163,67 @@ def test_setup_and_the_package_accept_the_same_pythons(checkout: Checkout, versi
     script.write_text(script.read_text().replace("/usr/bin/python3", "false"))  # never install for real
     code, output = checkout.run("model")
     assert (code, "another Python" not in output) == (0, supported)
+
+
+def list_requirements(group: str) -> list[str]:
+    """Return the requirements of a dependency group, and of the groups that it includes."""
+    requirements = []
+    for entry in tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["dependency-groups"][group]:
+        requirements += [entry] if isinstance(entry, str) else list_requirements(entry["include-group"])
+    return requirements
+
+
+def create_environment(path: Path, requirements: Iterable[str]) -> Path:
+    """Link only these installed packages and their dependencies into a new environment, and return its Python."""
+    venv.create(path, symlinks=True)
+    site = Path(sysconfig.get_path("purelib", "venv", {"base": path}))
+    pending, seen = [(Requirement(each), "") for each in requirements], set[Requirement]()
+    while pending:
+        requirement, extra = pending.pop()
+        if requirement in seen or (requirement.marker and not requirement.marker.evaluate({"extra": extra})):
+            continue
+        seen.add(requirement)
+        package = distribution(requirement.name)
+        pending += [
+            (Requirement(each), extra) for each in package.requires or () for extra in ("", *requirement.extras)
+        ]
+        for name in {file.parts[0] for file in package.files or ()}:
+            if not os.path.lexists(site / name):
+                (site / name).symlink_to(str(package.locate_file(name)))
+    return path / "bin" / "python"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", TARGETS.split())
+def test_target_installs_the_packages_that_it_imports(checkout: Checkout, target: str) -> None:
+    """CI installs every group, so other tests do not notice a package that only a fresh clone lacks."""
+
+    def run(command: str) -> str:
+        environment = {"PATH": os.environ["PATH"]}  # without the variables of an enclosing make, such as ONLY
+        done = subprocess.run(
+            ["bash", "-c", command], cwd=REPOSITORY, env=environment, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, f"{command}\n{done.stdout[-3000:]}{done.stderr}"
+        return done.stdout
+
+    recipe = run(f"make --dry-run {target} PYTHON=python").replace("\\\n", "")
+    for program in ("go", "toxiproxy-server"):
+        checkout.add_program(program, "#!/bin/bash\n")
+    code, output = checkout.run(*re.findall(r"setup\.sh (\w+)", recipe))
+    assert code == 0, output
+    installed = " ".join(checkout.pop_installed())
+    requirements = [each for group in re.findall(r"--group (\S+)", installed) for each in list_requirements(group)]
+    if "-e ." in installed:
+        requirements.append("callboard")
+    python = create_environment(checkout.path / "environment", requirements)
+
+    commands = re.findall(r"^python -m (.*)", recipe, re.MULTILINE)
+    assert commands, recipe
+    for command in commands + INDIRECT_COMMANDS.get(target, []):
+        module = command.split()[0]
+        if module == "pytest":
+            run(f"{python} -m {command} --collect-only")
+        elif module == "mypy":
+            run(f"{python} -m mypy --cache-dir {os.devnull}")
+        else:  # under a name other than __main__, the module does not run its command
+            run(f"{python} -c 'import runpy; runpy.run_module(\"{module}\", alter_sys=True)'")
