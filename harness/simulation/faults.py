@@ -404,6 +404,7 @@ class Faults:
         """Trigger an election."""
         name = self._pick_replica(running.fault).name
         self.world.quiet.exempt(ELECTION)
+        self.world.network.on_election()
         running.effects += self.world.log_of(name).elect(name)
 
     def set_clock(self, running: ActiveFault) -> Undo | None:

@@ -39,7 +39,7 @@ class CountingNetwork(Network):
         super().__init__(random)
         self.stopped: Counter[tuple[str, str]] = Counter()
         """Blocked messages by (sender, receiver)."""
-        self.dialled: Counter[tuple[object, object]] = Counter()
+        self.dialled: Counter[tuple[Any, object]] = Counter()
         """Connection attempts by (client, server). Excludes operators, which reconnect for each request."""
         self.replica_names: Sequence[str] = ()
         self.tcp = Tcp(self)
@@ -52,6 +52,12 @@ class CountingNetwork(Network):
             self.dialled[connection.processes] += 1
             if self.dialled[connection.processes] > self._count_needed(connection.nodes):
                 self._wasted(Waste.DIALLED, " to ".join(connection.nodes))
+
+    def on_election(self) -> None:
+        """Let replicas connect to each other again, because a connection to the leader lasts for one term."""
+        for client, server in list(self.dialled):
+            if client.node in self.replica_names:
+                del self.dialled[client, server]
 
     def _count_needed(self, nodes: tuple[str, str]) -> int:
         """A replica has one connection to a peer for relaying and one for probes."""

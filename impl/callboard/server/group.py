@@ -6,7 +6,7 @@ from callboard.consensus.interface import Engine
 from callboard.core.hosts.replicas import find_cluster_mismatch
 from callboard.core.state.records import ReplicatedState
 from callboard.server.leader.epoch import restore_awaited
-from callboard.server.leader_address import resolve_leader_address, resolve_own_address
+from callboard.server.leader_address import LeaderEndpoint, resolve_leader_address, resolve_own_address
 from callboard.server.settings import ServerSettings
 from callboard.server.state_machine import ReplicatedStateMachine
 from callboard.transport import Code, Reason, Status
@@ -48,16 +48,20 @@ class GroupView:
         host = resolve_own_address(self._settings, self.port).rpartition(":")[0]
         return bool(host) and not is_loopback(host) and len(self.replica_ids()) > 1
 
-    def leader_address(self, leader: str) -> str | None:
-        """Resolve the leader's gRPC address.
+    def find_leader_endpoint(self) -> LeaderEndpoint | None:
+        """Resolve the leader's gRPC endpoint.
 
         Returns:
-            The address, or None if the leader has not announced it yet.
+            The endpoint, or None unless another replica leads and its address is known.
 
         Raises:
             UnknownLeaderAddressError: The address is this replica's own.
         """
-        return resolve_leader_address(leader, self.state, self._settings, self.port)
+        leadership = self._engine.leadership()
+        if leadership.leader is None or leadership.leader == self.replica_id:
+            return None
+        address = resolve_leader_address(leadership.leader, self.state, self._settings, self.port)
+        return None if address is None else LeaderEndpoint(leadership.leader, leadership.term, address)
 
     def leader_id(self) -> str | None:
         """Return the ID of the leader known to this replica, if any."""

@@ -138,8 +138,7 @@ async def test_a_relay_redials_a_silent_leader() -> None:
             return to_host._status.done()
 
         assert await is_answered()
-        (relay,) = service._leaders.values()
-        connection = cast("Any", relay._channel)._connection
+        connection = cast("Any", service._relay)._channel._connection
         connection.line.drop()  # as after a firewall timeout or a change of the leader's IP address
         connection.server_end.line.drop()
         answered = [await is_answered() for _ in range(10)]

@@ -18,7 +18,7 @@ from callboard.server.console.history import History
 from callboard.server.console.view import ClusterView, Json
 from callboard.server.group import GroupView
 from callboard.server.leader.manager import EpochManager
-from callboard.server.leader_address import UnknownLeaderAddressError
+from callboard.server.leader_address import LeaderEndpoint, UnknownLeaderAddressError
 from callboard.server.requests import decode_message, make_unary_handler
 from callboard.system import System
 from callboard.transport import NO_REPLY, Channel, Code, ServerCall, Service, Status, StatusError
@@ -63,7 +63,7 @@ class ConsoleService:
         self._certificates = certificates
         self._views: dict[tuple[str, str, bool], tuple[int, bytes]] = {}
         """Cached views: (expiry time, JSON)."""
-        self._leader: tuple[str, str, Channel] | None = None
+        self._leader: tuple[LeaderEndpoint, Channel] | None = None
 
     def service(self) -> Service:
         """Return the gRPC service for forwarded requests."""
@@ -77,7 +77,7 @@ class ConsoleService:
         """Close the channel to the leader."""
         former, self._leader = self._leader, None
         if former is not None:
-            await former[2].close()
+            await former[1].close()
 
     async def ask(self, method: str, request: bytes, *, operator: str) -> bytes:
         """Handle a browser request. If the leader is unreachable, "state" falls back to the local view.
@@ -109,23 +109,23 @@ class ConsoleService:
         if leader is None or leader == self._group.replica_id or not cluster_id:
             raise StatusError(Code.UNAVAILABLE, "there is currently no leader")
         try:
-            address = self._group.leader_address(leader)
+            endpoint = self._group.find_leader_endpoint()
         except UnknownLeaderAddressError as error:
             raise StatusError(Code.UNAVAILABLE, str(error)) from None
-        if address is None:
+        if endpoint is None:
             raise StatusError(Code.UNAVAILABLE, f"{leader} has not announced its address")
-        if self._leader is not None and self._leader[:2] != (leader, address):
+        if self._leader is not None and self._leader[0] != endpoint:
             await self.close()
         if self._leader is None:  # another request may have dialled during `close`
             channel = self._system.transport.dial(
-                address,
+                endpoint.address,
                 message_bytes=REPLY_BYTES_MAX,
                 certificates=self._certificates,
                 expects=ReplicaIdentity(frozenset({leader})),
             )
-            self._leader = (leader, address, channel)
+            self._leader = (endpoint, channel)
         question = console_pb2.Question(method=method, request=request, operator=operator, cluster_id=cluster_id)
-        reply = await self._leader[2].unary(f"/{SERVICE}/Ask", question.SerializeToString(), timeout_ms=5000)
+        reply = await self._leader[1].unary(f"/{SERVICE}/Ask", question.SerializeToString(), timeout_ms=5000)
         return console_pb2.Reply.FromString(reply).content
 
     async def _handle_forwarded(self, question: console_pb2.Question, call: ServerCall) -> console_pb2.Reply:

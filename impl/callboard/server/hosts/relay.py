@@ -177,6 +177,11 @@ class Relay:
                 self._running.cancel()
                 self._running = None
 
+    def reroute(self) -> None:
+        """Tell all streams to find the current leader. This one may be frozen or gone, and unable to end them."""
+        for link in self._links.values():
+            link.end(Status(Code.UNAVAILABLE, "the leader has changed"))
+
     async def close(self) -> None:
         """End all relayed streams and close the channel."""
         self._end_links(Status(Code.UNAVAILABLE, "the connection to the leader was closed"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import islice
 from weakref import WeakValueDictionary
 
@@ -26,7 +26,7 @@ from callboard.server.hosts.watches import Watches
 from callboard.server.leader.epoch import LeaderEpoch, NamespaceRejectedError
 from callboard.server.leader.manager import EpochManager
 from callboard.server.leader.port_probes import PortProber
-from callboard.server.leader_address import UnknownLeaderAddressError
+from callboard.server.leader_address import LeaderEndpoint, UnknownLeaderAddressError
 from callboard.server.logs import get_logger
 from callboard.server.rejected_callers import RejectedCallers
 from callboard.server.requests import make_unary_handler, read_request
@@ -83,8 +83,8 @@ class HostService:
         self._transport = transport
         self._tls = tls
         self._host_streams: dict[HostStream, None] = {}
-        self._leaders: dict[tuple[str, str], Relay] = {}
-        """Relays by leader ID and address."""
+        self._relay: Relay | None = None
+        self._relay_endpoint: LeaderEndpoint | None = None
         self._large_messages = WeakValueDictionary[str, asyncio.Lock]()
         """By namespace. See `HostStream.serve`."""
         self._contact = contact
@@ -139,17 +139,21 @@ class HostService:
         else:
             self._spread_hosts()
 
-    def leader_changed(self, leader: str) -> None:
-        """Reroute the streams that were relayed to a previous leader."""
+    def leader_changed(self) -> None:
+        """Reroute the relayed streams if the leader has another endpoint now."""
         self._redirected.clear()
         self._contact.address = ""
-        for host_stream in self._host_streams:
-            host_stream.leader_changed(leader)
+        with suppress(UnknownLeaderAddressError):  # the rerouted streams report it
+            if self._group.find_leader_endpoint() == self._relay_endpoint:
+                return
+        if self._relay is not None:
+            self._relay.reroute()
 
     async def close(self) -> None:
-        """Close all relays."""
-        for leader in list(self._leaders.values()):
-            await leader.close()
+        """Close the relay."""
+        former, self._relay = self._relay, None
+        if former is not None:
+            await former.close()
 
     # -- host streams ------------------------------------------------------------------------------------
 
@@ -323,28 +327,31 @@ class HostService:
         self, leader: str, hello: host_pb2.Hello, to_host: HostSender
     ) -> LeaderRoute | Status | str | None:
         try:
-            address = self._group.leader_address(leader)
+            endpoint = self._group.find_leader_endpoint()
         except UnknownLeaderAddressError as error:
             self._contact.record_failure(str(error), passing=False)
             return Status(Code.UNAVAILABLE, str(error))
-        if address is None:
+        if endpoint is None:
             return f"the leader {leader} has not announced its address (set --advertise-address on that replica)"
-        self._contact.address = address
-        if (leader, address) not in self._leaders:
+        self._contact.address = endpoint.address
+        if self._relay is None:
             message_bytes = convert.MESSAGE_BYTES_MAX + 2 * PARTS_BYTES  # a table plus the rest of its batch
             expects = ReplicaIdentity(frozenset({leader}))
             channel = self._transport.dial(
-                address, message_bytes=message_bytes, certificates=self._tls, expects=expects
+                endpoint.address, message_bytes=message_bytes, certificates=self._tls, expects=expects
             )
-            self._leaders[leader, address] = Relay(channel)
-        elif self._leaders[leader, address].is_silent():
-            await self._leaders.pop((leader, address)).close()
-            self._contact.record_failure(f"the leader {leader} is not responding at {address}")
+            self._relay, self._relay_endpoint = Relay(channel), endpoint
+        elif self._relay_endpoint != endpoint:
+            await self.close()
+            return None
+        elif self._relay.is_silent():
+            await self.close()
+            self._contact.record_failure(f"the leader {leader} is not responding at {endpoint.address}")
             return None
         namespace = self._group.state.host_namespaces.get(hello.namespace)
         tick_ms = (self._settings.handoff if namespace is None else namespace.settings).tick_ms
         gather_s = tick_ms * GATHERED_PART_OF_TICK / 1000
-        return RelayedRoute(self._leaders[leader, address], self._group.state.cluster_id, leader, to_host, gather_s)
+        return RelayedRoute(self._relay, self._group.state.cluster_id, to_host, gather_s)
 
     def _spread_hosts(self) -> None:
         """Redirect hosts beyond this replica's share, and publish how many it has."""

@@ -113,9 +113,6 @@ class LocalRoute:
         """Ask the leader to confirm the messages so far."""
         self._runner.flush(self._stream_id)
 
-    def leader_changed(self, leader: str) -> None:
-        """Do nothing: the runner closes its own streams when leadership is lost."""
-
     def close(self) -> None:
         """Detach the stream from the runner."""
         self._runner.disconnected(self._stream_id)
@@ -124,10 +121,9 @@ class LocalRoute:
 class RelayedRoute:
     """Relays messages to a remote leader, batching repeated renewals for up to `gather_s`."""
 
-    def __init__(self, relay: Relay, cluster_id: str, leader: str, to_host: HostSender, gather_s: float) -> None:
+    def __init__(self, relay: Relay, cluster_id: str, to_host: HostSender, gather_s: float) -> None:
         self._cluster_id = cluster_id
         self._relay = relay
-        self._leader = leader
         self._to_host = to_host
         self._gather_s = gather_s
         self._number = 0
@@ -147,11 +143,6 @@ class RelayedRoute:
     def flush(self) -> None:
         """Ask the leader to confirm the messages so far."""
         self._relay.flush(self._number, self._to_host)
-
-    def leader_changed(self, leader: str) -> None:
-        """End the route if it points to a previous leader, which may be frozen and unable to close it."""
-        if leader != self._leader:
-            self._to_host.end(Status(REROUTE, f"the leader changed from {self._leader} to {leader}"))
 
     def close(self) -> None:
         """Close the relayed stream."""
@@ -241,11 +232,6 @@ class HostStream:
         """Close the stream with a status. The first call wins."""
         if not self._ended.done():
             self._ended.set_result(status)
-
-    def leader_changed(self, leader: str) -> None:
-        """End the current route if it points to a previous leader."""
-        if self._route is not None:
-            self._route.leader_changed(leader)
 
     async def serve(
         self,

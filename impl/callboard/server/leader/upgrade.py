@@ -105,12 +105,12 @@ class Upgrade:
             return
         # An older leader lacks this service, and a newer one logs missing reports itself.
         with suppress(StatusError, UnknownLeaderAddressError):
-            address = self._group.leader_address(leader)
-            if address is None:
+            endpoint = self._group.find_leader_endpoint()
+            if endpoint is None:
                 return
             expects = ReplicaIdentity(frozenset({leader}))
             channel = self._system.transport.dial(
-                address, message_bytes=1024, certificates=self._certificates, expects=expects
+                endpoint.address, message_bytes=1024, certificates=self._certificates, expects=expects
             )
             try:
                 await channel.unary(f"/{SERVICE}/Report", report.SerializeToString(), timeout_ms=5000)
