@@ -104,8 +104,11 @@ class Cluster:
 
     async def launch(self) -> None:
         """Start all programs, and wait until they serve."""
-        for name in (*REPLICAS, *HOSTS, CALLER):
+        for name in (*REPLICAS, *HOSTS):
             self.start(name)
+        # An earlier call could reach its host with no time left, and `callboard doctor` would report its failure.
+        await self._wait_for_leases()
+        self.start(CALLER)
         await self.wait_serving()
 
     async def wait_serving(self) -> None:
@@ -204,7 +207,7 @@ class Cluster:
         Raises:
             CheckError: A write was lost, an actor went unserved for too long, or a host lost its lease.
         """
-        await self.wait(lambda: all(each[-1:] == [WATCHING] for each in self._read_leases()), "all hosts have leases")
+        await self._wait_for_leases()
         leases, since_s = self._read_leases(), time.time()
         yield
         await asyncio.sleep(then_s)
@@ -212,6 +215,9 @@ class Cluster:
         if keeps_leases and self._read_leases() != leases:
             raise CheckError(f"{title}: a host lost its lease ({summary})")
         self.say(f"{title}: {summary}")
+
+    async def _wait_for_leases(self) -> None:
+        await self.wait(lambda: all(each[-1:] == [WATCHING] for each in self._read_leases()), "all hosts have leases")
 
     def _read_leases(self) -> list[list[str]]:
         logs = (self.processes[name].log_path.read_text().splitlines() for name in HOSTS)
