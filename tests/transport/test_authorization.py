@@ -27,6 +27,7 @@ from callboard.host import CallError, CallSettings, Host, HostSettings, HostTls,
 from callboard.host.driver import deregister
 from callboard.protos import convert
 from callboard.protos.generated import actors_pb2, admin_pb2, console_pb2, host_pb2, relays_pb2
+from callboard.server.leader_address import LeaderEndpoint
 from callboard.server.replica import Replica
 from callboard.transport import Code, ServerCall, ServerLimits, Service, Status, StatusError
 from callboard.transport.grpc_transport import GrpcChannel, GrpcTransport
@@ -351,9 +352,10 @@ def redirect_follower(replicas: list[Replica], visit: Visit) -> Callable[[str], 
         async with turn:
             while True:
                 follower = next(each for each in replicas if not each.leads())
+                endpoint = LeaderEndpoint(follower.group.leader_id() or "", term=0, address=address)
                 with (
                     suppress(StatusError, TimeoutError),
-                    patch.object(follower.group, "leader_address", return_value=address),
+                    patch.object(follower.group, "find_leader_endpoint", return_value=endpoint),
                 ):
                     async with asyncio.timeout(5):
                         await visit(follower)

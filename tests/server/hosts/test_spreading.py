@@ -109,7 +109,7 @@ async def test_follower_that_cannot_relay_gets_no_hosts(monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 async def test_host_is_not_redirected_again_after_returning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("callboard.server.group.GroupView.leader_address", lambda *_: "nowhere:1")
+    monkeypatch.setattr("callboard.server.group.resolve_leader_address", lambda *_: "nowhere:1")
     async with ActorTestCluster([Cart], hosts=1, replicas=3) as cluster:
         for _ in range(3):
             await cluster.add_host()
