@@ -99,7 +99,7 @@ def find_failing_seed(expected: str, plan: Plan, first: int) -> int:
                 duration_ms=8000,
                 log=LogTimes(replies_lost_percent=0, lag_percent=0),
                 quiet=QuietKind.ELECTIONS,
-                faults=tuple(Fault(800 * number, "elect", number) for number in range(1, 10)),
+                faults=tuple(Fault(800 * number, "elect") for number in range(1, 10)),
             ),
         ),
         catching("version_never_rises", "GenerationExact", SIDECARS),
