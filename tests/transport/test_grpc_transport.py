@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
+import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import grpc.aio
@@ -15,7 +20,7 @@ from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
 from harness.cluster.certificates import DAY, CertificateAuthority, replica_identity
-from harness.cluster.processes import wait_until
+from harness.cluster.processes import DEADLINE_S, REPOSITORY, wait_until
 from tests.support.transports import Relay, run_server, wait_for_echo
 
 
@@ -68,6 +73,37 @@ async def test_stop_waits_for_cancelled_handlers() -> None:
         stream.close()
         await channel.close()
     assert has_ended
+
+
+async def stop_after_cancelling_all_tasks(directory: str) -> None:
+    """Cancel all other tasks, as `asyncio.run` does at its end, and then stop a TLS server with running calls."""
+
+    async def endless(call: ServerCall) -> Status:
+        await call.write(b"")
+        return await asyncio.Future[Status]()
+
+    certificates = CertificateReloader(CertificateAuthority().write(Path(directory), replica_identity("r")))
+    service = Service("S", streams={"Endless": endless}, callers=(ReplicaIdentity,))
+    async with run_server(service, certificates=certificates) as server:
+        channel = GrpcTransport().dial(f"127.0.0.1:{server.port}", message_bytes=1000, certificates=certificates)
+        streams = [channel.stream("/S/Endless") for _ in range(3)]
+        await asyncio.gather(*(stream.read() for stream in streams))
+        await asyncio.wait([task for task in asyncio.all_tasks() - {asyncio.current_task()} if task.cancel()])
+        gc.collect()
+        canaries = [bytearray(b"x" * size) for size in range(1, 512, 8) for _ in range(1000)]  # fill the freed memory
+    await channel.close()
+    assert not any(canary.strip(b"x") for canary in canaries), "gRPC wrote to freed memory"
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_server_stops_cleanly_after_all_tasks_are_cancelled(tmp_path: Path) -> None:
+    """This runs in its own process, because grpcio 1.85.1 and 1.86.0 corrupt memory here."""
+    run = f"asyncio.run(stop_after_cancelling_all_tasks({str(tmp_path)!r}))"
+    command = [sys.executable, "-c", f"from tests.transport.test_grpc_transport import *; {run}"]
+    with TemporaryDirectory() as temporary:  # `tmp_path` is too long for Unix sockets
+        subprocess.run(command, cwd=REPOSITORY, env=os.environ | {"TMPDIR": temporary}, timeout=DEADLINE_S, check=True)
+        assert list(Path(temporary).iterdir()) == []
 
 
 async def test_failed_call_leaks_no_tasks() -> None:

@@ -44,6 +44,8 @@ pytestmark = pytest.mark.process
 MARK = "FORGED"
 TEXTS = (f"\n{MARK} replica cannot go on\r\n", f"\x1b[2J{MARK}\x9b\u202e")
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
+HEADERS, RST_STREAM, END_STREAM, END_HEADERS = 1, 3, 1, 4
+"""Two frame types and two flags of HTTP/2 (RFC 9113, section 6)."""
 POST = (
     "POST /console/state HTTP/1.1\r\nHost: 127.0.0.1\r\nOrigin: http://127.0.0.1\r\nContent-Type: application/json\r\n"
 )
@@ -250,6 +252,47 @@ async def test_untrusted_input_is_quoted_in_logs(target: AttackTarget) -> None:
     assert "the peer is not a callboard replica" in log
     assert "Traceback" not in log
     assert [line for line in log.split("\n") if not line.isprintable() or MARK in QUOTED.sub("", line)] == []
+
+
+def encode_call(headers: dict[bytes, bytes]) -> bytes:
+    """Encode an HTTP/2 connection with one call that has no message. Unlike a gRPC client, this accepts any bytes."""
+    block = b"".join(b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in headers.items())
+    return PREFACE + len(block).to_bytes(3) + struct.pack("!BBI", HEADERS, END_STREAM | END_HEADERS, 1) + block
+
+
+def wait_for_reply(connection: socket.socket) -> None:
+    """Read HTTP/2 frames until the server answers or resets a call, or closes the connection."""
+    with suppress(ConnectionError), connection.makefile("rb") as frames:
+        while (header := frames.read(9)) and header[3] not in {HEADERS, RST_STREAM}:
+            frames.read(int.from_bytes(header[:3]))
+
+
+@pytest.mark.slow
+async def test_server_survives_invalid_utf8_in_any_header(target: AttackTarget) -> None:
+    """In grpcio 1.85.1 and 1.86.0, one call with such a method name shuts the server down."""
+    for port in target.list_long_timeout_ports():
+        if (channel := target.dial(port)) is None:
+            continue
+        headers = {
+            b":method": b"POST",
+            b":scheme": b"http",
+            b":path": (EXCHANGE if port.name.startswith("host") else METHOD).encode(),
+            b":authority": b"localhost",
+            b"content-type": b"application/grpc",
+            b"te": b"trailers",
+            b"user-agent": b"test",
+            b"custom": b"value",
+        }
+        for name, value in headers.items():
+            for invalid in ({name: value + b"\xff"}, {name + b"\xff": value}):
+                with connect(port, target.certificates().current().client if port.tls else None) as connection:
+                    connection.sendall(encode_call(headers | invalid))
+                    wait_for_reply(connection)
+                with pytest.raises(StatusError) as raised:
+                    await channel.unary("/unknown.Service/Method", b"", timeout_ms=round(1000 * DEADLINE_S))
+                assert raised.value.status.code is Code.UNIMPLEMENTED, (port, invalid)
+        await channel.close()
+    assert "Traceback" not in target.log()
 
 
 @pytest.mark.slow
