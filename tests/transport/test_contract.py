@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,11 +19,13 @@ from callboard.transport import (
     OK,
     Channel,
     Code,
+    Reason,
     ServerCall,
     ServerLimits,
     Service,
     Status,
     StatusError,
+    StreamCall,
     StreamMethod,
     UnaryMethod,
     grpc_transport,
@@ -40,6 +42,7 @@ from tests.support.transports import LONG_TIMEOUT_MS, WORLDS, GrpcWorld, World, 
 MESSAGE_BYTES = 1_000_000
 LIMITS = ServerLimits(message_bytes=MESSAGE_BYTES)
 CLOSED_ADDRESS = "127.0.0.1:1"
+MOVED = Status(Code.UNAVAILABLE, "moved", Reason.MOVED, ("new:1",))
 
 
 @pytest.fixture(params=WORLDS, ids=lambda world: str(world.__name__))
@@ -218,21 +221,49 @@ async def test_finished_stream_raises_its_status_on_every_read_and_write(world: 
         stream.close()
 
 
-async def test_messages_are_readable_after_failed_write(world: World) -> None:
-    """A failed write must not discard unread messages, such as a stopping host's list of calls that never ran."""
-    async with serving(world, streams={"Serve": send_two_messages}) as channel:
-        stream = channel.stream("/S/Serve")
-        with suppress(StatusError):
-            while True:
-                await stream.write(b"")
-                await asyncio.sleep(0)
-        assert [await stream.read(), await stream.read()] == [b"1", b"2"]
-        with pytest.raises(StatusError, match="enough"):
-            await stream.read()
-        stream.close()
+async def write_until_ended(stream: StreamCall) -> Status:
+    try:
+        while True:
+            await stream.write(b"")
+            await asyncio.sleep(0)
+    except StatusError as error:
+        return error.status
 
 
-@pytest.mark.parametrize("status", [OK, Status(Code.ABORTED, "enough")], ids=lambda each: each.code)
+async def read_until_ended(stream: StreamCall) -> tuple[list[bytes], Status]:
+    messages = []
+    try:
+        while (message := await stream.read()) is not None:
+            messages.append(message)
+    except StatusError as error:
+        return messages, error.status
+    return messages, OK
+
+
+@pytest.mark.parametrize("reader", ["concurrent", "later"])
+@pytest.mark.parametrize("messages", [[], [b"1", b"", b"3"]], ids=len)
+@pytest.mark.parametrize("status", [OK, MOVED], ids=lambda each: each.code)
+async def test_failed_write_preserves_messages_and_status(
+    world: World, status: Status, messages: list[bytes], reader: str
+) -> None:
+    """A client that writes as the call ends must still get the server's last messages, and any redirect."""
+
+    async def serve(call: ServerCall) -> Status:
+        for message in messages:
+            await call.write(message)
+        return status
+
+    async with serving(world, streams={"Serve": serve}) as channel:
+        for _ in range(20):  # the write races with the status
+            with closing(channel.stream("/S/Serve")) as stream:
+                writing = asyncio.ensure_future(write_until_ended(stream))
+                if reader == "later":
+                    await writing
+                assert await read_until_ended(stream) == (messages, status)
+                assert await writing == status
+
+
+@pytest.mark.parametrize("status", [OK, MOVED], ids=lambda each: each.code)
 async def test_status_arrives_even_if_the_last_write_is_cancelled(world: World, status: Status) -> None:
     # The stream's only write is cancelled after 0 to 9 event loop iterations.
     turns = iter(range(10))
@@ -246,13 +277,9 @@ async def test_status_arrives_even_if_the_last_write_is_cancelled(world: World, 
 
     async with serving(world, streams={"Serve": serve}) as channel:
         for _ in range(10):
-            stream, ended = channel.stream("/S/Serve"), OK
-            try:
-                async with asyncio.timeout(20):
-                    while await stream.read() is not None:
-                        pass
-            except StatusError as error:
-                ended = error.status
+            stream = channel.stream("/S/Serve")
+            async with asyncio.timeout(20):
+                _, ended = await read_until_ended(stream)
             stream.close()
             assert ended == status
 

@@ -218,12 +218,11 @@ async def test_private_grpc_attributes_exist() -> None:
     """The private grpcio attributes that the transport uses must exist, or its workarounds would fail silently."""
     async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.stream_stream("/S/Any")()
-        grpc_transport.cancel_finished(call)
-        grpc_transport.wake_writers(call)
-        assert call.cancelled()
+        assert hasattr(call._cython_call, "set_internal_error")
+        grpc_transport.apply_stream_workarounds(call)
+        assert call.cancel()
         assert call._metadata_sent.is_set()
 
 
 def test_workarounds_tolerate_missing_attributes() -> None:
-    grpc_transport.cancel_finished(object())
-    grpc_transport.wake_writers(object())
+    grpc_transport.apply_stream_workarounds(object())

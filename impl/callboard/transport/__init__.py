@@ -258,7 +258,7 @@ class StreamCall(Protocol):
         """Send a message, waiting until the call is connected and there is room for another.
 
         Raises:
-            StatusError: The call has ended.
+            StatusError: The call has ended, with this status. `read` still returns the server's remaining messages.
         """
 
     async def end_writing(self) -> None:

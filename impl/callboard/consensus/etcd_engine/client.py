@@ -23,7 +23,7 @@ from callboard.consensus.etcd_engine.errors import (
     WrongEtcd,
 )
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
-from callboard.transport.grpc_transport import is_task_cancelled, wake_writers
+from callboard.transport.grpc_transport import apply_stream_workarounds, is_task_cancelled
 from callboard.transport.tls import CertificateReloader, Certificates, ClientTlsFiles
 from callboard.util.futures import TimeLimit
 
@@ -227,7 +227,7 @@ class EtcdClient:
         async def attempt(endpoint: _Endpoint, timeout_s: float) -> rpc.LeaseKeepAliveResponse:
             stub = endpoint.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
             call = stub(timeout=timeout_s, metadata=self._build_metadata())
-            call.add_done_callback(wake_writers)
+            apply_stream_workarounds(call)
             try:
                 await call.write(rpc.LeaseKeepAliveRequest(ID=lease_id))
                 reply = await call.read()
@@ -265,7 +265,7 @@ class EtcdClient:
         # "hasleader" makes a partitioned member close its streams.
         metadata = (*self._build_metadata(), ("hasleader", "true"))
         call = endpoint.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)(metadata=metadata)
-        call.add_done_callback(wake_writers)
+        apply_stream_workarounds(call)
         request = rpc.WatchCreateRequest(
             key=key,
             range_end=range_end,
