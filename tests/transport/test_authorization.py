@@ -253,12 +253,11 @@ class Impostors:
                 "127.0.0.1", 0, services, limits, flag="port", certificates=intruder.certificates
             )
             await server.start()
-            visiting = asyncio.ensure_future(visit(f"127.0.0.1:{server.port}"))
+            address = f"127.0.0.1:{server.port}"
+            earlier = len(self.rejections)  # an earlier intruder may have had the same port
+            visiting = asyncio.ensure_future(visit(address))
             try:
-                address = f":{server.port}"
-                await until(
-                    lambda: received.is_set() or any(address in each for each in self.rejections), intruder.kind
-                )
+                await until(lambda: received.is_set() or address in self.rejections[earlier:], intruder.kind)
             finally:
                 visiting.cancel()
                 await asyncio.gather(visiting, return_exceptions=True)
