@@ -13,8 +13,8 @@ import pytest
 
 from callboard.core.hosts.host_events import MessageToLeader, SendRenewal, StopAdmitting
 from callboard.core.hosts.leader_events import SendWelcome
-from callboard.core.hosts.messages import NO_INCARNATION, Welcome
-from callboard.core.state.slot_records import HandoffSettings
+from callboard.core.hosts.messages import NO_INCARNATION, Hello, Welcome
+from callboard.core.state.slot_records import HandoffSettings, HostRecord
 from callboard.core.state.versions import Policy
 from callboard.host import Host, HostRefusedError, MemoryStore, StoreOwnership, StoreUnavailableError, driver
 from callboard.host.runtime.handoff import Handoff
@@ -28,6 +28,7 @@ from callboard.testing.network import Network
 from callboard.testing.virtual_time import compute, get_virtual_loop
 from callboard.transport import OK, ServerCall, ServerLimits, Service, Status
 from tests.support.cart import Cart
+from tests.support.leaks import find_leaks
 
 pytestmark = pytest.mark.virtual_time
 
@@ -257,3 +258,13 @@ async def test_the_wait_for_deregistration_is_bounded() -> None:
         began_ms = cluster.clock.now_ms()
         await cluster.stop("host-1")
         assert driver.DEREGISTER_TIMEOUT_MS <= cluster.clock.now_ms() - began_ms < 2 * driver.DEREGISTER_TIMEOUT_MS
+
+
+async def test_cancelled_deregistration_stops_dialing(monkeypatch: pytest.MonkeyPatch) -> None:
+    hello = Hello(NAMESPACE, Policy.EXCLUSIVE, HostRecord("dead", "dead:1", ("Cart",), process="p"), incarnation=1)
+    async with open_scripted_host(lambda _hello: [], MemoryStore()) as host:
+        monkeypatch.setattr(driver, "System", lambda: host._system)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1):
+                await driver.deregister(hello, cluster=host._cluster, certificates=None, timeout_ms=10_000)
+        assert await find_leaks() == []
