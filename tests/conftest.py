@@ -132,6 +132,7 @@ def _uses_postgres(item: pytest.Function) -> bool:
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark PostgreSQL tests as slow. Make `nothing_left` each async test's first fixture, so that it ends last."""
     if isinstance(item, pytest.Function) and _uses_postgres(item):
+        item.add_marker("database")
         item.add_marker("slow")
     if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         item.fixturenames = ["nothing_left", *item.fixturenames]

@@ -1,4 +1,7 @@
-"""Smoke tests for the benchmarks. They assert table sizes, but not speed."""
+"""Smoke tests for the benchmarks. They assert table sizes, but not speed.
+
+Benchmarks that plot are imported inside their tests, because `make test` does not install matplotlib.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,7 @@ from pathlib import Path
 import pytest
 from rich.progress import Progress
 
-from harness.benchmarks import balancing, calls, engines, hosts, large_host, slots
-from harness.benchmarks.durable import __main__ as durable
-from harness.benchmarks.durable.report import plot_throughput
+from harness.benchmarks import calls, engines, hosts, large_host, slots
 from harness.benchmarks.overload import measure as overload
 from harness.cluster.postgres import find_postgres
 from harness.cluster.processes import Cluster
@@ -44,6 +45,8 @@ async def test_overload_benchmark_runs(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 async def test_balancing_benchmark_runs(tmp_path: Path) -> None:
+    from harness.benchmarks import balancing
+
     calls = await balancing.measure(0.1, 1, print, tmp_path)
     assert balancing.summarize(calls, 0, 1)["host-1"] > 0
 
@@ -55,6 +58,9 @@ async def test_large_host_benchmark_runs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_durable_calls_share_commits(tmp_path: Path) -> None:
+    from harness.benchmarks.durable import __main__ as durable
+    from harness.benchmarks.durable.report import plot_throughput
+
     find_postgres()  # the benchmark would otherwise run without PostgreSQL
     measured = await durable.measure(tmp_path, ["local", "sqlite"], ["cold", "awaiting"], runs=1, seconds=0.2)
     postgres, _sqlite = measured.values()
