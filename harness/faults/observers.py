@@ -37,10 +37,10 @@ STALL_MS = 150
 LOG_LINES_MAX = 50
 BAD_LINE = re.compile(r"\[(error|critical|exception)|Z (ERROR|CRITICAL) |" + LEAKS.pattern, re.IGNORECASE)
 TRACEBACK = re.compile(r"( *)(Traceback \(most recent call last\):)\n(?:\1[ +|].*\n)*")  # replicas indent all of it
-CONFLICT = re.compile(r"an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
+CONFLICT = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\.VersionConflictError: .* has version .*")
 """How a host logs a turn whose write lost against that of a duplicate activation."""
 SNAPSHOT = re.compile(r"installed the leader's snapshot of entry (\d+)")
-REQUESTED = re.compile(r"an actor raised an exception: .*\nTraceback .*\bRolledBackError: .*")
+REQUESTED = re.compile(r"(?m)^.*an actor raised an exception: .*\nTraceback .*\bRolledBackError: .*")
 
 
 async def observe(cluster: FaultCluster, recorder: Recorder) -> None:

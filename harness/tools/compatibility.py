@@ -15,6 +15,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import textwrap
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path
@@ -156,7 +157,7 @@ def resolve_packages(variant: Variant, python: Path, directory: Path) -> Path:
     _run_installer(*UV, "pip", "compile", "pyproject.toml", "--all-extras", "-p", python, "-o", requirements, *options)
     reported = {*bounds, "opentelemetry-distro", "sentry-sdk"}
     pins = [line for line in requirements.read_text(encoding="utf-8").splitlines() if line.split("==")[0] in reported]
-    click.echo(click.wrap_text(" ".join(pins)))
+    click.echo(textwrap.fill(" ".join(pins), 80, break_on_hyphens=False))
     return requirements
 
 

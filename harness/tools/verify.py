@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 from attrs import Factory, define, frozen
 
+from harness.tools.compatibility import NOT_RUN, VARIANTS
 from harness.tools.documents import format_markdown_table
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -32,7 +33,8 @@ class Part:
 
     Attributes:
         minutes: Estimated duration at the default size, on two cores.
-        commands: Arguments of `python -m`. Each command must exit with 0.
+        commands: Arguments of `python -m`. Each command must exit with 0, or with NOT_RUN if it cannot install
+            what its last argument names.
         needs: An environment variable that names a binary or a cluster, without which the part is not run.
     """
 
@@ -93,6 +95,8 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         sized("harness.benchmarks.deploys", "--turn 1"),
         sized("harness.benchmarks.deploy_order", "--hosts 2 --keys 4"),
     ]
+    variants = ["sentry-2"] if size == "smoke" else VARIANTS
+    compatibility = [f"harness.tools.compatibility --jobs {jobs} {name}" for name in variants]
     return [
         Part("slow", "the tests that make test excludes", 17, [slow]),
         Part("properties", "Hypothesis tests with new random examples", 8, [properties, cluster]),
@@ -106,6 +110,7 @@ def plan_parts(size: str, jobs: int) -> list[Part]:
         Part("bugs", "every seeded bug is caught", 16, [bugs]),
         Part("rehearsal", "upgrades, lost disks and restores under load", 7, ["harness.runbooks.rehearsal"]),
         Part("machines", "network faults on several machines", 11, [machines]),
+        Part("compatibility", "other versions, and monitoring agents", 40, compatibility),
         Part("benchmarks", "throughput, latency and recovery times", 35, benchmarks),
         Part("dapr", "comparison with Dapr", 15, [sidecars], needs="DAPR_PLACEMENT"),
         Part("daprd", "real Dapr sidecars", 12, ["harness.dapr.daprd"], needs="DAPRD"),
@@ -143,14 +148,26 @@ def run_part(outcome: Outcome, directory: Path) -> None:
     environment = os.environ | {"CI": "1", "COLUMNS": "130"}
     if not part.needs:
         environment.pop("DAPR_PLACEMENT", None)  # the comparison is a part of its own
-    outcome.status, status, started = "interrupted", "passed", time.monotonic()
+    outcome.status = "interrupted"
+    started = time.monotonic()
+    has_failed = False
+    not_run = []
     for number, command in enumerate(part.commands, 1):
         log = outcome.logs[command] = directory / f"{part.name}-{number}.log"
-        if code := run_command(command, log, environment):
+        code = run_command(command, log, environment)
+        if code == NOT_RUN:
+            click.echo(click.wrap_text(read_tail(log, 1), initial_indent="    ", subsequent_indent="    "))
+            not_run.append(command.split()[-1])
+        elif code:
             click.echo(f"{read_tail(log, 20)}\n  exit code {code}: see {os.path.relpath(log)}")
-            status = "FAILED"
+            has_failed = True
         outcome.seconds = time.monotonic() - started
-    outcome.status = status
+    if has_failed:
+        outcome.status = "FAILED"
+    elif not_run:
+        outcome.status = f"not run: {', '.join(not_run)} ({len(not_run)} of {len(part.commands)})"
+    else:
+        outcome.status = "passed"
 
 
 def format_summary(heading: str, outcomes: Sequence[Outcome]) -> str:
@@ -182,7 +199,7 @@ def run_parts(parts: Sequence[Part], size: str, directory: Path) -> bool:
         click.echo(f"  {outcome.status}")
     click.echo()
     for outcome in outcomes:
-        click.echo(f"{outcome.part.name:12}{outcome.seconds:6.0f} s  {outcome.status}")
+        click.echo(f"{outcome.part.name:14}{outcome.seconds:6.0f} s  {outcome.status}")
     click.echo(f"Summary: {os.path.relpath(summary)}")
     return all(outcome.status != "FAILED" for outcome in outcomes)
 
@@ -197,7 +214,7 @@ def main(only: Sequence[str], size: str, jobs: int) -> None:
     names = " ".join(only).replace(",", " ").split() or list(parts)
     if names == ["list"]:
         for part in parts.values():
-            click.echo(f"{part.name:11}{part.minutes:3} min  {part.about}{part.needs and f' (needs {part.needs})'}")
+            click.echo(f"{part.name:13}{part.minutes:3} min  {part.about}{part.needs and f' (needs {part.needs})'}")
         return
     if unknown := [name for name in names if name not in parts]:
         raise click.UsageError(f"unknown part {unknown[0]!r}; choose from {', '.join(parts)}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -15,7 +16,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 
-from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, method
+from callboard.host import Actor, ActorFailedError, CallError, Host, HostSettings, MemoryStore, OwnedKey, method, owned
+from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError
+from callboard.host.common.logs import TurnWarnings
 from callboard.host.common.stats import Histogram
 from callboard.host.health import RECENT_MS, SAMPLE_MS
 from callboard.testing import ActorTestCluster
@@ -250,3 +253,100 @@ async def test_actor_exception_is_logged_once_with_traceback(caplog: pytest.LogC
         await cluster.advance(10)
         (entry,) = caplog.records
         assert "default/Fails/a.timer 't'" in entry.getMessage()
+
+
+class Faulty(Actor):
+    """Raises in the place that its id names."""
+
+    async def fail_in(self, place: str) -> None:
+        if self.context.actor_id == place:
+            raise KeyError(place)
+
+    @method
+    async def start(self) -> None:
+        await self.fail_in("method")
+        self.context.start_timer("t", partial(self.fail_in, "timer"), due_ms=10)
+        self.context.start_task(self.fail_in("task"))
+        await self.context.remind("r", due_ms=10)
+        try:
+            await asyncio.sleep(60 if self.context.actor_id == "abandoned call" else 0)
+        finally:
+            await self.fail_in("abandoned call")
+
+    async def on_activate(self) -> None:
+        await self.fail_in("on_activate")
+
+    async def on_reminder(self, name: str, payload: bytes) -> None:
+        await self.fail_in("reminder")
+
+    async def on_deactivate(self, reason: object) -> None:
+        await self.fail_in("on_deactivate")
+
+
+def list_logged_exceptions(caplog: pytest.LogCaptureFixture) -> list[tuple[str, str]]:
+    return [(each.levelname, repr(each.exc_info[1])) for each in caplog.records if each.exc_info]
+
+
+@pytest.mark.parametrize(
+    "place", ["method", "on_activate", "timer", "reminder", "task", "on_deactivate", "abandoned call"]
+)
+async def test_exception_is_an_error_unless_a_caller_gets_it(place: str, caplog: pytest.LogCaptureFixture) -> None:
+    level = "ERROR"
+    async with ActorTestCluster(actors=[Faulty], hosts=1) as cluster:
+        try:
+            await cluster.client.actor(Faulty, place, timeout_ms=1000).start()
+        except CallError as error:
+            level = "WARNING" if isinstance(error, ActorFailedError) else level
+        await cluster.advance(2000)
+        await cluster.stop(cluster.owner(Faulty, place))
+    assert set(list_logged_exceptions(caplog)) == {(level, repr(KeyError(place)))}
+
+
+@pytest.mark.parametrize("hook", ["__init__", "on_activate"])
+async def test_failed_activation_for_a_reminder_is_an_error(
+    hook: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Sleeper(Faulty):
+        @method
+        async def start(self) -> None:
+            await self.context.remind("r", due_ms=5000)
+            self.context.deactivate()
+
+    async with ActorTestCluster(actors=[Sleeper], hosts=1) as cluster:
+        await cluster.client.actor(Sleeper, "a").start()
+        monkeypatch.setattr(Sleeper, hook, lambda _: {}[hook])
+        await cluster.advance(10_000)
+    assert set(list_logged_exceptions(caplog)) == {("ERROR", repr(KeyError(hook)))}
+
+
+async def test_exceptions_of_owned_function_and_key_query_are_errors(caplog: pytest.LogCaptureFixture) -> None:
+    results = {"query": ["one"]}
+
+    @owned("Worker", keys=lambda: results.pop("query"))
+    async def work(key: OwnedKey) -> None:
+        raise KeyError("function")
+
+    async with ActorTestCluster(actors=[work], hosts=1) as cluster:
+        await cluster.advance(60_000)
+    assert set(list_logged_exceptions(caplog)) == {("ERROR", "KeyError('function')"), ("ERROR", "KeyError('query')")}
+
+
+async def test_errors_have_their_own_rate_limit(caplog: pytest.LogCaptureFixture) -> None:
+    warnings = TurnWarnings()
+    for reaches_caller in [True] * 70 + [False] * 65:
+        warnings.log_failure("turn", KeyError(), reaches_caller=reaches_caller)
+    warnings.flush()
+    assert [level for level, _ in list_logged_exceptions(caplog)] == ["WARNING"] * 60 + ["ERROR"] * 60
+    assert caplog.messages[-1] == "suppressed further errors about turns in the last minute: left_out=5"
+
+
+@pytest.mark.parametrize(
+    "kind", [asyncio.CancelledError, GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError]
+)
+async def test_failure_that_is_not_a_bug_stays_a_warning(
+    kind: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    warnings = TurnWarnings()
+    warnings.log_failure("turn", kind("cause"), reaches_caller=False)
+    warnings.flush()
+    assert [(each.levelname, each.exc_info) for each in caplog.records] == [("WARNING", None)]

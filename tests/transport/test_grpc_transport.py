@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import runpy
 import subprocess
 import sys
 from contextlib import suppress
@@ -15,7 +16,18 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from callboard.transport import OK, Code, ServerCall, ServerLimits, Service, Status, StatusError, grpc_transport, tls
+from callboard.transport import (
+    OK,
+    Code,
+    ServerCall,
+    ServerLimits,
+    Service,
+    Status,
+    StatusError,
+    grpc_factories,
+    grpc_transport,
+    tls,
+)
 from callboard.transport.grpc_transport import GrpcTransport
 from callboard.transport.identity import ReplicaIdentity
 from callboard.transport.tls import CertificateReloader
@@ -226,3 +238,22 @@ async def test_private_grpc_attributes_exist() -> None:
 
 def test_workarounds_tolerate_missing_attributes() -> None:
     grpc_transport.apply_stream_workarounds(object())
+
+
+@pytest.mark.parametrize("has_private_modules", [True, False])
+def test_replaced_factories_are_only_a_fallback(has_private_modules: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This fails if gRPC moves its private names, because monitoring agents would then break every remote call."""
+    replacement = object()
+    for name in grpc_factories.__all__:
+        monkeypatch.setattr(grpc.aio, name, replacement)
+    if not has_private_modules:
+        monkeypatch.setitem(sys.modules, "grpc.aio._channel", None)
+    found = runpy.run_path(grpc_factories.__file__)
+    for name in grpc_factories.__all__:
+        assert (found[name] is not replacement) == has_private_modules
+
+
+def test_private_key_is_not_in_repr(tmp_path: Path) -> None:
+    """Error trackers upload the `repr` of local variables."""
+    certificates = CertificateReloader(CertificateAuthority().write(tmp_path, replica_identity("r"))).current()
+    assert "PRIVATE KEY" not in repr(certificates)

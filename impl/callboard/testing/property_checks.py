@@ -24,10 +24,11 @@ import msgspec
 from callboard.host.actor.base import Actor
 from callboard.host.actor.definition import ActorType
 from callboard.host.actor.state import Persistent
+from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import format_error, has_pydantic_rules
 from callboard.host.serialization.round_trip import Codec, find_difference
 from callboard.host.serialization.type_checks import CONTAINERS, INPUTS, generate_simple_samples, make_object
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_model, is_subclass
+from callboard.host.serialization.type_hints import Shape, get_attributes, is_subclass
 
 try:
     from hypothesis import HealthCheck, given, reject, settings
@@ -169,7 +170,7 @@ def _describe_field_change(old: Shape, new: Shape) -> str | None:
         members = new.kind.__members__
         changed = [each.name for each in old.kind if members.get(each.name, each).value != each.value]
         return f"the values of {changed} changed" if changed else None
-    if not new.has_fields or getattr(new.kind, "__pydantic_root_model__", False):
+    if not new.has_fields or pydantic_internals.is_root_model(new.kind):
         return None
     if not old.has_fields:
         return "a dict became a class" if is_subclass(old.kind, Mapping) else None
@@ -318,7 +319,7 @@ def _build_strategy(
             return strategy
     if depth > 2 * DEPTH_MAX:
         return st.nothing()
-    validates = is_model(shape.kind) or (in_model and not shape.has_fields)
+    validates = pydantic_internals.is_model(shape.kind) or (in_model and not shape.has_fields)
     values = _build_composite_strategy(
         shape, {name: _build_strategy(part, own, depth + 1, validates) for name, part in shape.parts.items()}, depth
     )

@@ -8,6 +8,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -21,6 +22,8 @@ _cancelled = set[asyncio.Task[Any]]()
 """The tasks currently inside `cancel_on_signals`."""
 _former = dict[signal.Signals, Callable[[int, FrameType | None], Any]]()
 """The application's handlers, saved while `cancel_on_signals` is active."""
+_forking = threading.local()
+"""`mask` holds the signals that a thread had blocked before its fork."""
 
 
 def on_signal(number: signal.Signals, handler: Callable[[], None]) -> None:
@@ -121,18 +124,22 @@ def interrupt_on_sigterm() -> Iterator[None]:
 
 
 def _reset_after_fork(number: signal.Signals) -> None:
-    if not _handled:
-        os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_restore_defaults)
+    _register_fork_hooks()
     _handled.add(number)
+
+
+@cache  # a child inherits the hooks, and a second `_hold` would save the mask that the first has set
+def _register_fork_hooks() -> None:
+    os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_restore_defaults)
 
 
 def _hold() -> None:
     """Block signals during a fork, until the child has reset its handlers."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, _handled)
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _handled)
 
 
 def _release() -> None:
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _handled)
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
 
 
 def _restore_defaults() -> None:

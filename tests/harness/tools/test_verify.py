@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+import sys
+import tomllib
 from importlib import import_module
 from pathlib import Path
 
@@ -10,6 +12,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from callboard.host.stores.postgres import SERVER_VERSION_MIN
+from harness.tools.compatibility import VARIANTS, read_lower_bounds
 from harness.tools.verify import REPOSITORY, SIZES, Part, main, plan_parts, run_parts
 
 
@@ -42,3 +46,28 @@ def test_each_command_accepts_its_arguments(size: str) -> None:
         module = import_module(f"{name}.__main__" if hasattr(import_module(name), "__path__") else name)
         (command,) = (each for each in vars(module).values() if isinstance(each, click.Command))
         command.make_context(name, arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["/no/such/etcd", sys.executable])
+def test_a_missing_or_wrong_program_is_not_run(path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CALLBOARD_ETCD_3_5", path)
+    commands = ["harness.tools.compatibility etcd-3.5", "this"]
+    assert not run_parts(
+        [Part("partly", "a", 1, commands), Part("bad", "b", 1, ["no_such_module", *commands])], "smoke", tmp_path
+    )
+    summary = (tmp_path / "summary.md").read_text()
+    assert "partly | a | not run: etcd-3.5" in summary
+    assert "bad | b | FAILED" in summary
+
+
+def test_declared_versions_are_tested_and_documented() -> None:
+    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
+    _pinned, *others = (each.split()[-1] for each in project["classifiers"] if ":: Python ::" in each)
+    assert {f"python-{version}" for version in others} | {f"postgresql-{SERVER_VERSION_MIN}"} <= VARIANTS.keys()
+    page = (REPOSITORY / "spec/guide/compatibility.md").read_text()
+    for name, lowest in read_lower_bounds().items():
+        assert f"| {name} | {lowest} |" in page
+    for variant in VARIANTS.values():
+        assert variant.program is None or variant.program.version in page
+        assert all((REPOSITORY / each).exists() for each in variant.tests.split() if each.startswith("tests/"))

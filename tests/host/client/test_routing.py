@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import ClassVar
 
 import pytest
@@ -14,12 +16,14 @@ from callboard.cli.dev_server import is_listening
 from callboard.core.state.slot_records import slot_of
 from callboard.host import Actor, CallSettings, Client, MemoryStore, NotServedError, Router, method
 from callboard.host.client import stream
+from callboard.host.client.pool import IDLE_MS
 from callboard.host.client.stream import EXCHANGE
 from callboard.host.settings import HostSettings
 from callboard.protos.generated import actors_pb2
 from callboard.server.replica import Replica
 from callboard.server.settings import HostServiceSettings
-from harness.cluster.processes import open_channel
+from callboard.system import System, SystemClock
+from harness.cluster.processes import Process, is_frozen, kill_all, open_channel
 from tests.support.cart import Cart
 from tests.support.replicas import (
     LONG_TIMEOUTS,
@@ -163,3 +167,73 @@ async def test_a_host_does_not_echo_oversized_names(replica: Replica) -> None:
     async with make_host(replica, "h1", Cart, store=MemoryStore()) as host, open_channel(host.address) as channel:
         status = await read_status(await open_stream(channel, EXCHANGE, opening.SerializeToString()))
         assert status.text == "namespace has 500000 characters; the limit is 255"
+
+
+class SuspendedClock(SystemClock):
+    """Counts a suspend of the machine, which the event loop's clock misses."""
+
+    suspended_ms = 0
+
+    def now_ms(self) -> int:
+        return super().now_ms() + self.suspended_ms
+
+
+async def test_only_an_idle_stream_is_replaced_after_a_suspend(replica: Replica) -> None:
+    entered, released = asyncio.Event(), asyncio.Event()
+
+    class Gate(Actor):
+        @method
+        async def wait(self) -> None:
+            entered.set()
+            await released.wait()
+
+    clock = SuspendedClock()
+    router = Router(cluster=f"127.0.0.1:{replica.grpc_port}", calls=CALLS, system=System(clock=clock))
+
+    async def call_after(suspended_ms: int) -> stream.CallStream:
+        clock.suspended_ms += suspended_ms
+        await router.client.actor(Cart, "alice").add()
+        (used,) = router.client._pool._streams.values()
+        return used
+
+    async with make_host(replica, "h1", Cart, Gate, store=MemoryStore()), router:
+        first = await call_after(0)
+        pending = asyncio.ensure_future(router.client.actor(Gate, "a").wait())
+        await entered.wait()
+        assert await call_after(IDLE_MS) is first
+        released.set()
+        await pending
+        assert await call_after(IDLE_MS) is not first
+        await until(lambda: first not in router.client._pool._open, "the idle stream is closed")
+
+
+FROZEN_CALLERS = """
+import asyncio, contextlib, os, signal, sys
+from callboard.host import CallSettings, Router
+from tests.support.cart import Cart
+
+async def main():
+    async with contextlib.AsyncExitStack() as stack:
+        routers = [Router(cluster=sys.argv[1], calls=CallSettings(timeout_ms=120_000)) for _ in range(10)]
+        carts = [(await stack.enter_async_context(each)).client.actor(Cart, "alice") for each in routers]
+        await asyncio.gather(*(each.add() for each in carts))
+        os.kill(os.getpid(), signal.SIGSTOP)
+        assert max(await asyncio.gather(*(each.add() for each in carts))) == 20
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+async def test_first_call_of_a_stopped_router_succeeds_once(replica: Replica, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FROZEN_CALLERS, f"127.0.0.1:{replica.grpc_port}"]
+    caller = Process("caller", command, tmp_path / "log")
+    async with make_host(replica, "h1", Cart, store=MemoryStore()) as host:
+        caller.start()
+        try:
+            await until(lambda: is_frozen(caller.pid), "the routers have called, and are stopped")
+            await until(lambda: not host._service._callers, "the host has closed their connections")
+            caller.resume()
+            assert await caller.wait_exit() == 0, caller.log_tail()
+        finally:
+            kill_all([caller])

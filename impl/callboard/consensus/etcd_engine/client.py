@@ -23,6 +23,7 @@ from callboard.consensus.etcd_engine.errors import (
     WrongEtcd,
 )
 from callboard.protos.generated import etcd_rpc_pb2 as rpc
+from callboard.transport import grpc_factories
 from callboard.transport.grpc_transport import apply_stream_workarounds, is_task_cancelled
 from callboard.transport.tls import CertificateReloader, Certificates, ClientTlsFiles
 from callboard.util.futures import TimeLimit
@@ -93,9 +94,9 @@ class _Endpoint:
     def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
         self.address = address
         self.channel = (
-            grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
+            grpc_factories.insecure_channel(address, options=CHANNEL_OPTIONS)
             if credentials is None
-            else grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
+            else grpc_factories.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
         )
         self._unary: dict[str, grpc.aio.UnaryUnaryMultiCallable[Any, Any]] = {}
         self._streams: dict[str, grpc.aio.StreamStreamMultiCallable[Any, Any]] = {}

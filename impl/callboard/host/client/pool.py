@@ -26,6 +26,11 @@ from callboard.util.log_throttle import LogThrottle
 UNREACHED_S = 3.0
 GONE_MS = 500
 """Extra time to wait for a departed host's reply before failing the call with an unknown outcome."""
+IDLE_MS = 15_000
+"""A stream without pending calls is replaced if its last call began this long ago.
+
+The caller may have been frozen since then, and a host disconnects a caller that ignores a ping for 20 s. A call that is
+written before the caller notices would have an unknown outcome."""
 REJECTIONS = frozenset({Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED})
 """Status codes with which a host rejects a call before looking up the actor."""
 MISMATCHES = frozenset({Code.FAILED_PRECONDITION, Code.UNIMPLEMENTED})
@@ -69,10 +74,12 @@ class ConnectionPool:
 
     async def send(self, owner: HostEntry, call: Invocation) -> bytes:
         """Make one attempt to run a call on `owner`, and return the encoded result. Raises CallError."""
-        timeout_ms = call.deadline_ms - self._system.clock.now_ms()
+        now_ms = self._system.clock.now_ms()  # unlike the event loop's clock, it counts a suspend
         try:
-            reply = await self._get_stream(owner).call(
-                call.to_request(), timeout_ms, cast("Results | None", call.results)
+            stream = self._get_stream(owner, now_ms)
+            stream.used_ms = now_ms
+            reply = await stream.call(
+                call.to_request(), call.deadline_ms - now_ms, cast("Results | None", call.results)
             )
         except StatusError as error:
             self._stats.unanswered += error.sent
@@ -99,13 +106,14 @@ class ConnectionPool:
             owner.name: reason for owner, (problem, reason) in self._unreached.items() if problem.is_persistent(now_s)
         }
 
-    def _get_stream(self, owner: HostEntry) -> CallStream:
-        """Return the host's stream, opening a new one if it has ended or the TLS files were renewed."""
+    def _get_stream(self, owner: HostEntry, now_ms: int) -> CallStream:
+        """Return the host's stream, opening a new one if it has ended, was idle, or the TLS files were renewed."""
         stream = self._streams.get(owner)
         certificates = self._certificates.current() if self._certificates is not None else None
-        if stream is not None and not stream.over and stream.certificates is certificates:
-            return stream
         if stream is not None:
+            was_idle = now_ms - stream.used_ms >= IDLE_MS and not stream.has_pending_calls
+            if not stream.over and not was_idle and stream.certificates is certificates:
+                return stream
             stream.retire()
         limit = self._settings.payload_bytes_max
         channel = self._system.transport.dial(

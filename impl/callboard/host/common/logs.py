@@ -5,27 +5,35 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import logging
+from collections import Counter
 from collections.abc import MutableMapping
 from typing import Any
 
 from attrs import define, field
 
-from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError
-from callboard.host.common.remote_errors import format_traceback
+from callboard.host.common.errors import GrantLostError, StaleFenceError, StoreUnavailableError, VersionConflictError
+from callboard.host.common.remote_errors import format_traceback, trim_traceback
 from callboard.util.log_throttle import RejectionThrottle
 from callboard.util.stderr import write_stderr
 
-WARNINGS_PER_MINUTE = 60
+RECORDS_PER_MINUTE = 60
 
 
 class _FieldsLogger(logging.LoggerAdapter[logging.Logger]):
-    """Writes one line, `event: field=value ...`, with the traceback of the exception `traceback_of` below it."""
+    """Writes one line, `event: field=value ...`, and takes an exception under either of two names.
+
+    `exc_info` attaches it to the record. `traceback_of` appends its traceback as text instead, so that error trackers
+    cannot read the local variables of its frames.
+    """
 
     def process(self, msg: str, kwargs: MutableMapping[str, Any]) -> tuple[str, MutableMapping[str, Any]]:
-        error = kwargs.pop("traceback_of", None)
+        attached = kwargs.pop("exc_info", None)
+        quoted = kwargs.pop("traceback_of", None)
         fields = " ".join(f"{name}={value!r}" for name, value in kwargs.items())
         line = f"{msg}: {fields}" if fields else msg
-        return line if error is None else f"{line}\n{format_traceback(error)}", {}
+        if quoted is not None:
+            line += f"\n{format_traceback(quoted)}"
+        return line, {} if attached is None else {"exc_info": (type(attached), attached, trim_traceback(attached))}
 
 
 def get_logger(name: str) -> Any:
@@ -49,6 +57,8 @@ class _LastResort(logging.Handler):
             at = dt.datetime.fromtimestamp(record.created, dt.UTC)
             line = f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z {record.levelname} {record.getMessage()}"
             stamped = logging.makeLogRecord(record.__dict__ | {"msg": line, "args": ()})
+            if record.exc_info and record.exc_info[1] is not None:
+                stamped.exc_text = format_traceback(record.exc_info[1])  # which limits its length
             if not write_stderr(f"{self.format(stamped)}\n"):
                 logging.lastResort.handle(stamped)
 
@@ -59,41 +69,50 @@ log = get_logger(__name__)
 
 @define(eq=False)
 class TurnWarnings:
-    """Rate-limits warnings about turns to WARNINGS_PER_MINUTE, and reports how many were suppressed."""
+    """Logs problems of turns, up to RECORDS_PER_MINUTE at each level, and reports how many were suppressed."""
 
-    _count: int = field(init=False, default=0)
+    _counts: Counter[int] = field(init=False, factory=Counter)
+    """The records of this minute by level, so that a flood of warnings cannot hide an error."""
     _minute: asyncio.TimerHandle | None = field(init=False, default=None)
     _outages: RejectionThrottle = field(init=False, factory=RejectionThrottle)
 
-    def log_failure(self, turn: str, error: BaseException) -> None:
-        """Log the exception that ended a turn.
+    def log_failure(self, turn: str, error: BaseException, *, reaches_caller: bool) -> None:
+        """Log the exception that ended a turn. It is an error if no caller can handle it, and otherwise a warning.
 
-        Lost ownership and store outages are not actor bugs, so they get no traceback. An outage fails many turns, and
-        is logged once a minute.
+        Cancellation, lost ownership and store outages are not actor bugs, so they are warnings without `exc_info`. An
+        outage fails many turns, and is logged once a minute.
         """
         if isinstance(error, StoreUnavailableError):
             if self._outages.is_due("store", str(error), asyncio.get_running_loop().time()):
                 self.warn("turns fail because the state store is unavailable", turn=turn, error=str(error))
         elif isinstance(error, GrantLostError | StaleFenceError):
             self.warn("a turn continued after its host had lost the actor", turn=turn, error=str(error))
-        else:
+        elif isinstance(error, asyncio.CancelledError | VersionConflictError):  # a conflict means a second owner
             self.warn("an actor raised an exception", turn=turn, traceback_of=error)
+        else:
+            level = logging.WARNING if reaches_caller else logging.ERROR
+            self._log(level, "an actor raised an exception", turn=turn, exc_info=error)
 
     def warn(self, text: str, **fields: object) -> None:
         """Log a warning, unless there were too many in this minute."""
+        self._log(logging.WARNING, text, **fields)
+
+    def _log(self, level: int, text: str, /, **fields: object) -> None:
         if self._minute is None:
             self._minute = asyncio.get_running_loop().call_later(60, self.flush)
-        self._count += 1
-        if self._count <= WARNINGS_PER_MINUTE:
-            log.warning(text, **fields)
+        self._counts[level] += 1
+        if self._counts[level] <= RECORDS_PER_MINUTE:
+            log.log(level, text, **fields)
 
     def flush(self) -> None:
-        """Log the number of suppressed warnings and reset the rate limit. Idempotent."""
+        """Log the number of suppressed records and reset the rate limits. Idempotent."""
         if self._minute is not None:
             self._minute.cancel()
-        left_out, self._count, self._minute = self._count - WARNINGS_PER_MINUTE, 0, None
-        if left_out > 0:
-            log.warning("suppressed further warnings about turns in the last minute", left_out=left_out)
+            self._minute = None
+        for level, records in ((logging.WARNING, "warnings"), (logging.ERROR, "errors")):
+            if (left_out := self._counts.pop(level, 0) - RECORDS_PER_MINUTE) > 0:
+                text = f"suppressed further {records} about turns in the last minute"
+                log.log(level, text, left_out=left_out)
 
 
 MISMATCHES_KEPT = 1000

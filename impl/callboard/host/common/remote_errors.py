@@ -16,13 +16,15 @@ from decimal import Decimal
 from enum import Enum, EnumType
 from itertools import accumulate
 from pathlib import Path
-from types import MemberDescriptorType, ModuleType
+from types import MemberDescriptorType, ModuleType, TracebackType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 from attrs import frozen, has
+
+from callboard.host.common import pydantic_internals
 
 TEXT_BYTES_MAX = 64 * 1024
 STATE_BYTES_MAX = 64 * 1024
@@ -144,7 +146,7 @@ def _write_attributes(instance: object, attributes: dict[str, Any]) -> None:
 def _is_record(kind: Any) -> bool:
     """Return whether `kind` is a dataclass, attrs class, msgspec Struct or pydantic model."""
     return isinstance(kind, type) and (
-        is_dataclass(kind) or has(kind) or issubclass(kind, msgspec.Struct) or hasattr(kind, "__pydantic_fields__")
+        is_dataclass(kind) or has(kind) or issubclass(kind, msgspec.Struct) or pydantic_internals.is_model(kind)
     )
 
 
@@ -211,11 +213,17 @@ def _decode(payload: bytes | memoryview) -> Any:
     return msgspec.msgpack.decode(payload, ext_hook=_untag)
 
 
-def format_traceback(error: BaseException) -> str:
-    """Format a traceback without the leading library frames, keeping only the end if it is too long."""
+def trim_traceback(error: BaseException) -> TracebackType | None:
+    """Return an exception's traceback without the leading library frames."""
     step = error.__traceback__
     while step is not None and step.tb_next is not None and _is_library_module(step.tb_frame.f_globals.get("__name__")):
         step = step.tb_next
+    return step
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format a traceback without the leading library frames, keeping only the end if it is too long."""
+    step = trim_traceback(error)
     try:
         lines = traceback.format_exception(type(error), error, step)
     except Exception:  # noqa: BLE001  # an application's __str__ or __repr__ failed

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import cache, lru_cache
 from itertools import compress, count, islice
 from operator import getitem, ne, setitem
@@ -18,12 +18,12 @@ from typing import Any, TypeVar, Union
 import attrs
 import msgspec
 
+from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import Payload, encode, make_shallow_decoder
 from callboard.host.serialization.type_hints import (
     COMPILED_MAX,
     Shape,
     get_attributes,
-    is_model,
     is_subclass,
     is_typed_dict,
     resolve_type_arguments,
@@ -33,8 +33,6 @@ from callboard.host.serialization.type_hints import (
 _Reducer = Callable[[Any, Payload, Payload], Any]
 _split_list = make_shallow_decoder(list[msgspec.Raw])
 _split_dict = make_shallow_decoder(dict[Any, msgspec.Raw])
-_OWN_SCHEMA = ("__get_pydantic_core_schema__", "__get_validators__")
-_DECORATED = "PydanticDescriptorProxy"
 _COLLECTIONS = (list, dict, set, frozenset)
 
 
@@ -48,7 +46,7 @@ def extract_changes(value: Any, shape: Shape, payload: Payload, former: Payload)
 @lru_cache(maxsize=COMPILED_MAX)
 def _compile_reducer(outer: Shape, kind: Any) -> _Reducer | None:
     """Return the reducer for instances of `kind` at a place with the annotation `outer`. None keeps them whole."""
-    shape, is_root = select_member(outer, kind), getattr(kind, "__pydantic_root_model__", False)
+    shape, is_root = select_member(outer, kind), pydantic_internals.is_root_model(kind)
     if not _has_collections(shape) or _is_constrained(outer, kind):
         return None  # constraints such as a minimum length apply to the whole value
     forms = (list, dict) if is_root else (list,) if kind in (list, set, frozenset) else (dict,)
@@ -179,31 +177,19 @@ def _has_other_constraints(kind: Any) -> bool:
     pydantic also takes them from custom schemas, from decorators in a dataclass or TypedDict, and from a dataclass
     field's `metadata` or default.
     """
-    for base in resolve_type_arguments(kind):  # unlike `__mro__`, this has the bases of a TypedDict
-        own: Mapping[str, Any] = {} if base.__module__.startswith("pydantic.") else vars(base)
-        if own.keys() & _OWN_SCHEMA or any(type(each).__name__ == _DECORATED for each in own.values()):
-            return True
-        if "__pydantic_decorators__" in own and _has_validators(base):  # pydantic may collect the decorators here
-            return True
+    bases = resolve_type_arguments(kind)  # unlike `__mro__`, this has the bases of a TypedDict
+    if any(map(pydantic_internals.declares_validation, bases)):
+        return True
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
-    return any(each.metadata or type(each.default).__name__ == "FieldInfo" for each in fields)
-
-
-def _has_validators(kind: Any) -> bool:
-    own = kind.__pydantic_decorators__
-    return any((own.field_validators, own.model_validators, own.validators, own.root_validators))
+    return any(each.metadata or pydantic_internals.is_field(each.default) for each in fields)
 
 
 def _checks_itself(kind: Any) -> bool:
     """Return whether decoding runs the class's own code, which may need the complete value."""
-    if is_model(kind):
-        return _has_validators(kind) or bool(
-            kind.__pydantic_post_init__ or (kind.__pydantic_custom_init__ and not kind.__pydantic_root_model__)
-        )
+    if pydantic_internals.is_model(kind):
+        return pydantic_internals.runs_own_code(kind)
     if attrs.has(kind) and any(each.validator or each.converter for each in attrs.fields(kind)):
         return True
     return (
-        hasattr(kind, "__post_init__")
-        or hasattr(kind, "__attrs_post_init__")
-        or hasattr(kind, "__pydantic_validator__")
+        hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__") or pydantic_internals.is_dataclass(kind)
     )

@@ -25,7 +25,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from callboard.host.serialization.type_hints import Shape, build_shape, is_model, is_subclass
+from callboard.host.common import pydantic_internals
+from callboard.host.serialization.type_hints import Shape, build_shape, is_subclass
 
 Payload = bytes | msgspec.Raw
 SIMPLE: tuple[Any, ...] = (str, int, float)
@@ -34,8 +35,6 @@ STRING_TYPES = (PurePath, IPv4Address, IPv6Address, IPv4Network, IPv6Network, Fr
 """Types whose values are encoded as strings."""
 _LARGE_NUMBER, _PATTERN = 1, 2
 """msgpack extension type codes."""
-_ENCODED_INPUT = frozenset({"Json", "EncodedStr", "EncodedBytes"})
-"""pydantic markers for fields that accept JSON or base64 and hold the decoded value."""
 _field_counts: dict[Any, int] = {}
 """The pydantic models that are encoded as their `__dict__` if it has this size. A `cached_property` adds to it."""
 
@@ -96,9 +95,9 @@ def needs_pydantic(shape: Shape) -> bool:
     `AwareDatetime`).
     """
     parts = list(shape.walk(models=False))
-    own = [each.kind for each in parts if has_pydantic_schema(each.kind)]
-    if all(map(is_model, own)) and not any(map(has_pydantic_rules, parts)):
-        if not own and not any(has_pydantic_schema(mark) for each in parts for mark in each.metadata):
+    own = [each.kind for each in parts if pydantic_internals.has_schema(each.kind)]
+    if all(map(pydantic_internals.is_model, own)) and not any(map(has_pydantic_rules, parts)):
+        if not own and not any(pydantic_internals.has_schema(mark) for each in parts for mark in each.metadata):
             return False
         with suppress(TypeError):
             msgspec.msgpack.Decoder(shape.annotation)
@@ -112,24 +111,8 @@ def needs_pydantic(shape: Shape) -> bool:
 
 def has_pydantic_rules(shape: Shape) -> bool:
     """Return whether a non-model annotation has constraints, validators or defaults that only pydantic applies."""
-    is_dataclass = hasattr(shape.kind, "__pydantic_validator__") and not is_model(shape.kind)
-    return is_dataclass or ("pydantic" in sys.modules and any(map(_is_rule, shape.metadata)))
-
-
-def _is_rule(mark: Any) -> bool:
-    """Return whether pydantic uses this `Annotated` argument for validation."""
-    kind = type(mark)
-    if kind.__name__ == "FieldInfo":
-        return any(map(_is_rule, mark.metadata))
-    if kind.__name__ in _ENCODED_INPUT or kind.__name__.endswith("Serializer"):
-        return False
-    is_constraint = any(base.__module__ in ("annotated_types", "pydantic._internal._fields") for base in kind.__mro__)
-    return is_constraint or has_pydantic_schema(mark)
-
-
-def has_pydantic_schema(kind: Any) -> bool:
-    """Return whether a class defines a pydantic core schema."""
-    return hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules
+    is_dataclass = pydantic_internals.is_dataclass(shape.kind)
+    return is_dataclass or ("pydantic" in sys.modules and any(map(pydantic_internals.is_rule, shape.metadata)))
 
 
 def get_adapter(annotation: Any) -> Any:
@@ -152,7 +135,11 @@ def format_error(name: str, error: BaseException | str) -> str:
 
 def _validate(annotation: Any, plain: Any) -> Any:
     """Build a value with pydantic, in lax mode because times and decimals arrive as strings."""
-    validator = annotation.__pydantic_validator__ if is_model(annotation) else get_adapter(annotation)
+    validator = (
+        pydantic_internals.get_validator(annotation)
+        if pydantic_internals.is_model(annotation)
+        else get_adapter(annotation)
+    )
     try:
         return validator.validate_python(plain, strict=False, by_alias=False, by_name=True)
     except sys.modules["pydantic"].ValidationError as error:  # its own message is long and may contain secrets
@@ -163,7 +150,7 @@ def _validate(annotation: Any, plain: Any) -> Any:
 def _make_object(annotation: Any, plain: Any) -> Any:
     """Build a value of a type that msgspec does not support."""
     kind = get_origin(annotation) or annotation
-    if has_pydantic_schema(kind):
+    if pydantic_internals.has_schema(kind):
         return _validate(annotation, plain)
     if not isinstance(plain, kind) and is_subclass(kind, STRING_TYPES + SIMPLE):
         return kind(plain)
@@ -180,8 +167,9 @@ def _to_plain(value: Any) -> Any:
 
 def _to_plain_in_message(value: Any) -> Any:
     plain = _to_plain(value)
-    if is_model(type(value)) and not value.__pydantic_root_model__:
-        given, fields = value.__pydantic_fields_set__, value.__pydantic_fields__
+    if pydantic_internals.is_model(type(value)) and not pydantic_internals.is_root_model(value):
+        given = value.model_fields_set
+        fields = pydantic_internals.get_fields(value)
         return {
             name: part
             for name, part in plain.items()
@@ -193,7 +181,8 @@ def _to_plain_in_message(value: Any) -> Any:
 @cache
 def _make_converter(kind: Any) -> Callable[[Any], Any]:
     """Return the `_to_plain` converter for a class. Cached, since a state may hold thousands of instances."""
-    if is_model(kind):
+    pydantic_internals.check_support(kind)
+    if pydantic_internals.is_model(kind):
         return _make_field_getter(kind)
     if kind is re.Pattern:
         return lambda value: msgspec.msgpack.Ext(_PATTERN, _encode((value.pattern, value.flags)))
@@ -210,7 +199,7 @@ def _make_converter(kind: Any) -> Callable[[Any], Any]:
         return str if kind.__str__ is standard.__str__ else partial(_format_subclass, standard)
     if kind is deque:
         return list
-    if has_pydantic_schema(kind):
+    if pydantic_internals.has_schema(kind):
         return partial(get_adapter(kind).dump_python, mode="json")
     return _reject
 
@@ -232,10 +221,12 @@ def _make_field_getter(model: Any) -> Callable[[Any], Any]:
     dumps = {
         name: partial(get_adapter(part.annotation).dump_python, round_trip=True, by_alias=False, warnings=False)
         for name, part in parts.items()
-        if any(type(mark).__name__ in _ENCODED_INPUT for each in part.walk(models=False) for mark in each.metadata)
-        or any(getattr(kind, "__name__", "") == "Json" and has_pydantic_schema(kind) for kind in part.kinds)
+        if any(
+            pydantic_internals.marks_encoded_input(mark) for each in part.walk(models=False) for mark in each.metadata
+        )
+        or any(map(pydantic_internals.is_json, part.kinds))
     }
-    names, is_root = parts.keys(), model.__pydantic_root_model__
+    names, is_root = parts.keys(), pydantic_internals.is_root_model(model)
     if not dumps and not is_root and model.model_config.get("extra") != "allow":
         _field_counts[model] = len(names)
 
@@ -245,7 +236,7 @@ def _make_field_getter(model: Any) -> Callable[[Any], Any]:
             return fields
         fields = {name: fields[name] for name in names if name in fields}
         fields |= {name: dump(fields[name]) for name, dump in dumps.items() if fields.get(name) is not None}
-        return fields["root"] if is_root else fields | (value.__pydantic_extra__ or {})
+        return fields["root"] if is_root else fields | (pydantic_internals.get_extra(value) or {})
 
     return fields_of
 

@@ -19,8 +19,9 @@ from typing import Any, TypeVar, Union
 
 import attrs
 
+from callboard.host.common import pydantic_internals
 from callboard.host.serialization.changes import has_own_checks
-from callboard.host.serialization.type_hints import Shape, get_attributes, is_model
+from callboard.host.serialization.type_hints import Shape, get_attributes
 
 SCALARS = frozenset({str, int, float, bool, bytes, NoneType})
 _NEUTRAL_CONFIG = {
@@ -116,11 +117,15 @@ class _Compiler:
 
 def _is_plain_class(kind: Any) -> bool:
     """Return whether decoding an object does nothing but store its fields, all in its dict or all in slots."""
-    if get_attributes(kind) is None or has_own_checks(kind) or hasattr(kind, "__pydantic_config__"):
+    if get_attributes(kind) is None or has_own_checks(kind) or pydantic_internals.has_config(kind):
         return False
-    if is_model(kind):
+    if pydantic_internals.is_model(kind):
         config = kind.model_config
-        return config.keys() <= _NEUTRAL_CONFIG and config.get("extra") != "allow" and not kind.__pydantic_root_model__
+        return (
+            config.keys() <= _NEUTRAL_CONFIG
+            and config.get("extra") != "allow"
+            and not pydantic_internals.is_root_model(kind)
+        )
     declared = (
         attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     )

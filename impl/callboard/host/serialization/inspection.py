@@ -11,14 +11,8 @@ from itertools import chain, repeat
 from operator import attrgetter, contains
 from typing import Any, Union
 
-from callboard.host.serialization.type_hints import (
-    COMPILED_MAX,
-    Shape,
-    get_attributes,
-    is_model,
-    is_subclass,
-    select_member,
-)
+from callboard.host.common import pydantic_internals
+from callboard.host.serialization.type_hints import COMPILED_MAX, Shape, get_attributes, is_subclass, select_member
 
 Path = tuple[Any, ...]
 _Group = tuple[str, Any, list[Any]]
@@ -69,7 +63,7 @@ def _list_class_defaults(kind: Any) -> list[str]:
 
 @cache
 def _accepts_any_attribute(kind: Any) -> bool:
-    return get_attributes(kind) is not None and not is_model(kind) and bool(kind.__dictoffset__)
+    return get_attributes(kind) is not None and not pydantic_internals.is_model(kind) and bool(kind.__dictoffset__)
 
 
 def list_objects(value: Any, shape: Shape) -> list[Any]:
@@ -97,7 +91,7 @@ def has_times(shape: Shape) -> bool:
 
 
 def _is_time(kind: Any) -> bool:
-    return kind in _TIMES or getattr(kind, "__name__", "").endswith("Datetime")  # pydantic's AwareDatetime
+    return kind in _TIMES or pydantic_internals.is_datetime(kind)
 
 
 def find_reordered_dict(value: Any, shape: Shape) -> str | None:
@@ -177,7 +171,7 @@ def _read_fields(read: Callable[[Any, Any, None], Any], name: object, group: lis
 
 def walk_models(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
     """Yield the pydantic models in a value, with the field names and positions that lead to them."""
-    if is_model(type(value)):
+    if pydantic_internals.is_model(type(value)):
         yield path, value
     if isinstance(value, list | tuple | deque):
         for index, item in enumerate(value):

@@ -20,8 +20,9 @@ from typing import Any
 import attrs
 import msgspec
 
+from callboard.host.common import pydantic_internals
 from callboard.host.serialization.changes import extract_changes
-from callboard.host.serialization.encoding import Payload, encode, encode_message, has_pydantic_schema, make_decoder
+from callboard.host.serialization.encoding import Payload, encode, encode_message, make_decoder
 from callboard.host.serialization.exact import SCALARS, compile_predicate
 from callboard.host.serialization.inspection import (
     contains_named_zone,
@@ -36,7 +37,6 @@ from callboard.host.serialization.type_hints import (
     Shape,
     build_shape,
     get_attributes,
-    is_model,
     is_subclass,
     select_member,
 )
@@ -67,7 +67,7 @@ class Codec:
         self.needs_check = (
             self.has_objects
             or has_nested_mapping(self.shape)
-            or any(kind in (Any, time, datetime) or has_pydantic_schema(kind) for kind in self.shape.kinds)
+            or any(kind in (Any, time, datetime) or pydantic_internals.has_schema(kind) for kind in self.shape.kinds)
         )
         """Whether a value that matches the annotation may still change in a round trip."""
 
@@ -114,7 +114,10 @@ def _compile_comparison(outer: Shape, kind: Any, kind_back: Any, stored: bool) -
     named, shape = select_member(outer, kind), select_member(outer, kind_back)
     may_have_zone, may_contain_zone = issubclass(kind, (AbstractSet, Mapping, time, datetime)), has_times(shape)
     trusts_equality = _equality_suffices(shape.kinds, stored)
-    is_plain, is_converted = kind in (dict, list), _get_origin(kind) is not _get_origin(kind_back)
+    is_plain, is_converted = (
+        kind in (dict, list),
+        pydantic_internals.get_generic_origin(kind) is not pydantic_internals.get_generic_origin(kind_back),
+    )
 
     def compare(value: Any, back: Any) -> str | None:
         if may_have_zone and _loses_zone(value, back):
@@ -172,13 +175,13 @@ def _make_list_codec(item: Shape) -> Codec:
 
 def _find_undeclared_key(value: Mapping[Any, Any], back: Any, shape: Shape, names: dict[str, str]) -> str | None:
     """Run `find_difference` for a dict that was passed in place of an object."""
-    if getattr(back, "__pydantic_root_model__", False):
+    if pydantic_internals.is_root_model(back):
         return find_difference(value, back.root, shape.get_part("root"), stored=False)
     attributes = {key: name for name, key in names.items()}
     tag = back.__struct_config__.tag_field if isinstance(back, msgspec.Struct) else None
     for key, part in value.items():
         if (name := attributes.get(key)) is None:
-            if key != tag and key not in (getattr(back, "__pydantic_extra__", None) or ()):
+            if key != tag and key not in (pydantic_internals.get_extra(back) or ()):
                 return f".{key}` would be lost: {type(back).__qualname__} has no such field"
         elif (shape.get_part(name).has_objects or has_named_zone(part)) and (
             problem := find_difference(part, getattr(back, name), shape.get_part(name), stored=False)
@@ -190,7 +193,7 @@ def _find_undeclared_key(value: Mapping[Any, Any], back: Any, shape: Shape, name
 def _find_nested_difference(value: Any, back: Any, shape: Shape, *, stored: bool) -> str | None:
     parts: list[tuple[Any, Any, Any]]
     if (names := get_attributes(value.__class__)) is not None:
-        extra = getattr(value, "__pydantic_extra__", None) or ()
+        extra = pydantic_internals.get_extra(value) or ()
         parts = [(name, getattr(value, name, None), getattr(back, name, None)) for name in (*names, *extra)]
     elif isinstance(value, Mapping):
         if lost := [key for key in value if key not in back]:
@@ -239,11 +242,6 @@ def _is_same_plain(value: Any, back: Any) -> bool:
         return False
 
 
-def _get_origin(kind: Any) -> Any:
-    """Return the class, treating a parameterized pydantic model such as `Page[int]` as `Page`."""
-    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
-
-
 def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
     """Return whether `==` detects every round-trip change in a value made of these types.
 
@@ -254,7 +252,7 @@ def _equality_suffices(kinds: frozenset[Any], stored: bool) -> bool:
         return False
     classes = [kind for kind in kinds if isinstance(kind, type) and get_attributes(kind) is not None]
     return not any(
-        _has_own_equality(kind) or (is_model(kind) and kind.model_config.get("extra") == "allow")  # type: ignore[attr-defined]
+        _has_own_equality(kind) or (pydantic_internals.is_model(kind) and kind.model_config.get("extra") == "allow")  # type: ignore[attr-defined]
         for kind in classes
     )
 
@@ -266,7 +264,7 @@ def _has_own_equality(kind: type) -> bool:
     if attrs.has(kind) and not all(each.eq for each in attrs.fields(kind)):
         return True
     code = getattr(kind.__eq__, "__code__", None)
-    if code is None or str(kind.__eq__.__module__).startswith("pydantic."):
+    if code is None or pydantic_internals.is_builtin(kind.__eq__):
         return False
     # No public API tells a generated `__eq__` from a custom one. If attrs or dataclasses change these names, values are
     # compared field by field, which is only slower.

@@ -10,7 +10,6 @@ import copy
 import dataclasses
 import inspect
 import re
-import sys
 from collections import OrderedDict, abc, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -26,27 +25,19 @@ from uuid import UUID
 import attrs
 import msgspec
 
+from callboard.host.common import pydantic_internals
 from callboard.host.serialization.encoding import (
     SIMPLE,
     STRING_TYPES,
     format_error,
     get_adapter,
     has_pydantic_rules,
-    has_pydantic_schema,
     make_decoder,
     needs_pydantic,
 )
 from callboard.host.serialization.inspection import find_stray_attribute
 from callboard.host.serialization.round_trip import Codec, can_encode, describe_encoding_error
-from callboard.host.serialization.type_hints import (
-    ANY,
-    Shape,
-    build_shape,
-    get_attributes,
-    is_model,
-    is_subclass,
-    is_typed_dict,
-)
+from callboard.host.serialization.type_hints import ANY, Shape, build_shape, get_attributes, is_subclass, is_typed_dict
 
 SAMPLES: dict[Any, list[Any]] = {
     Any: [7],
@@ -89,11 +80,6 @@ CONTAINERS: dict[Any, Any] = {
     frozenset: frozenset,
 }
 """The concrete class that each container annotation decodes to."""
-UNSTABLE_TYPES = {
-    **dict.fromkeys(("FutureDate", "FutureDatetime"), "once that time has passed: use date or datetime"),
-    "PathType": "on a host with different files: use Path",
-}
-"""pydantic types and markers that may accept a value now and reject it later, each with an explanation."""
 SAMPLES_MAX = 50
 """How many samples of a class are used to test the classes that contain it."""
 
@@ -129,7 +115,7 @@ def _build_codec(annotation: Any, stored: bool) -> Codec:
 def _find_undecodable_field(shape: Shape) -> str:
     """Return "Class.field: " for the innermost field that msgspec rejects, since its errors omit the field."""
     for each in reversed(list(shape.walk(models=False))):
-        for name, part in each.parts.items() if each.has_fields and not is_model(each.kind) else ():
+        for name, part in each.parts.items() if each.has_fields and not pydantic_internals.is_model(each.kind) else ():
             try:
                 make_decoder(part)
             except (TypeError, NotImplementedError):
@@ -176,7 +162,7 @@ class _RoundTripChecker:
             partial(self.generate_samples, field=field, by_pydantic=by_pydantic, validated=validated),
         )
         for mark in (kind, *shape.metadata) if self.stored else ():
-            if problem := UNSTABLE_TYPES.get(getattr(mark, "__name__", type(mark).__name__)):
+            if problem := pydantic_internals.explain_instability(mark):
                 raise TypeError(f"{field}the state could not be loaded {problem}")
         if self.stored and is_subclass(kind, Enum) and _is_auto_numbered(kind):
             raise TypeError(
@@ -190,7 +176,9 @@ class _RoundTripChecker:
             return []
         self._begun.add(shape)
         if shape.has_fields:
-            found = self._generate_instances(shape, by_pydantic=by_pydantic or is_model(kind))[:SAMPLES_MAX]
+            found = self._generate_instances(shape, by_pydantic=by_pydantic or pydantic_internals.is_model(kind))[
+                :SAMPLES_MAX
+            ]
         else:
             found = _generate_values(shape, inner, field, by_pydantic=by_pydantic)
         self._begun.remove(shape)
@@ -204,24 +192,26 @@ class _RoundTripChecker:
         _check_declaration(kind, stored=self.stored)
         given = {
             name: self.generate_samples(
-                part, f"{kind.__qualname__}.{name}: ", by_pydantic=by_pydantic, validated=is_model(kind)
+                part,
+                f"{kind.__qualname__}.{name}: ",
+                by_pydantic=by_pydantic,
+                validated=pydantic_internals.is_model(kind),
             )
             for name, part in shape.parts.items()
         }
         found = self._samples_by_class[key] = list(_generate_objects(kind, given))
         if self.stored and not is_typed_dict(kind):
             _check_defaults(shape, found[0] if found else None)
-        if is_model(kind) or not by_pydantic:
+        if pydantic_internals.is_model(kind) or not by_pydantic:
             self.check(Codec(shape.annotation, stored=self.stored), found, kind.__qualname__)
         return found
 
 
 def check_plain_defaults(title: str, signature: inspect.Signature) -> None:
     """Raise TypeError if a parameter default is a field declaration such as `Field(...)`."""
-    of_pydantic = getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ())
-    kinds: Any = (of_pydantic, dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
+    kinds: Any = (dataclasses.Field, type(attrs.field()), type(attrs.Factory(list)), type(msgspec.field()))
     for name, parameter in signature.parameters.items():
-        if isinstance(parameter.default, kinds):
+        if isinstance(parameter.default, kinds) or pydantic_internals.is_field(parameter.default):
             raise TypeError(
                 f"{title}: the default of `{name}` declares a field, which has no effect here: "
                 "give a plain default, and write a constraint as in `Annotated[int, Field(gt=0)]`"
@@ -268,7 +258,7 @@ def _generate_values(
         return [*_collect_accepted(made, [[row] if made is dict else row for row in rows]), made()]
     if (
         kind in SAMPLES
-        or has_pydantic_schema(kind)
+        or pydantic_internals.has_schema(kind)
         or is_subclass(kind, STRING_TYPES)
         or (is_subclass(kind, SIMPLE) and not by_pydantic)
     ):
@@ -293,14 +283,14 @@ def _is_encoded_as_dict(kind: Any) -> bool:
     These cannot be dict keys: change detection and unknown-field handling decode without type information.
     """
     is_array = getattr(getattr(kind, "__struct_config__", None), "array_like", False)
-    return get_attributes(kind) is not None and not is_array and not getattr(kind, "__pydantic_root_model__", False)
+    return get_attributes(kind) is not None and not is_array and not pydantic_internals.is_root_model(kind)
 
 
 def generate_simple_samples(shape: Shape) -> list[Any]:
     """Generate samples for a scalar type, such as a number or a URL."""
     if shape.kind in SAMPLES:
         return SAMPLES[shape.kind]
-    if has_pydantic_schema(shape.kind):
+    if pydantic_internals.has_schema(shape.kind):
         return _collect_accepted(lambda given: get_adapter(shape.annotation).validate_python(given), INPUTS)
     return _collect_accepted(shape.kind, INPUTS)
 
@@ -316,8 +306,8 @@ def _collect_accepted(make: Callable[[Any], Any], inputs: abc.Iterable[Any]) -> 
 
 def make_object(kind: Any, fields: dict[str, Any]) -> Any:
     """Instantiate a class from field values, as an application would. Its exceptions propagate."""
-    if is_model(kind):
-        given = fields["root"] if kind.__pydantic_root_model__ else fields
+    if pydantic_internals.is_model(kind):
+        given = fields["root"] if pydantic_internals.is_root_model(kind) else fields
         return kind.model_validate(given, strict=False, by_alias=False, by_name=True)
     if is_typed_dict(kind) and not kind.__required_keys__ <= fields.keys():
         raise TypeError(f"{kind.__qualname__} needs {sorted(kind.__required_keys__)}")
@@ -333,7 +323,7 @@ def make_object(kind: Any, fields: dict[str, Any]) -> Any:
 
 def _generate_objects(kind: Any, samples: dict[str, list[Any]]) -> Iterator[Any]:
     """Yield a base instance and variants that differ in one field, skipping any that the class rejects."""
-    if is_model(kind):
+    if pydantic_internals.is_model(kind):
         samples = {name: [*values, *INPUTS] for name, values in samples.items()}
     left = {name: list(values) for name, values in samples.items()}
     for _ in range(SAMPLES_MAX):
@@ -398,9 +388,9 @@ def _check_aliases(model: Any) -> None:
     """Raise TypeError if a model cannot be decoded by field name: a custom `__init__` discards that option."""
     config = model.model_config
     by_name = config.get("validate_by_name", config.get("populate_by_name")) or config.get("validate_by_alias") is False
-    if by_name or not model.__pydantic_custom_init__:
+    if by_name or not pydantic_internals.has_custom_init(model):
         return
-    for name, each in model.__pydantic_fields__.items():
+    for name, each in pydantic_internals.get_fields(model).items():
         if name not in getattr(each.validation_alias, "choices", [each.validation_alias or name]):
             raise TypeError(
                 f"{model.__qualname__}.{name} has an alias and the model has its own __init__, so it cannot be "
@@ -415,9 +405,7 @@ def _check_declaration(kind: Any, *, stored: bool) -> None:
     for each in attrs.fields(kind) if attrs.has(kind) else ():
         if each.name.startswith("_") and each.eq:
             raise TypeError(f"{kind.__qualname__}.{each.name} is not stored or sent, but counts for equality")
-    if is_model(kind):
-        if tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) < (2, 11):
-            raise TypeError(f"{kind.__qualname__}: models need pydantic 2.11 or newer")
+    if pydantic_internals.is_model(kind):
         _check_aliases(kind)
     elif stored and (fields := get_attributes(kind)) is not None:
         for base in kind.__mro__:

@@ -14,6 +14,8 @@ from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args
 
 import attrs
 
+from callboard.host.common import pydantic_internals
+
 COMPILED_MAX = 4096
 """The size of each cache of compiled checks. An entry serves one class at one place of an annotation."""
 _QUALIFIERS = ("Final", "Required", "NotRequired", "ReadOnly")
@@ -45,7 +47,7 @@ class Shape:
         while waiting:
             shape = waiting.pop()
             yield shape
-            if models or not is_model(shape.kind):
+            if models or not pydantic_internals.is_model(shape.kind):
                 waiting += [part for part in dict.fromkeys(shape.parts.values()) if part not in seen]
                 seen.update(waiting)
 
@@ -111,6 +113,8 @@ def build_shape(annotation: Any, made: dict[Any, Shape] | None = None) -> Shape:
     shape.kind, arguments = get_origin(bare) or bare, get_args(bare)
     if shape.kind is UnionType:
         shape.kind = Union
+    for part in (shape.kind, *shape.metadata):
+        pydantic_internals.check_support(part)
     fields = _get_field_annotations(bare)
     if fields is not None:
         shape.has_fields, shape.parts = True, {name: build_shape(each, made) for name, each in fields.items()}
@@ -149,10 +153,8 @@ def unwrap_annotation(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
 def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
     """Return the annotations of a class's stored fields, or None for other types."""
     kind = get_origin(annotation) or annotation
-    if is_model(kind):
-        if not kind.__pydantic_complete__:
-            kind.model_rebuild()
-        return {name: each.rebuild_annotation() for name, each in kind.__pydantic_fields__.items()}
+    if pydantic_internals.is_model(kind):
+        return pydantic_internals.resolve_annotations(kind)
     if not isinstance(kind, type):
         return None
     names = kind.__annotations__ if is_typed_dict(kind) else getattr(kind, "_fields", None)
@@ -160,7 +162,7 @@ def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
         return None
     hints = {each.name: each.type or Any for each in attrs.fields(kind)} if attrs.has(kind) else {}
     hints |= get_type_hints(kind, localns=get_type_parameters(kind) or None, include_extras=True)
-    for name, each in getattr(kind, "__pydantic_fields__", {}).items():  # `= Field(...)` in a pydantic dataclass
+    for name, each in pydantic_internals.get_fields(kind).items():  # `= Field(...)` in a pydantic dataclass
         if each.metadata:
             hints[name] = Annotated[hints[name], *each.metadata]
     arguments = resolve_type_arguments(annotation)
@@ -171,8 +173,8 @@ def _get_field_annotations(annotation: Any) -> dict[str, Any] | None:
 @cache
 def get_attributes(kind: Any) -> dict[str, str] | None:
     """Map a class's stored attributes to their encoded names, or return None if it declares no fields."""
-    if is_model(kind):
-        return {name: name for name in kind.__pydantic_fields__}
+    if pydantic_internals.is_model(kind):
+        return {name: name for name in pydantic_internals.get_fields(kind)}
     if hasattr(kind, "__struct_encode_fields__"):
         return dict(zip(kind.__struct_fields__, kind.__struct_encode_fields__, strict=True))
     if dataclasses.is_dataclass(kind):
@@ -205,16 +207,11 @@ def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
         return arguments.get(annotation, annotation)
     if not arguments:
         return annotation
-    if is_model(annotation):
-        variables = annotation.__pydantic_generic_metadata__["parameters"]
+    if pydantic_internals.is_model(annotation):
+        variables = pydantic_internals.get_type_variables(annotation)
     else:
         variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
     return annotation[tuple(arguments.get(each, each) for each in variables)] if variables else annotation
-
-
-def is_model(kind: Any) -> bool:
-    """Return whether a class is a pydantic model. pydantic dataclasses do not count."""
-    return isinstance(kind, type) and hasattr(kind, "__pydantic_root_model__")
 
 
 def is_typed_dict(kind: Any) -> bool:

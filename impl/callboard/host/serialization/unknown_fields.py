@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 from attrs import field, frozen
 
+from callboard.host.common import pydantic_internals
 from callboard.host.common.logs import get_logger
 from callboard.host.serialization.changes import has_decode_hooks
 from callboard.host.serialization.encoding import decode_plain, encode, make_decoder
@@ -77,7 +78,9 @@ class UnknownFields:
 
     def check_not_renamed(self, shape: Shape) -> None:
         """Raise ValueError if an object lacks a declared field and has an unknown one, which may hold its value."""
-        migrating = {each.kind for each in shape.walk() if _reads_raw_fields(each)}
+        migrating = {
+            each.kind for each in shape.walk() if pydantic_internals.reads_raw_fields(each.kind, each.metadata)
+        }
         for node in self._owners:
             for name, key in (get_attributes(node.kind) or {}).items():
                 is_defaulted = key not in node.plain and getattr(node.value, name, msgspec.UNSET) is not msgspec.UNSET
@@ -214,14 +217,6 @@ def merge_unknown_fields(value: Any, payload: bytes, found: Iterable[UnknownFiel
     return plain
 
 
-def _reads_raw_fields(shape: Shape) -> bool:
-    """Return whether a class has a pydantic validator that sees undeclared fields, and so can migrate them."""
-    decorators = getattr(shape.kind, "__pydantic_decorators__", None)
-    if decorators and any(each.info.mode != "after" for each in decorators.model_validators.values()):
-        return True
-    return any(type(mark).__name__ in ("BeforeValidator", "WrapValidator") for mark in shape.metadata)
-
-
 def _drop_overwriting(added: list[tuple[_Node, str]], keeps_known_fields: Callable[[], bool]) -> None:
     """Remove the added fields from their nodes, then restore by bisection those that change no known field."""
     removed: dict[tuple[type, str], dict[_Node, Any]] = defaultdict(dict)
@@ -311,7 +306,7 @@ def _read_key(value: Any) -> bytes | None:
 
 @cache
 def _get_default_key(kind: Any) -> Any:
-    fields = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
+    fields = pydantic_internals.get_fields(kind) or getattr(kind, "__dataclass_fields__", None)
     return getattr((fields or inspect.signature(kind).parameters).get("id"), "default", None)
 
 
@@ -323,7 +318,7 @@ def _build_nodes(
         return []
     verify = is_decoded and (verify or isinstance(value, AbstractSet) or has_decode_hooks(shape, value))
     shape = shape.find_member(value)
-    if getattr(value, "__pydantic_root_model__", False):
+    if pydantic_internals.is_root_model(value):
         return _build_nodes(value.root, plain, shape.get_part("root"), path, is_decoded=is_decoded, verify=verify)
     is_object = shape.has_fields and isinstance(plain, dict)
     base, children = () if is_object else path or ("",), []
@@ -392,7 +387,7 @@ def _find_decoded(items: list[Any], stored: list[Any], shape: Shape) -> Iterator
 
 def _select_unknown(value: Any, plain: Any) -> dict[str, Any]:
     """Return the encoded fields that the object's class does not declare."""
-    if getattr(value, "__pydantic_extra__", None) is not None:
+    if pydantic_internals.get_extra(value) is not None:
         return {}  # the model keeps them itself
     known = value if isinstance(value, Mapping) else (get_attributes(value.__class__) or {}).values()
     tag = value.__struct_config__.tag_field if hasattr(value, "__struct_config__") else None

@@ -44,7 +44,7 @@ class TurnFailures:
         if isinstance(error, GeneratorExit) and get_current_turn() is not turn:
             raise error
         self._stats.types[turn.key.actor_type].methods[turn.method].failed += 1
-        self._warnings.log_failure(turn.name, error)
+        self._warnings.log_failure(turn.name, error, reaches_caller=turn.is_awaited)
         if isinstance(error, asyncio.CancelledError):
             return (
                 format_message(error) or "code in the actor cancelled the turn's task, or a task that the turn awaited"

@@ -8,7 +8,7 @@ from collections import Counter
 
 from callboard.core.state.slot_records import slot_of
 from callboard.host.actor.owned import KeyQuery, collect_keys
-from callboard.host.common.errors import StoreError
+from callboard.host.common.errors import StoreError, StoreUnavailableError
 from callboard.host.common.logs import get_logger
 from callboard.host.stores.base import ActorKey, check_key
 from callboard.util.futures import TimeLimit
@@ -52,7 +52,10 @@ class KeyList:
                 raise
             if not self.error:
                 text = "key query failed; retrying (a host keeps its last list, and does not join without one)"
-                log.warning(text, type=self._type_name, traceback_of=error)
+                if isinstance(error, asyncio.CancelledError | StoreUnavailableError):
+                    log.warning(text, type=self._type_name, traceback_of=error)
+                else:
+                    log.error(text, type=self._type_name, exc_info=error)
             self.error = repr(error)[:200]
             return False
         if self.error:
