@@ -11,7 +11,7 @@ permissions:
 jobs:
   verify:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     container: # as root on Debian, make installs the programs that the checks need
       image: python:3.11-bookworm
       options: --init --shm-size=1g --privileged # the multi-machine suite creates namespaces
@@ -27,6 +27,16 @@ jobs:
           go-version-file: impl/examples/go-router/go.mod
           cache-dependency-path: "**/go.sum"
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2 # for the other versions of Python, PostgreSQL and etcd
+        with:
+          init-shell: none
+      - name: Download etcd 3.5, which conda-forge lacks
+        run: |
+          curl -fsSL "$GITHUB_SERVER_URL/etcd-io/etcd/releases/download/$VERSION/etcd-$VERSION-linux-amd64.tar.gz" |
+            tar -xz --no-same-owner -C /opt
+          echo "CALLBOARD_ETCD_3_5=/opt/etcd-$VERSION-linux-amd64/etcd" >> "$GITHUB_ENV"
+        env:
+          VERSION: v3.5.30
       - run: make verify
       - if: always()
         run: cat .build/verify/*/summary.md >> "$GITHUB_STEP_SUMMARY"

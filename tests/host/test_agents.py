@@ -15,8 +15,9 @@ from callboard.transport.tls import ClientTlsFiles
 from harness.cluster.certificates import CertificateAuthority, replica_identity
 from harness.cluster.etcd import EtcdCluster
 from harness.cluster.postgres import PostgresServer
-from harness.cluster.processes import CALLBOARD, HOST, Cluster, Process, kill_all
+from harness.cluster.processes import CALLBOARD, HOST, REPOSITORY, Cluster, Process, kill_all
 from harness.tools import agents
+from harness.tools.docs import extract_blocks
 from tests.support.replicas import run_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
@@ -70,10 +71,13 @@ async def test_clean_deploy_serves_remote_calls_and_sends_no_event(
     assert application.read_events() == []
 
 
-async def test_sentry_asyncio_integration_reports_only_what_the_guide_filters(application: Application) -> None:
-    await application.run("sentry", "deploy_with_wrapped_tasks")
-    for event in application.read_events():
-        assert event["exception"]["values"][-1]["module"].startswith(("grpc._cython", "callboard.transport"))
+async def test_filter_in_the_guide_keeps_only_bugs_under_sentry_asyncio_integration(application: Application) -> None:
+    await application.run("sentry", "deploy_and_fail_with_wrapped_tasks")
+    recipe: dict[str, Any] = {}
+    (code,) = (each for each in extract_blocks(REPOSITORY / "spec/guide/monitoring.md") if "sentry_sdk" in each)
+    exec(code, recipe)  # noqa: S102
+    kept = [each for each in application.read_events() if recipe["skip_internal_tasks"](each, {})]
+    assert {each["exception"]["values"][-1]["type"] for each in kept} == {"KeyError"}
 
 
 async def test_sentry_receives_the_exception_of_a_reminder(application: Application) -> None:

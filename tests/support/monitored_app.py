@@ -64,9 +64,10 @@ async def deploy() -> None:
     await channel.close()
 
 
-async def deploy_with_wrapped_tasks() -> None:
+async def deploy_and_fail_with_wrapped_tasks() -> None:
     enable_asyncio_integration()
     await deploy()
+    await fail_in_reminder()
 
 
 async def fail_in_reminder() -> None:

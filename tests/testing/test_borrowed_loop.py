@@ -232,6 +232,7 @@ async def test_a_shared_connection_outlives_the_host_that_opened_it() -> None:
             await cluster.kill(cluster.owner(Reader, "a"))
             assert await reader.read() == b"x"
             streams[0][1].close()
+            await cluster.until(lambda: ours.fileno() == -1, "the socket is closed")
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor
 from contextlib import asynccontextmanager
+from contextvars import Context
 from heapq import heappop
 from typing import Any, ClassVar, TypeVar, TypeVarTuple
 
@@ -172,6 +173,14 @@ class _BorrowedLoop(VirtualTime, asyncio.SelectorEventLoop):
                 context = guard_context(handle._context) if handle in socket_handles else handle._context
                 self.call_soon(handle._callback, *handle._args, context=context)
         return any_ready
+
+    def call_soon(
+        self, callback: Callable[[*Args], object], *args: *Args, context: Context | None = None
+    ) -> asyncio.Handle:
+        # Since Python 3.15, a connection closes in the context that opened it, whose host may have been killed.
+        if context is not None and issubclass(type(getattr(callback, "__self__", None)), asyncio.Transport):
+            context = guard_context(context)
+        return super().call_soon(callback, *args, context=context)
 
     def run_in_executor(
         self, executor: Executor | None, func: Callable[[*Args], Result], *args: *Args

@@ -193,7 +193,7 @@ async def test_only_an_idle_stream_is_replaced_after_a_suspend(replica: Replica)
     async def call_after(suspended_ms: int) -> stream.CallStream:
         clock.suspended_ms += suspended_ms
         await router.client.actor(Cart, "alice").add()
-        (used,) = router.client._pool._streams.values()
+        (used,) = router.client.pool._streams.values()
         return used
 
     async with make_host(replica, "h1", Cart, Gate, store=MemoryStore()), router:
@@ -204,7 +204,7 @@ async def test_only_an_idle_stream_is_replaced_after_a_suspend(replica: Replica)
         released.set()
         await pending
         assert await call_after(IDLE_MS) is not first
-        await until(lambda: first not in router.client._pool._open, "the idle stream is closed")
+        await until(lambda: first not in router.client.pool._open, "the idle stream is closed")
 
 
 FROZEN_CALLERS = """
