@@ -314,7 +314,7 @@ async def test_failed_activation_for_a_reminder_is_an_error(
 
     async with ActorTestCluster(actors=[Sleeper], hosts=1) as cluster:
         await cluster.client.actor(Sleeper, "a").start()
-        monkeypatch.setattr(Sleeper, hook, lambda _: {}[hook])
+        monkeypatch.setattr(Sleeper, hook, lambda _: dict[str, None]()[hook])
         await cluster.advance(10_000)
     assert set(list_logged_exceptions(caplog)) == {("ERROR", repr(KeyError(hook)))}
 

@@ -213,6 +213,7 @@ async def test_socket_creation_error_lists_the_directories_tried(
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.skipif(not hasattr(os, "O_PATH"), reason="this Python lacks O_PATH, so the server asks for a restart")
 async def test_tunnels_survive_tmp_cleanup(own: CertificateReloader, temporary: Path, is_replaced: bool) -> None:
     strangers = set[Path]()
     async with run_server(ECHO, certificates=own) as server:

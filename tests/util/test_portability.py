@@ -7,10 +7,12 @@ import fcntl
 import os
 import re
 import resource
+import runpy
 import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -182,3 +184,10 @@ def test_descriptor_limit_rises_below_infinite_hard_limit(monkeypatch: pytest.Mo
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
     monkeypatch.setattr(resource, "setrlimit", set_limit)
     assert portability.raise_descriptor_limit() == 10_240
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="needs the name, to compare with it")
+def test_lease_clock_counts_sleep_if_python_lacks_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = time.CLOCK_BOOTTIME
+    monkeypatch.delattr(time, "CLOCK_BOOTTIME")
+    assert runpy.run_path(portability.__file__)["LEASE_CLOCK"] == expected

@@ -9,7 +9,7 @@ from contextlib import suppress
 from grpc.aio import insecure_channel, secure_channel, server  # noqa: TID251
 
 with suppress(ImportError):  # if gRPC moves them, the public names still work without an agent
-    from grpc.aio._channel import insecure_channel, secure_channel  # type: ignore[import-untyped, no-redef]
-    from grpc.aio._server import server  # type: ignore[import-untyped, no-redef]
+    from grpc.aio._channel import insecure_channel, secure_channel  # type: ignore[assignment]
+    from grpc.aio._server import server
 
 __all__ = ["insecure_channel", "secure_channel", "server"]

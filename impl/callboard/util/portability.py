@@ -14,9 +14,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+_LINUX_CLOCK_BOOTTIME = 7
+"""The kernel's number. A Python that was built with old headers, such as conda-forge's 3.12.3, lacks the name."""
 _CLOCKS = ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC")
-LEASE_CLOCK: int = next((getattr(time, name) for name in _CLOCKS if hasattr(time, name)), 0)
-"""A monotonic clock that counts sleep: the first on Linux, the second on macOS (see its clock_gettime(3)).
+_NAMED_CLOCK = next((getattr(time, name) for name in _CLOCKS if hasattr(time, name)), 0)
+LEASE_CLOCK: int = _LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else _NAMED_CLOCK
+"""A monotonic clock that counts sleep: CLOCK_BOOTTIME on Linux, CLOCK_MONOTONIC_RAW on macOS (clock_gettime(3)).
 
 `time.monotonic` stops on both, so a machine that wakes up would trust a lease that has expired."""
 _DESCRIPTORS = Path("/proc/self/fd")
