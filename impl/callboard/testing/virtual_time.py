@@ -562,6 +562,7 @@ class VirtualTime(asyncio.BaseEventLoop):
             except BaseException as error:  # noqa: BLE001 - also asyncio.CancelledError, as asyncio's loops do
                 what = {"message": f"Exception in callback {callback!r}", "exception": error, "handle": handle}
                 context.run(self.call_exception_handler, what)
+        del handle, callback, args  # on Python 3.12, a task's traceback refers to this frame, which would form a cycle
 
     def _advance_time(self) -> None:
         """Wake any `settle` callers, or else advance the clock to the next timer."""
