@@ -6,11 +6,14 @@ Administration uses etcd's JSON gateway, so it does not depend on the client und
 from __future__ import annotations
 
 import json
+import socket
 import ssl
 import time
 import urllib.error
 import urllib.request
 from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
@@ -45,9 +48,10 @@ class EtcdCluster:
     arguments: tuple[str, ...] = ()
     members: list[EtcdMember] = field(init=False, factory=list)
     _lease: PortLease = field(init=False)
+    _program: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        etcd = find_program("etcd", "sudo apt-get install etcd-server")
+        etcd = self._program = find_program("etcd", "sudo apt-get install etcd-server")
         self.directory.mkdir(parents=True, exist_ok=True)
         self._lease = PortLease(2 * self.size)
         names = [f"etcd-{number}" for number in range(1, self.size + 1)]
@@ -114,6 +118,25 @@ class EtcdCluster:
             while member.wanted and member.pid and not self.is_healthy(number):
                 assert time.monotonic() < deadline, f"{member.name} is not responding\n{member.log_tail()}"
                 time.sleep(0.02)
+
+    @contextmanager
+    def run_proxy(self) -> Iterator[str]:
+        """Run etcd's gRPC proxy in front of all members, without TLS, and yield its address."""
+        lease = PortLease(1)
+        address = f"{HOST}:{lease.ports[0]}"
+        command = [self._program, "grpc-proxy", "start", f"--endpoints={','.join(self.endpoints)}"]
+        command += [f"--listen-addr={address}", f"--advertise-client-url={address}"]
+        proxy = Process("etcd-proxy", command, self.directory / "proxy.log")
+        try:
+            proxy.start()
+            deadline = time.monotonic() + DEADLINE_S
+            while proxy.pid and not _is_listening(lease.ports[0]):
+                assert time.monotonic() < deadline, f"{proxy.name} is not listening\n{proxy.log_tail()}"
+                time.sleep(0.02)
+            yield address
+        finally:
+            proxy.kill()
+            lease.release()
 
     def leader(self) -> int:
         """Return the index of etcd's leader."""
@@ -199,6 +222,11 @@ class EtcdCluster:
         if self.tls.certificate is not None:
             context.load_cert_chain(self.tls.certificate, self.tls.key)
         return context
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
 
 
 def _base64(value: bytes) -> str:

@@ -71,6 +71,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is stalled. This replica does not count towards the quorum.
+      - alert: CallboardEtcdCompactionDenied
+        expr: callboard_etcd_compaction_denied{job="callboard"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} may not compact etcd's history, so etcd may reach its quota. Run `callboard doctor`.
       - alert: CallboardLogBlocked
         expr: callboard_stderr_blocked_seconds{job="callboard"} > 5 or increase(callboard_stderr_dropped_lines_total{job="callboard"}[5m]) > 0
         for: 1m

@@ -6,8 +6,12 @@ promtool evaluates the shipped rules. Where possible, the metrics come from real
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from unittest.mock import AsyncMock
+from urllib.error import HTTPError
 
 import pytest
 from attrs import evolve
@@ -15,6 +19,10 @@ from structlog.testing import capture_logs
 
 from callboard.cli.doctor.replica_rules import diagnose, list_skipped_checks
 from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.consensus.etcd_engine import engine as etcd_engine
+from callboard.consensus.etcd_engine.client import EtcdClient
+from callboard.consensus.etcd_engine.errors import EtcdRejected
+from callboard.consensus.etcd_engine.settings import EtcdSettings
 from callboard.host import Actor, CallError, MemoryStore, method
 from callboard.protos.generated import admin_pb2, host_pb2
 from callboard.server import health
@@ -23,9 +31,11 @@ from callboard.testing import ActorTestCluster
 from callboard.testing.cluster import NAMESPACE
 from callboard.testing.virtual_time import compute
 from harness.cluster.alerts import HOSTS, RULES, Scrape, find_ever_firing, find_firing_after, scrape
+from harness.cluster.etcd import EtcdCluster
+from harness.cluster.processes import wait_until
 from tests.support.cart import Cart
 from tests.support.metrics import find_lasting_alerts, scrape_cluster
-from tests.support.replicas import LONG_TIMEOUTS, callboard, make_host, run_replica
+from tests.support.replicas import LONG_TIMEOUTS, callboard, make_host, memory_settings, run_replica
 
 
 class Lamp(Actor):
@@ -301,3 +311,34 @@ async def test_unowned_slots_are_reported_if_last_host_is_cordoned(stays: str) -
         ]
         assert "no owner now" in " ".join((await callboard(replica, "doctor")).stdout.split())
         assert "cordoned or draining" in hosts[stays].client._explain_missing_owner("Lamp")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compacts", [True, False])
+async def test_denied_compaction_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compacts: bool) -> None:
+    monkeypatch.setattr(etcd_engine, "ETCD_POLL_S", 0.05)
+    (password := tmp_path / "password").write_text("secret")
+    with EtcdCluster(tmp_path / "etcd") as etcd:
+        etcd.add_user("keeper", "secret", prefix="/callboard/", root_password="secret")
+        token = etcd.call_gateway("/v3/auth/authenticate", {"name": "keeper", "password": "secret"})["token"]
+        with pytest.raises(HTTPError) as raised:
+            etcd.call_gateway("/v3/kv/compaction", {"revision": -1}, token=token)
+        with raised.value:
+            denies = b"permission denied" in raised.value.read()
+        engine = EtcdSettings(
+            endpoints=etcd.endpoints[0],
+            user="keeper",
+            password_file=password,
+            data_dir=tmp_path / "data",
+            compact_history=compacts,
+        )
+        async with run_replica(evolve(memory_settings(), engine=engine)) as replica:
+            if not denies:  # older releases, such as 3.5.16, let every user compact
+                assert not replica.engine.status().compaction_error
+                monkeypatch.setattr(EtcdClient, "compact", AsyncMock(side_effect=EtcdRejected("permission denied")))
+            await wait_until(lambda: bool(replica.engine.status().compaction_error) is compacts, "the probe has run")
+            assert ("--etcd-compact-history=false" in (await callboard(replica, "doctor")).stdout) is compacts
+            scraped = scrape({"r1": replica.metrics.exposition().decode()})
+        oldest = {"key": b64encode(b"/callboard/x").decode(), "revision": 1}
+        etcd.call_gateway("/v3/kv/range", oldest, token=token)  # the probe has discarded nothing
+    assert ("CallboardEtcdCompactionDenied" in find_lasting_alerts(scraped, minutes=2)) is compacts

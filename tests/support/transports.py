@@ -110,12 +110,14 @@ class Relay:
     def __init__(self, port: int, tls: ssl.SSLContext | None = None, *, served: ssl.SSLContext | None = None) -> None:
         self.passing = asyncio.Event()
         self.passing.set()
-        self._port = port
+        self.port = port
+        """The target of new connections."""
         self._tls = tls
         self._served = served
         self._server: asyncio.Server | None = None
         self._open: list[asyncio.StreamWriter] = []
-        self._tasks: list[asyncio.Task[None]] = []
+        self.connections: list[asyncio.Task[None]] = []
+        """A task for each accepted connection, which ends when both sides have closed."""
 
     async def start(self) -> int:
         """Start listening, and return the port."""
@@ -128,12 +130,12 @@ class Relay:
             writer.transport.abort()  # asyncio reports a connection a few iterations after accepting it
             return
         self._open.append(writer)
-        self._tasks.append(asyncio.ensure_future(self._connect(reader, writer)))
+        self.connections.append(asyncio.ensure_future(self._connect(reader, writer)))
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await self.passing.wait()
         try:
-            onward_reader, onward_writer = await asyncio.open_connection("127.0.0.1", self._port, ssl=self._tls)
+            onward_reader, onward_writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=self._tls)
         except ConnectionError:
             writer.transport.abort()
             return
@@ -162,9 +164,9 @@ class Relay:
         await asyncio.sleep(0)  # asyncio leaks a socket that was accepted but has no transport yet (cpython#109564)
         self._server.close()
         self.reset()
-        for task in self._tasks:
+        for task in self.connections:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(*self.connections, return_exceptions=True)
 
 
 WORLDS: Sequence[type[World]] = (MemoryWorld, GrpcWorld)

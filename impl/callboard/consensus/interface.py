@@ -198,6 +198,8 @@ class EngineStatus:
     """Whether this replica has no contact with the external service that keeps the log."""
     alarms: tuple[str, ...] = ()
     """The alarm types that this service has raised."""
+    compaction_error: str = ""
+    """Why this service does not let the replica compact its history. Empty if it does, or if compaction is off."""
 
 
 class StateMachine(Protocol):

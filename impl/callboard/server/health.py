@@ -132,6 +132,7 @@ class HealthReporter:
             epoch_writes_fail=any(self._failing.keeps_failing(each.__name__) for each in (StartEpoch, ConfirmEpoch)),
             unfit={condition.value: text for condition, text in self.fitness.state.problems.items()},
             degraded={condition.value: text for condition, text in self._degradation.describe().items()},
+            compaction_error=status.compaction_error,
             sync_ms=int(1000 * status.last_syncs_s),
             disk_stalled_ms=int(1000 * status.disk_stalled_s),
             stderr_blocked_ms=int(1000 * measure_blocked_s()),
@@ -185,6 +186,8 @@ class HealthCollector(Collector):
         yield _make_gauge("replica_unfit", "1 while this condition makes the replica unfit to lead", unfit, "condition")
         degraded = {each.value: int(each.value in now.degraded) for each in Degradation}
         yield _make_gauge("replica_degraded", "1 while this condition delays or stops hosts", degraded, "condition")
+        what = "1 while etcd does not let this replica compact its history"
+        yield GaugeMetricFamily("callboard_etcd_compaction_denied", what, bool(now.compaction_error))
         what = "Times this replica stopped leading while it was unfit"
         yield CounterMetricFamily("callboard_step_downs", what, self._health.fitness.state.step_downs)
         what, made_s = "Time of the last backup, or 0 if none", self._group.state.last_backup_ms / 1000

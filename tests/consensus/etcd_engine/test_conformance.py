@@ -21,3 +21,13 @@ class TestThreeMembers(EngineConformance):
     async def cluster(self, etcd3: EtcdCluster, tmp_path: Path) -> AsyncIterator[Cluster]:
         async with EtcdReplicas(["a", "b", "c"], etcd3, tmp_path) as cluster:
             yield cluster
+
+
+class TestBehindProxy(EngineConformance):
+    """Runs the conformance suite with three replicas behind etcd's gRPC proxy."""
+
+    @pytest.fixture
+    async def cluster(self, etcd3: EtcdCluster, tmp_path: Path) -> AsyncIterator[Cluster]:
+        with etcd3.run_proxy() as proxy:
+            async with EtcdReplicas(["a", "b", "c"], etcd3, tmp_path, via=proxy) as cluster:
+                yield cluster

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 
@@ -134,7 +135,10 @@ class EtcdCalls(Machine):
 
     async def begin(self) -> None:
         self.client = EtcdClient(["a:1", "b:1"])
-        self.client._endpoints = [cast("Any", SimpleNamespace(address=each, unary=self._unary)) for each in "ab"]
+        self.client._endpoints = [
+            cast("Any", SimpleNamespace(address=each, unary=self._unary, keep_open=nullcontext)) for each in "ab"
+        ]
+        self.client._redial = AsyncMock()  # type: ignore[method-assign]  # the network allows no new connection
         self.calls = 0
         self.ran: set[bytes] = set()
         self.not_run: set[bytes] = set()

@@ -23,7 +23,7 @@ _numbers = itertools.count(1)
 
 
 class EtcdReplicas(Cluster):
-    """Replicas that share one etcd cluster, under a new key prefix."""
+    """Replicas that share one etcd cluster, under a new key prefix. `via` replaces its members' addresses."""
 
     abilities = frozenset({Ability.DURABLE, Ability.ISOLATE, Ability.COMPACT, Ability.HANG})
 
@@ -34,6 +34,7 @@ class EtcdReplicas(Cluster):
         directory: Path,
         *,
         clock: Callable[[], float] | None = None,
+        via: str = "",
         **settings: Any,
     ) -> None:
         super().__init__(replica_ids)
@@ -43,12 +44,13 @@ class EtcdReplicas(Cluster):
         self.links: dict[str, list[Relay]] = {}
         self.endpoints: dict[str, tuple[str, ...]] = {}
         self._clock = clock
+        self._targets = (via,) if via else etcd.endpoints
         self._settings = settings
 
     async def prepare(self) -> None:
         """Start a relay from each replica to each etcd endpoint."""
         for replica_id in self.replica_ids:
-            links = [Relay(parse_host_port(endpoint)[1]) for endpoint in self.etcd.endpoints]
+            links = [Relay(parse_host_port(endpoint)[1]) for endpoint in self._targets]
             self.links[replica_id] = links
             self.endpoints[replica_id] = tuple([f"127.0.0.1:{await link.start()}" for link in links])
 

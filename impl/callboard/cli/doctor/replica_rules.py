@@ -100,6 +100,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         _check_fitness,
         _check_degradation,
         _check_disks,
+        _check_compaction,
         _check_logs,
         _check_open_files,
         check_hosts,
@@ -368,6 +369,16 @@ def _check_etcd(found: DiagnosticReport) -> Iterator[Finding]:
         yield Finding(
             "No replica leads, perhaps because a leader is being elected.",
             "Retry in ten seconds. If this persists, check the replica logs.",
+        )
+
+
+def _check_compaction(found: DiagnosticReport) -> Iterator[Finding]:
+    if denied := sorted(name for name, reply in found.replies.items() if reply.health.compaction_error):
+        error = found.replies[denied[0]].health.compaction_error
+        yield Finding(
+            f"etcd does not let {format_names(denied)} compact its history ({error}). Unless etcd compacts by itself, "
+            "it will reach its quota, and all actors will stop.",
+            "Start etcd with `--auto-compaction-retention=1h`, and the replicas with `--etcd-compact-history=false`.",
         )
 
 

@@ -2,13 +2,18 @@
 
 After a transport error, a call is retried on the next endpoint until its timeout expires. Every request must therefore
 be safe to retry: reads, leases with caller-chosen IDs, and conditional transactions.
+
+An address may lead to a load balancer, where only a new connection can reach another member. So the client also redials
+an endpoint that has failed. It keeps the old connection until the new one is ready, because the failure may be brief,
+and DNS may be down. The watches then move, and the old connection closes when its last call has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import grpc
@@ -41,6 +46,31 @@ REJECTIONS = frozenset(
     }
 )
 """Status codes with which etcd reports that a request had no effect."""
+
+REJECTION_TEXTS = frozenset(
+    {
+        "etcdserver: authentication failed, invalid user ID or password",
+        "etcdserver: invalid auth token",
+        "etcdserver: lease already exists",
+        "etcdserver: mvcc: database space exceeded",
+        "etcdserver: mvcc: required revision has been compacted",
+        "etcdserver: mvcc: required revision is a future revision",
+        "etcdserver: permission denied",
+        "etcdserver: request is too large",
+        "etcdserver: requested lease not found",
+        "etcdserver: revision of auth store is old",
+        "etcdserver: too many operations in txn request",
+        "etcdserver: user name is empty",
+    }
+)
+"""Rejections under any status code, because etcd's gRPC proxy replaces the code with UNKNOWN. Timeouts and leader
+changes have the same prefix, but leave the outcome unknown, so only complete texts are compared."""
+
+REDIAL_INTERVAL_S = 0.5
+"""The shortest time between two new connections to one address."""
+REDIAL_TIMEOUT_S = 5.0
+REDIAL_WAIT_S = 0.1
+"""How long a retry waits for the new connection before it uses the old one."""
 
 STALE_TOKEN = ("etcdserver: invalid auth token", "etcdserver: revision of auth store is old", "user name is empty")
 
@@ -88,7 +118,12 @@ def _serialize(message: Message) -> bytes:
 
 
 class _Endpoint:
-    """One channel and its callables."""
+    """One channel and its callables.
+
+    Attributes:
+        watches: The open watch streams.
+        is_retired: Whether another channel has replaced this one.
+    """
 
     def __init__(self, address: str, credentials: grpc.ChannelCredentials | None) -> None:
         self.address = address
@@ -99,6 +134,29 @@ class _Endpoint:
         )
         self._unary: dict[str, grpc.aio.UnaryUnaryMultiCallable[Any, Any]] = {}
         self._streams: dict[str, grpc.aio.StreamStreamMultiCallable[Any, Any]] = {}
+        self.watches: set[grpc.aio.StreamStreamCall[Any, Any]] = set()
+        self.is_retired = False
+        self._calls = 0
+        self._call_ended = asyncio.Event()
+
+    @contextmanager
+    def keep_open(self) -> Iterator[None]:
+        """Make `drain` wait for the block."""
+        self._calls += 1
+        try:
+            yield
+        finally:
+            self._calls -= 1
+            self._call_ended.set()
+
+    async def drain(self) -> None:
+        """End the watches, and wait for the other calls, which all have a timeout."""
+        self.is_retired = True
+        for watch in self.watches:
+            watch.cancel()
+        while self._calls:
+            self._call_ended.clear()
+            await self._call_ended.wait()
 
     def unary(self, path: str, reply: type[MessageT]) -> grpc.aio.UnaryUnaryMultiCallable[Any, MessageT]:
         if path not in self._unary:
@@ -121,6 +179,8 @@ CHANNEL_OPTIONS = (
     ("grpc.keepalive_timeout_ms", 3000),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
+    # If one name resolves to all members, a new connection would otherwise always try the same one first.
+    ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}'),
 )
 
 
@@ -144,6 +204,13 @@ class EtcdClient:
         self._certificates: CertificateReloader | None = None
         self._used: Certificates | None = None
         self._endpoints: list[_Endpoint] = []
+        """The endpoint in use for each address. Empty while the client is closed."""
+        self._unclosed: set[_Endpoint] = set()
+        """Also includes the endpoints that are connecting or draining."""
+        self._redials: dict[str, asyncio.Task[None]] = {}
+        """The latest redial of each address."""
+        self._redial_after_s: dict[str, float] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
         self._current = 0
         self._token: str | None = None
         self._login: asyncio.Task[None] | None = None
@@ -166,19 +233,52 @@ class EtcdClient:
 
     def _make_endpoints(self) -> None:
         self._used = self._certificates.current() if self._certificates is not None else None
+        for endpoint in self._endpoints:
+            self._spawn(self._retire(endpoint))
+        self._endpoints = [self._dial(address) for address in self._addresses]
+
+    def _dial(self, address: str) -> _Endpoint:
         credentials = None
         if self._used is not None:
             ca, key, certificate = self._used.ca, self._used.key or None, self._used.certificate or None
             credentials = grpc.ssl_channel_credentials(ca, key, certificate)
-        self._endpoints = [_Endpoint(address, credentials) for address in self._addresses]
+        endpoint = _Endpoint(address, credentials)
+        self._unclosed.add(endpoint)
+        return endpoint
+
+    async def _redial(self, failed: _Endpoint) -> None:
+        """Replace an endpoint with a new connection to its address, if one can be made."""
+        unused = new = self._dial(failed.address)
+        try:
+            async with TimeLimit(REDIAL_TIMEOUT_S):
+                await new.channel.channel_ready()
+        except TimeoutError:
+            logger.debug("cannot open a new connection to etcd at %s", failed.address)
+        else:
+            if failed in self._endpoints:  # new certificates may have replaced it meanwhile
+                self._endpoints[self._endpoints.index(failed)] = new
+                unused = failed
+        self._spawn(self._retire(unused))
+
+    async def _retire(self, endpoint: _Endpoint) -> None:
+        await endpoint.drain()
+        await endpoint.channel.close()
+        self._unclosed.discard(endpoint)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     async def close(self) -> None:
         """Close all channels. In-flight calls fail with EtcdUnreachable. Idempotent."""
-        endpoints, self._endpoints = self._endpoints, []
-        if self._login is not None:
-            self._login.cancel()
-        for endpoint in endpoints:
-            await endpoint.channel.close()
+        self._endpoints = []
+        for task in self._tasks:
+            task.cancel()
+        while self._unclosed:
+            await self._unclosed.pop().channel.close()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def range(self, key: bytes, range_end: bytes = b"", *, limit: int = 0, timeout_ms: int) -> rpc.RangeResponse:
         """Read a key or a range, linearizably."""
@@ -256,7 +356,7 @@ class EtcdClient:
 
         Raises:
             HistoryCompacted: `start_revision` has been compacted.
-            EtcdUnreachable: The stream could not be opened, or broke.
+            EtcdUnreachable: The stream could not be opened, broke, or must move to a new connection.
             EtcdRejected: etcd cancelled the watch.
             WrongEtcd: The endpoint belongs to another etcd cluster.
             asyncio.CancelledError: The calling task was cancelled.
@@ -273,6 +373,7 @@ class EtcdClient:
             filters=[] if deletions else [rpc.WatchCreateRequest.NODELETE],
             fragment=True,
         )
+        endpoint.watches.add(call)
         try:
             async with TimeLimit(self._attempt_timeout_s):
                 await call.write(rpc.WatchRequest(create_request=request))
@@ -290,8 +391,11 @@ class EtcdClient:
         except asyncio.CancelledError:
             if not is_task_cancelled():
                 self._check_open()
+                if endpoint.is_retired:
+                    raise EtcdUnreachable(f"the connection to {endpoint.address} was replaced") from None
             raise
         finally:
+            endpoint.watches.discard(call)
             call.cancel()
 
     async def _check_watch_reply(self, endpoint: _Endpoint, reply: rpc.WatchResponse) -> rpc.WatchResponse:
@@ -302,7 +406,7 @@ class EtcdClient:
         if reply.canceled:
             self._rotate_endpoint(endpoint)
             if self._user is not None:
-                await self._log_in(self._token, endpoint, self._attempt_timeout_s)
+                await self._log_in(self._token, self._attempt_timeout_s)
             raise EtcdRejected(f"{endpoint.address} cancelled the watch: {reply.cancel_reason or 'no reason given'}")
         return reply
 
@@ -331,9 +435,10 @@ class EtcdClient:
             # Scale the per-attempt timeout for large requests, which have a longer overall timeout.
             timeout_s = min(remaining_s, max(self._attempt_timeout_s, timeout_ms / 4000))
             try:
-                if self._user is not None and token is None:
-                    await self._log_in(None, endpoint, remaining_s)
-                reply = await attempt(endpoint, timeout_s)
+                with endpoint.keep_open():
+                    if self._user is not None and token is None:
+                        await self._log_in(None, remaining_s)
+                    reply = await attempt(endpoint, timeout_s)
                 self._check_header(endpoint, reply.header, min_revision)
                 return reply
             except grpc.aio.AioRpcError as error:
@@ -352,11 +457,18 @@ class EtcdClient:
                 raise
             may_have_run = True
             self._rotate_endpoint(endpoint)
-            await asyncio.sleep(min(pause_s, max(0.0, deadline - clock())))
+            await self._pause(pause_s, deadline)
             pause_s = min(pause_s * 2, 0.5)
         raise EtcdUnreachable(
             f"no response to {name} from etcd within {timeout_ms} ms; last error: {failure}", may_have_run=may_have_run
         )
+
+    async def _pause(self, pause_s: float, deadline_s: float) -> None:
+        """Wait before a retry, and a little longer if its endpoint is about to get a new connection."""
+        clock = asyncio.get_running_loop().time
+        await asyncio.sleep(min(pause_s, deadline_s - clock()))
+        if redial := self._redials.get(self.endpoint):
+            await asyncio.wait([redial], timeout=min(REDIAL_WAIT_S, deadline_s - clock()))
 
     def _check_open(self) -> None:
         if not self._endpoints:
@@ -365,13 +477,19 @@ class EtcdClient:
     def _get_endpoint(self) -> _Endpoint:
         self._check_open()
         if self._certificates is not None and self._certificates.current() is not self._used:
-            self._make_endpoints()  # the old channels close once their calls and watches finish
+            self._make_endpoints()
         return self._endpoints[self._current]
 
     def _rotate_endpoint(self, endpoint: _Endpoint) -> None:
-        """Use the next endpoint, unless another call has moved on already."""
-        if self._endpoints and self._endpoints[self._current] is endpoint:
-            self._current = (self._current + 1) % len(self._endpoints)
+        """Use the next endpoint and redial this one, unless another call has moved on already."""
+        if not self._endpoints or self._endpoints[self._current] is not endpoint:
+            return
+        self._current = (self._current + 1) % len(self._endpoints)
+        now_s = asyncio.get_running_loop().time()
+        last = self._redials.get(endpoint.address)
+        if last is None or (last.done() and now_s >= self._redial_after_s[endpoint.address]):
+            self._redial_after_s[endpoint.address] = now_s + REDIAL_INTERVAL_S
+            self._redials[endpoint.address] = self._spawn(self._redial(endpoint))
 
     def _build_metadata(self) -> tuple[tuple[str, str], ...]:
         return (("token", self._token),) if self._token else ()
@@ -380,17 +498,17 @@ class EtcdClient:
         if self._token == token:
             self._token = None
 
-    async def _log_in(self, stale: str | None, endpoint: _Endpoint, wait_s: float) -> None:
+    async def _log_in(self, stale: str | None, wait_s: float) -> None:
         """Refresh the auth token in a shared task, which may outlive this call because password checks are slow."""
         if self._token != stale:
             return
         if self._login is None:
-            self._login = asyncio.get_running_loop().create_task(self._authenticate(endpoint))
+            self._login = self._spawn(self._authenticate())
             self._login.add_done_callback(self._on_login_done)
         login = self._login
         await asyncio.wait([login], timeout=wait_s)
         if not login.done():
-            raise EtcdUnreachable(f"{endpoint.address}: login as {self._user} timed out")
+            raise EtcdUnreachable(f"{self.endpoint}: login as {self._user} timed out")
         login.result()
 
     def _on_login_done(self, task: asyncio.Task[None]) -> None:
@@ -398,11 +516,13 @@ class EtcdClient:
         if not task.cancelled():
             task.exception()  # keeps asyncio from logging it if no caller is still waiting
 
-    async def _authenticate(self, endpoint: _Endpoint) -> None:
+    async def _authenticate(self) -> None:
+        endpoint = self._get_endpoint()
         request = rpc.AuthenticateRequest(name=self._user or "", password=self._password or "")
         stub = endpoint.unary("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateResponse)
         try:
-            reply: rpc.AuthenticateResponse = await stub(request, timeout=5)
+            with endpoint.keep_open():
+                reply: rpc.AuthenticateResponse = await stub(request, timeout=5)
         except grpc.aio.AioRpcError as error:
             if "authentication is not enabled" not in (error.details() or ""):
                 raise
@@ -439,6 +559,4 @@ def _is_stale_token(error: grpc.aio.AioRpcError) -> bool:
 
 def _is_rejection(error: grpc.aio.AioRpcError) -> bool:
     details = error.details() or ""
-    return details == "etcdserver: mvcc: database space exceeded" or (
-        error.code() in REJECTIONS and details.startswith("etcdserver: ")
-    )
+    return details in REJECTION_TEXTS or (error.code() in REJECTIONS and details.startswith("etcdserver: "))

@@ -123,6 +123,7 @@ class EtcdEngine:
         self._state = "new"
         self._cluster_id = ""
         self._alarms: tuple[str, ...] = ()
+        self._compaction_error = ""
         self._etcd_details: tuple[tuple[str, str], ...] = ()
 
     def leadership(self) -> Leadership:
@@ -164,6 +165,7 @@ class EtcdEngine:
             cluster_id=self._cluster_id or "",
             unreachable=not in_contact,
             alarms=self._alarms,
+            compaction_error=self._compaction_error,
             needs="a majority of etcd's members must be running (etcdctl endpoint health --cluster) and "
             "reachable from a replica",
         )
@@ -356,7 +358,23 @@ class EtcdEngine:
             except (EtcdUnreachable, EtcdRejected) as error:
                 self._alarms = ()
                 self._etcd_details = (("etcd version", f"unknown: {error}"),)
+            if self._settings.compact_history:
+                await self._probe_compaction()
             await asyncio.sleep(ETCD_POLL_S)
+
+    async def _probe_compaction(self) -> None:
+        """Find out whether this user may compact, long before the first snapshot needs it."""
+        try:
+            await self._client.compact(-1, timeout_ms=CALL_TIMEOUT_MS)  # older than any revision: discards nothing
+        except EtcdRejected as error:
+            if not self._compaction_error:
+                remedy = "enable etcd's auto-compaction, and set --etcd-compact-history=false"
+                logger.warning("cannot compact etcd's history; %s: %s", remedy, error)
+            self._compaction_error = str(error)
+        except EtcdUnreachable as error:
+            logger.debug("cannot check the permission to compact: %s", error)
+        else:
+            self._compaction_error = ""
 
     # Shutdown
 
