@@ -86,6 +86,14 @@ class PostgresServer:
         self._run("createdb", *self._connect, name)
         return self.dsn(name)
 
+    def load_dump_of(self, source_dsn: str) -> str:
+        """Copy a database of any server into a new one with pg_dump, and return the copy's DSN."""
+        dsn = self.new_database()
+        file = str(self._directory / "dump")
+        self._run("pg_dump", "--format=custom", "--no-sync", f"--file={file}", source_dsn)
+        self._run("pg_restore", f"--dbname={dsn}", file)
+        return dsn
+
     def dsn(self, database: str) -> str:
         """Return the DSN of a database."""
         return f"postgresql://callboard@{HOST}:{self.port}/{database}"
@@ -129,16 +137,24 @@ class PostgresServer:
         return done.stdout.strip()
 
 
-class Standby(PostgresServer):
-    """An asynchronous streaming replica of `primary`. Use it as a context manager."""
+class Clone(PostgresServer):
+    """A writable physical copy of `primary`, with its system identifier and timeline. Use it as a context manager."""
+
+    _backup_options: tuple[str, ...] = ()
 
     def __init__(self, primary: PostgresServer) -> None:
         super().__init__()
         self._primary = primary
 
     def _make_data(self) -> None:
-        options = ("-D", str(self._directory / "data"), "-R", "-X", "stream", "-c", "fast", "--no-sync")
-        self._run("pg_basebackup", *self._connect, f"--port={self._primary.port}", *options)
+        options = ("-D", str(self._directory / "data"), "-X", "stream", "-c", "fast", "--no-sync")
+        self._run("pg_basebackup", *self._connect, f"--port={self._primary.port}", *self._backup_options, *options)
+
+
+class Standby(Clone):
+    """An asynchronous streaming replica of `primary`. Use it as a context manager."""
+
+    _backup_options = ("--write-recovery-conf",)
 
     def cut_off(self) -> None:
         """Catch up with the primary, then stop replicating."""

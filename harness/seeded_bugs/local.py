@@ -6,6 +6,7 @@ import pytest
 from attrs import evolve
 
 from callboard.consensus.pysyncobj_engine import engine
+from callboard.core.hosts.store_copies import CopyDetector
 from callboard.core.state import deleted_namespaces, slot_membership
 from callboard.core.state.records import ReplicatedState
 from callboard.core.state.slot_records import HighWaterMark
@@ -36,6 +37,13 @@ def stalled_disk_blocks_the_loop(patched: pytest.MonkeyPatch) -> None:
 def pool_stays_on_former_primary(patched: pytest.MonkeyPatch) -> None:
     """Connections to a PostgreSQL server that has become read-only return to the pool."""
     patched.setattr(postgres._Session, "is_read_only", lambda _self: False)
+
+
+@bug()
+def any_two_locations_are_copies(patched: pytest.MonkeyPatch) -> None:
+    """The leader reports copies of a store without waiting out a restart of its database."""
+    find = CopyDetector._find_overlapping
+    patched.setattr(CopyDetector, "_find_overlapping", lambda self, last_ms, **_: find(self, last_ms, 0))
 
 
 @bug("FenceMonotonic")

@@ -132,6 +132,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: All hosts of namespace {{ $labels.namespace }} are cordoned or draining. None can take over if a host fails.
+      - alert: CallboardStoreCopies # the leader has already waited out a restart or failover
+        expr: max by (namespace) (callboard_namespace_store_copies{job="callboard"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Hosts of {{ $labels.namespace }} use different copies of the state store, and lose each other's writes. `callboard doctor` names the hosts on each side.
+      - alert: CallboardStoreIdChanged
+        expr: max by (namespace) (callboard_namespace_changed_store_id_members{job="callboard"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The id of the state store of {{ $labels.namespace }} has changed under running hosts, which may be rejected when they restart. Run `callboard doctor`.
       - alert: CallboardFailingWork
         expr: callboard_failing_work{job="callboard"} > 0
         for: 30s

@@ -336,7 +336,7 @@ async def test_denied_compaction_is_reported(tmp_path: Path, monkeypatch: pytest
             if not denies:  # older releases, such as 3.5.16, let every user compact
                 assert not replica.engine.status().compaction_error
                 monkeypatch.setattr(EtcdClient, "compact", AsyncMock(side_effect=EtcdRejected("permission denied")))
-            await wait_until(lambda: bool(replica.engine.status().compaction_error) is compacts, "the probe has run")
+            await wait_until(lambda: bool(replica.engine.status().compaction_error) is compacts, what="a probe")
             assert ("--etcd-compact-history=false" in (await callboard(replica, "doctor")).stdout) is compacts
             scraped = scrape({"r1": replica.metrics.exposition().decode()})
         oldest = {"key": b64encode(b"/callboard/x").decode(), "revision": 1}

@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import math
-import os
 import re
 import shlex
 from collections.abc import Awaitable, Callable
@@ -19,7 +18,8 @@ import msgspec
 
 from callboard.cli.printing import build_facts_table, build_table, escape_unprintable, format_timestamp, make_console
 from callboard.cli.query import RejectedError, UnknownError, connection_options, namespace_option, output_option
-from callboard.cli.types import DurationMs, Name, stack_decorators
+from callboard.cli.store import parse_store, query_timeout_option
+from callboard.cli.types import Name, stack_decorators
 from callboard.core.durations import format_duration_ms
 from callboard.host.actor.state import split_state
 from callboard.host.common.errors import CallError, NotServedError, StoreError
@@ -27,8 +27,8 @@ from callboard.host.router import Router
 from callboard.host.serialization.encoding import decode_plain, encode_message
 from callboard.host.settings import HostTls
 from callboard.host.stores.base import PAGE_MAX, ActorKey, ActorQuery, Reminder
-from callboard.host.stores.postgres_url import DatabaseUrl, parse_url
-from callboard.host.stores.reader import StoreReader, read_store
+from callboard.host.stores.direct import StoreReader, read_store
+from callboard.host.stores.postgres_url import DatabaseUrl
 from callboard.host.stores.sqlite import DEFAULT_FILE
 from callboard.util.addresses import NAMESPACE_VARIABLE
 
@@ -38,17 +38,6 @@ _UNDECODABLE = (msgspec.DecodeError, ValueError, TypeError, ArithmeticError, Rec
 _PAYLOAD_BYTES_SHOWN = 40
 _INTEGER_BITS_MAX = 14_000
 """Python refuses to print more than 4,300 decimal digits."""
-
-
-def _parse_store(_context: click.Context, _option: click.Parameter, text: str) -> Path | DatabaseUrl:
-    if os.path.isfile(text):  # noqa: PTH113  # `Path.is_file` raises for a long URL
-        return Path(text)
-    if not re.search("[:@=]", text):  # anything else may contain a password, and must not be quoted
-        raise RejectedError(f"there is no file {text}: run this in the hosts' directory, or pass --store")
-    try:
-        return parse_url(text)
-    except ValueError as error:
-        raise click.BadParameter(f"neither a file nor a valid URL: {error}") from None
 
 
 def _parse_float(text: str) -> float:
@@ -79,13 +68,11 @@ _store_options = stack_decorators(
         default=DEFAULT_FILE,
         show_default=True,
         envvar="CALLBOARD_ACTOR_STORE",
-        callback=_parse_store,
+        callback=parse_store,
         help="SQLite file or postgresql:// URL. Set CALLBOARD_ACTOR_STORE instead if it contains a password.",
     ),
     namespace_option,
-    click.option(
-        "--timeout", "timeout_ms", type=DurationMs("1ms", "1h"), default="5s", show_default=True, help="Query timeout."
-    ),
+    query_timeout_option,
     output_option,
 )
 

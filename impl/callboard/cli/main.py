@@ -34,6 +34,7 @@ MODULES = {
     "weight": "namespaces",
     "remove": "namespaces",
     "namespace": "namespaces",
+    "store": "store",
     "backup": "backup",
     "inspect": "backup",
     "restore": "backup",

@@ -713,11 +713,12 @@ class _SharedStore:
         """Leave the shared store open."""
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        method = partial(ping_store, self._store) if name == "ping" else getattr(self._store, name)
+
         def access(*arguments: Any, **named: Any) -> Awaitable[Any]:
             if (process := current_process()) is not None and (process.frozen or not process.alive):
                 # At the end of a test, Python runs the `finally` blocks of killed and frozen hosts.
                 raise StoreError(f"{process.name} is not running")
-            method = partial(ping_store, self._store) if name == "ping" else getattr(self._store, name)
             accessed = method(*arguments, **named)
             task: asyncio.Task[Any] = call_outside(asyncio.ensure_future, accessed)
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been killed

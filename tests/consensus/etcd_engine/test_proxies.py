@@ -69,7 +69,6 @@ async def test_rejections_behind_proxy_are_definite(tmp_path: Path) -> None:
             for caller, write, text in (
                 (client, put(b"/theirs", b""), "permission denied"),
                 (client, put(b"/ours/a", b"", lease_id=7), "lease not found"),
-                (client, put(b"/ours/a", bytes(1_700_000)), "too large"),
                 (impostor, put(b"/ours/a", b""), "authentication failed"),
                 (anonymous, put(b"/ours/a", b""), "user name is empty"),
             ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.slow
 KEY = ActorKey("shop", "Cart", "ada")
 OURS = StoreOwnership("ours", 0, 6000)
 GUIDE = Path(__file__).parents[3] / "spec" / "guide" / "postgres.md"
-GRANT = " ".join(GUIDE.read_text().split("```sql")[1].split("```")[0].split())
+CHOOSE_SCHEMA, GRANT = (" ".join(each.split("```")[0].split()) for each in GUIDE.read_text().split("```sql")[1:])
 REVOKE_WAL = "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC"
 DISABLE_WAL = (
     "ALTER FUNCTION pg_current_wal_lsn RENAME TO unavailable; "
@@ -88,7 +89,30 @@ async def test_new_store_is_inaccessible_to_other_database_roles(dsn: str, caplo
     functions = "pg_proc WHERE proname LIKE 'callboard%' AND has_function_privilege(oid, 'EXECUTE')"
     assert await run_sql(anon, f"SELECT array_agg(relname) FROM {tables}") == ["callboard_notes"]  # noqa: S608
     assert await run_sql(anon, f"SELECT count(*) FROM {functions}") == 0  # noqa: S608
-    assert not caplog.text
+    async with open_store(owner):
+        (warning,) = caplog.messages
+    assert "PUBLIC, anon" in warning
+
+
+async def test_logged_remedy_repairs_backup_role(
+    server: PostgresServer, dsn: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    server.run_sql("CREATE ROLE the_role LOGIN")
+    await run_sql(dsn, "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO the_role")
+    await write_in_every_way(dsn)
+    with pytest.raises(AssertionError, match="permission denied"):
+        server.load_dump_of(as_role(dsn, "the_role"))
+    server.run_sql(*re.findall(r"GRANT \w+ TO the_role", caplog.text))
+    server.load_dump_of(as_role(dsn, "the_role"))
+
+
+async def test_schema_is_chosen_through_pooler(server: PostgresServer, dsn: str) -> None:
+    await run_sql(dsn, CHOOSE_SCHEMA.replace("hosts", "callboard").replace("shop", dsn.rpartition("/")[2]))
+    with PgBouncer(server) as pooler:
+        await write_in_every_way(pooler.dsn(dsn))
+        with pytest.raises(StoreUnavailableError, match="ALTER ROLE"):
+            await PostgresStore(f"{pooler.dsn(dsn)}?search_path=actors", timeout_ms=60_000).open()
+    assert await run_sql(dsn, "SELECT count(*) FROM actors.callboard_actor") == 1
 
 
 async def test_permission_error_suggests_grant_statement(dsn: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -5,6 +5,7 @@ Each root cause is reported once. For example, a stopped replica is not also rep
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -97,6 +98,7 @@ def diagnose(found: DiagnosticReport) -> list[Finding]:
         _check_certificates,
     )
     others = (
+        _check_store_copies,
         _check_fitness,
         _check_degradation,
         _check_disks,
@@ -554,6 +556,28 @@ def _check_reported_problems(found: DiagnosticReport) -> Iterator[Finding]:
             f"{problem[0].upper()}{problem[1:]}.",
             "Look for the cause in the log of that host or, after a crash, of the lost hosts.",
         )
+
+
+def _check_store_copies(found: DiagnosticReport) -> Iterator[Finding]:
+    for problems in found.handoff.store_problems if found.handoff is not None else ():
+        if problems.copies:
+            yield Finding(
+                f"Hosts of namespace {problems.namespace} use different copies of the state store, and lose each "
+                f"other's writes: {escape_unprintable('; '.join(problems.copies))}.",
+                "Stop all hosts, and decide which copy to use. Keep the other, since it has writes of its own, but "
+                "change its id before you start the hosts again:",
+                "callboard store change-id --store OTHER_COPY",
+            )
+        for change in problems.changed_ids:
+            yield Finding(
+                escape_unprintable(
+                    f"The id of the state store of {change.hosts} in namespace {problems.namespace} has changed from "
+                    f"{change.joined_with} to {change.found}. Running hosts continue, but an exclusive namespace "
+                    "rejects hosts that start with this store."
+                ),
+                "If it is a copy, stop these hosts. If it is the live store, undo the change:",
+                f"callboard store change-id --store STORE --to {escape_unprintable(shlex.quote(change.joined_with))}",
+            )
 
 
 def _check_hot_actors(found: DiagnosticReport) -> Iterator[Finding]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import sqlite3
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -42,6 +41,7 @@ from callboard.host.stores.base import (
     check_retention,
     check_row_count,
     find_fence_error,
+    generate_store_id,
     make_conflict_error,
     make_missing_token_error,
     make_reminder_limit_error,
@@ -49,6 +49,7 @@ from callboard.host.stores.base import (
     select_changes,
 )
 from callboard.host.stores.batching import Batcher, RolledBackError
+from callboard.host.stores.identity import StoreIdentity
 from callboard.util.permits import Permits
 
 Result = TypeVar("Result")
@@ -240,6 +241,21 @@ class SqliteStore(StateStore):
             raise StoreUnavailableError(f"store {self.path} is not open")
         self._check_file()
 
+    async def read_identity(self) -> StoreIdentity:
+        """Return the store's current id, and which file this is.
+
+        Raises:
+            StoreUnavailableError: The store cannot be read.
+        """
+
+        def read(connection: sqlite3.Connection) -> StoreIdentity:
+            assert self._file is not None, "a connection is open"
+            (store_id,) = connection.execute("SELECT id FROM callboard_store").fetchone()
+            inode = self._file[1].st_ino  # containers that share the file may see other paths and device numbers
+            return StoreIdentity(store_id, f"the file with inode {inode}" if inode else "")
+
+        return await self._run_in_transaction(read, begin="BEGIN")
+
     def _check_file(self) -> None:
         """Raise StoreUnavailableError if the file was deleted or replaced, since further writes would be lost."""
         assert self._file is not None, "a connection is open"
@@ -280,7 +296,7 @@ class SqliteStore(StateStore):
                     connection.execute(f"ALTER TABLE {table} ADD {column} {kind.format(now_ms=now_ms)}")
             row = connection.execute("SELECT id FROM callboard_store").fetchone()
             if row is None:
-                row = (f"sqlite-{secrets.token_hex(8)}",)
+                row = (generate_store_id("sqlite"),)
                 connection.execute("INSERT INTO callboard_store (id, format) VALUES (?, ?)", (*row, FORMAT))
             connection.execute("COMMIT")
         except BaseException:

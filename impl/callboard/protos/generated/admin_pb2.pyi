@@ -1471,6 +1471,7 @@ class HandoffReply(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     FAULTY_FIELD_NUMBER: _builtins.int
     HOT_ACTORS_FIELD_NUMBER: _builtins.int
+    STORE_PROBLEMS_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     """the log index that the reply reflects"""
     members: _builtins.int
@@ -1501,6 +1502,10 @@ class HandoffReply(_message.Message):
     def hot_actors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """describes actors that are too hot for any host, where CPU time is balanced"""
 
+    @_builtins.property
+    def store_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreProblems]:
+        """only for namespaces that have any"""
+
     def __init__(
         self,
         *,
@@ -1513,14 +1518,77 @@ class HandoffReply(_message.Message):
         problems: _abc.Iterable[_builtins.str] | None = ...,
         faulty: _abc.Iterable[Global___Member] | None = ...,
         hot_actors: _abc.Iterable[_builtins.str] | None = ...,
+        store_problems: _abc.Iterable[Global___StoreProblems] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "hot_actors", b"hot_actors", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "hot_actors", b"hot_actors", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "store_problems", b"store_problems", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandoffReply: _TypeAlias = HandoffReply  # noqa: Y015
+
+@_typing.final
+class StoreProblems(_message.Message):
+    """What the hosts of one namespace report about their state store. Each list has at most 10 entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    CHANGED_IDS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """its name"""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """describes each of the copies that are in use together: its hosts and its location"""
+
+    @_builtins.property
+    def changed_ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangedStoreId]:
+        """stores whose id has changed under running hosts"""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        copies: _abc.Iterable[_builtins.str] | None = ...,
+        changed_ids: _abc.Iterable[Global___ChangedStoreId] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_ids", b"changed_ids", "copies", b"copies", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreProblems: _TypeAlias = StoreProblems  # noqa: Y015
+
+@_typing.final
+class ChangedStoreId(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOINED_WITH_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    joined_with: _builtins.str
+    """the id with which the hosts joined"""
+    found: _builtins.str
+    """the id that their store has now"""
+    hosts: _builtins.str
+    """their names, for people"""
+    def __init__(
+        self,
+        *,
+        joined_with: _builtins.str = ...,
+        found: _builtins.str = ...,
+        hosts: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "hosts", b"hosts", "joined_with", b"joined_with"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangedStoreId: _TypeAlias = ChangedStoreId  # noqa: Y015
 
 @_typing.final
 class WaitingSlots(_message.Message):

@@ -48,6 +48,7 @@ from callboard.protos import convert
 from callboard.protos.generated import host_pb2
 from callboard.server.hosts.balancing import Balancer
 from callboard.server.hosts.inbox import Inbox
+from callboard.server.hosts.stores import StoreMonitor
 from callboard.server.leader.proposer import Proposer
 from callboard.server.leader.quorum_checks import QuorumChecks
 from callboard.server.logs import BatchedLog, get_logger
@@ -161,6 +162,7 @@ class LeaderRunner:
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._closed = False
         self.balancer = Balancer(name, namespace, self.load)
+        self.stores = StoreMonitor(name, namespace)
         self._protocol = LeaderProtocol(name, epoch.number, namespace, now_ms(), limits, trace=epoch.trace)
         self._dispatch(Tick())
 
@@ -212,6 +214,7 @@ class LeaderRunner:
         if incarnation in self._loads and incarnation == self._protocol.get_incarnation(stream_id):
             kept = self._loads[incarnation] = host_pb2.Load()
             kept.CopyFrom(load)  # `load` itself would keep its whole message or batch in memory
+            self.stores.record(incarnation, load.store)
 
     def _on_repeated_renewal(self, stream_id: int, number: int, load: host_pb2.Load, stream: _Stream) -> None:
         if stream.renewal is None:
@@ -243,6 +246,7 @@ class LeaderRunner:
             self._loads = _retain_loads(self._members, self._loads)
             self._cancelled = {each: actors for each, actors in self._cancelled.items() if each in self._loads}
         self.balancer.follow(namespace)
+        self.stores.follow(namespace)
         self._dispatch(StateChanged(namespace, epoch))
 
     def close(self, code: str, text: str) -> None:

@@ -44,6 +44,16 @@ class HostNamespaceCollector(Collector):
         yield from self._collect_host_metrics()
         yield from self._collect_faults()
         yield from self._collect_load()
+        yield from self._collect_stores()
+
+    def _collect_stores(self) -> Iterator[GaugeMetricFamily]:
+        copies = _make_gauge("store_copies", "Copies of the state store that are in use together; otherwise 0")
+        changed = _make_gauge("changed_store_id_members", "Members whose state store has changed its id")
+        for name, runner in sorted(self._epochs.leader_runners().items()):
+            findings = runner.stores.check()
+            copies.add_metric([name], len(findings.copies))
+            changed.add_metric([name], sum(map(len, findings.changed_ids.values())))
+        yield from (copies, changed)
 
     def _collect_load(self) -> Iterator[GaugeMetricFamily]:
         busiest = _make_gauge("busiest_host_cores", "CPU time that actors use on the busiest host")

@@ -1,7 +1,7 @@
-"""Read-only access to an SQLite or PostgreSQL store, for `callboard actor`.
+"""Direct access to an SQLite or PostgreSQL store, for `callboard actor` and `callboard store`.
 
-Opening a `StateStore` creates or migrates its schema. This module only selects columns that every release has, so it
-also works with a read-only role, on a standby, and beside older hosts.
+Opening a `StateStore` creates or migrates its schema. This module only uses columns that every release has, so it
+works beside older hosts. Reading also works with a read-only role, and on a standby.
 """
 
 from __future__ import annotations
@@ -38,6 +38,26 @@ _MISSING_SELECT = """
 SELECT 'GRANT SELECT ON ' || string_agg(name, ', ') || ' TO ' || quote_ident(current_user) || ';'
 FROM unnest(ARRAY['callboard_store', 'callboard_actor', 'callboard_reminder']) name
 WHERE NOT has_table_privilege(name, 'SELECT')"""
+_NAMESPACES = """
+WITH RECURSIVE used (name) AS (
+    SELECT min(namespace) FROM callboard_actor UNION ALL
+    SELECT (SELECT min(namespace) FROM callboard_actor WHERE namespace > used.name) FROM used WHERE name IS NOT NULL
+) SELECT name FROM used WHERE name IS NOT NULL UNION SELECT namespace FROM callboard_floor ORDER BY 1"""
+"""Skips from one namespace to the next in the index, where DISTINCT would read every actor."""
+_SCHEMA_NAME = "SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = 'callboard_store'::regclass"
+
+
+class ChangeUnknownError(StoreUnavailableError):
+    """The commit of a change failed, and may still have taken effect."""
+
+
+@frozen
+class StoreSummary:
+    """What an operator needs to recognize a store. `name` contains no credentials."""
+
+    name: str
+    id: str
+    namespaces: list[str]
 
 
 @frozen
@@ -71,22 +91,59 @@ async def read_store(store: Path | DatabaseUrl, timeout_ms: int) -> AsyncIterato
 
     Raises:
         StoreUnavailableError: The store does not exist, cannot be read, or has a newer format.
+    """
+    async with _open_transaction(store, timeout_ms, writes=False) as fetch:
+        yield StoreReader(fetch)
+
+
+async def summarize_store(store: Path | DatabaseUrl, timeout_ms: int) -> StoreSummary:
+    """Return a store's name, id and namespaces. See `read_store` for the arguments and errors."""
+    async with _open_transaction(store, timeout_ms, writes=False) as fetch:
+        [(store_id,)] = await fetch("SELECT id FROM callboard_store LIMIT 1")
+        namespaces = [name for (name,) in await fetch(_NAMESPACES)]
+        if isinstance(store, Path):
+            return StoreSummary(str(store.resolve()), store_id, namespaces)  # noqa: ASYNC240
+        [(schema,)] = await fetch(_SCHEMA_NAME)
+        return StoreSummary(f"{store}, schema {schema}", store_id, namespaces)
+
+
+async def change_store_id(store: Path | DatabaseUrl, old_id: str, new_id: str, timeout_ms: int) -> None:
+    """Replace a store's id, and nothing else.
+
+    Raises:
+        ChangeUnknownError: The id may have changed.
+        StoreUnavailableError: The store cannot be written, or its id is no longer `old_id`.
     """  # noqa: DOC501
+    is_committing = False
+    try:
+        async with _open_transaction(store, timeout_ms, writes=True) as fetch:
+            if not await fetch("UPDATE callboard_store SET id = ? WHERE id = ? RETURNING id", new_id, old_id):
+                raise _make_error(store, f"its id is no longer {old_id}")
+            is_committing = True
+    except StoreUnavailableError as error:
+        if is_committing:
+            raise ChangeUnknownError(str(error)) from None
+        raise
+
+
+@asynccontextmanager
+async def _open_transaction(store: Path | DatabaseUrl, timeout_ms: int, *, writes: bool) -> AsyncIterator[Fetch]:
+    """Run the block in a transaction, which commits unless the block raises."""
     if isinstance(store, Path):
-        opened, known = _open_sqlite(store, timeout_ms), sqlite.FORMAT
+        opened, known = _open_sqlite(store, timeout_ms, writes=writes), sqlite.FORMAT
     else:
-        opened, known = _open_postgres(store, timeout_ms), postgres_schema.FORMAT
+        opened, known = _open_postgres(store, timeout_ms, writes=writes), postgres_schema.FORMAT
     async with opened as fetch:
         [(found,)] = await fetch("SELECT max(format) FROM callboard_store")
         if found is None:  # otherwise the store would look empty
             raise _make_error(store, "callboard_store has no row, or row-level security hides it")
         if found > known:
             raise _make_error(store, f"it has format {found}; this callboard knows formats up to {known}")
-        yield StoreReader(fetch)
+        yield fetch
 
 
 @asynccontextmanager
-async def _open_sqlite(path: Path, timeout_ms: int) -> AsyncIterator[Fetch]:
+async def _open_sqlite(path: Path, timeout_ms: int, *, writes: bool) -> AsyncIterator[Fetch]:
     async def fetch(query: str, *arguments: object) -> Sequence[Any]:
         return connection.execute(query, arguments).fetchall()
 
@@ -95,21 +152,22 @@ async def _open_sqlite(path: Path, timeout_ms: int) -> AsyncIterator[Fetch]:
         modified_ns = file.stat().st_mtime_ns
         # Without a write-ahead log, no host has the file open. Even `mode=ro` would then create the log, which fails
         # in a read-only directory, and otherwise leaves a file that the hosts' user may be unable to write.
-        is_closed = not file.with_name(f"{file.name}-wal").exists()
-        uri = f"{file.as_uri()}?mode=ro&immutable={is_closed:d}"
+        is_immutable = not writes and not file.with_name(f"{file.name}-wal").exists()
+        uri = f"{file.as_uri()}?mode={'rw' if writes else 'ro'}&immutable={is_immutable:d}"
         with closing(sqlite3.connect(uri, uri=True, timeout=timeout_ms / 1000, isolation_level=None)) as connection:
-            connection.execute("BEGIN")
+            connection.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
             if not await fetch("SELECT 1 FROM sqlite_master WHERE name = 'callboard_store'"):
                 raise _make_error(path, _NO_STORE)
             yield fetch
-        if is_closed and file.stat().st_mtime_ns != modified_ns:  # `immutable` takes no lock
+            connection.execute("COMMIT")
+        if is_immutable and file.stat().st_mtime_ns != modified_ns:  # `immutable` takes no lock
             raise _make_error(path, "a host opened it during the read; try again")
     except (sqlite3.Error, OSError) as error:
         raise _make_error(path, error) from None
 
 
 @asynccontextmanager
-async def _open_postgres(url: DatabaseUrl, timeout_ms: int) -> AsyncIterator[Fetch]:
+async def _open_postgres(url: DatabaseUrl, timeout_ms: int, *, writes: bool) -> AsyncIterator[Fetch]:
     require_asyncpg(str(url))
     import asyncpg
 
@@ -122,14 +180,17 @@ async def _open_postgres(url: DatabaseUrl, timeout_ms: int) -> AsyncIterator[Fet
         # A pooler does not keep prepared statements.
         connection = await connector.connect(statement_cache_size=0, command_timeout=timeout_ms / 1000)
         try:
-            await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+            if writes:  # a database that a move leaves behind is often read-only by default
+                await connection.execute(f"BEGIN READ WRITE; SELECT {postgres_schema.COMMIT_DURABLY}")
+            else:
+                await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
             exists = await connection.fetchval("SELECT to_regclass('callboard_store') IS NOT NULL")
             if grant := await connection.fetchval(_MISSING_SELECT if exists else postgres_schema.MISSING_USAGE):
                 raise _make_error(url, f"permission denied. As the store's owner, run: {grant}")
             if not exists:
                 raise _make_error(url, f"{_NO_STORE} on this role's search_path")
             yield fetch
-            await connection.execute("ROLLBACK")
+            await connection.execute("COMMIT")
         finally:
             connection.terminate()
     except TimeoutError:
@@ -139,4 +200,4 @@ async def _open_postgres(url: DatabaseUrl, timeout_ms: int) -> AsyncIterator[Fet
 
 
 def _make_error(store: Path | DatabaseUrl, problem: Exception | str) -> StoreUnavailableError:
-    return StoreUnavailableError(f"cannot read store {store}: {problem}")
+    return StoreUnavailableError(f"cannot access store {store}: {problem}")

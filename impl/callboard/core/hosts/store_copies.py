@@ -1,0 +1,98 @@
+"""Detects members that use different copies of one state store (StoreCopies in tla/).
+
+A copy has the id of its original, so the leader admits the hosts of both. Each renewal therefore reports the id and the
+*location* that the host has read from its store within the last lease. A restart or a failover changes the location
+too, but then the old one is never read again. So two locations are copies only if both keep being reported for longer
+than a late report can explain.
+
+The result is only for operators. It affects neither the log nor who may join or serve, because a promoted copy and a
+failover look the same, and only an operator knows which side is right.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from attrs import frozen
+
+from callboard.core.state.slot_records import HandoffSettings
+
+
+@frozen
+class StoreReport:
+    """What one renewal says about a member's store.
+
+    Attributes:
+        host: The member's name.
+        store_id: The id with which it joined.
+        found_id: The id that the store has now.
+        location: Differs between copies of a store. Empty if unknown.
+        received_ms: When the renewal arrived.
+    """
+
+    host: str
+    store_id: str
+    found_id: str
+    location: str
+    received_ms: int
+
+
+@frozen
+class StoreFindings:
+    """The hosts whose stores need an operator's attention, in name order.
+
+    Attributes:
+        copies: By store id and location, for each store that is in use at more than one location.
+        changed_ids: By the id with which they joined and the different one that their store has now.
+    """
+
+    copies: dict[tuple[str, str], list[str]]
+    changed_ids: dict[tuple[str, str], list[str]]
+
+
+class CopyDetector:
+    """Compares the reports of one namespace's members. Call `check` regularly, since it also discards old ones."""
+
+    def __init__(self) -> None:
+        self._latest: dict[str, StoreReport] = {}
+        """By host name, so that a report outlasts a brief loss of membership."""
+        self._first_ms: dict[tuple[str, str], int] = {}
+        """Since when each store id and location has been reported."""
+
+    def record(self, report: StoreReport) -> None:
+        """Replace a member's report."""
+        self._latest[report.host] = report
+
+    def check(self, settings: HandoffSettings, now_ms: int) -> StoreFindings:
+        """Return what the recent reports show."""
+        kept_ms = settings.failure_timeout_ms + settings.lease_ms
+        self._latest = {host: each for host, each in self._latest.items() if now_ms - each.received_ms < kept_ms}
+        located: dict[tuple[str, str], list[str]] = defaultdict(list)
+        changed_ids: dict[tuple[str, str], list[str]] = defaultdict(list)
+        for host, report in sorted(self._latest.items()):
+            if report.location:
+                located[report.store_id, report.location].append(host)
+            if report.found_id != report.store_id:
+                changed_ids[report.store_id, report.found_id].append(host)
+        last_ms = {key: max(self._latest[host].received_ms for host in hosts) for key, hosts in located.items()}
+        self._first_ms = {key: self._first_ms.get(key, last_ms[key]) for key in located}
+        # A read is up to a lease old when it is sent. If its report is delayed by more than `kept_ms`, the one before
+        # it has been discarded, and the location counts as new.
+        copies = self._find_overlapping(last_ms, overlap_ms=settings.lease_ms + kept_ms)
+        return StoreFindings({key: located[key] for key in sorted(copies)}, dict(changed_ids))
+
+    def _find_overlapping(self, last_ms: dict[tuple[str, str], int], overlap_ms: int) -> list[tuple[str, str]]:
+        """Return the locations that were reported for `overlap_ms` together with another one of the same store."""
+
+        def overlaps(*keys: tuple[str, str]) -> bool:
+            return min(last_ms[key] for key in keys) - max(self._first_ms[key] for key in keys) >= overlap_ms
+
+        by_store: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        for store_id, location in filter(overlaps, last_ms):
+            by_store[store_id].append((store_id, location))
+        return [
+            key
+            for keys in by_store.values()
+            for key in keys
+            if any(other != key and overlaps(key, other) for other in keys)
+        ]

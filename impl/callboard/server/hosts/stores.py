@@ -1,0 +1,88 @@
+"""Reports copies of a namespace's state store, and changes of its id, to the log, the metrics and `doctor`."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from callboard.core.hosts.store_copies import CopyDetector, StoreFindings, StoreReport
+from callboard.core.state.slot_records import HostNamespace, HostRecord
+from callboard.protos.generated import admin_pb2, host_pb2
+from callboard.server.logs import get_logger
+from callboard.util.tick_timer import now_ms
+
+log = get_logger(__name__)
+
+CHECK_INTERVAL_MS = 1000
+"""A check visits every member, so it does not run for each renewal."""
+SHOWN_MAX = 10
+"""Groups of hosts in one report, and names in each group."""
+TEXT_LENGTH_MAX = 255
+
+
+class StoreMonitor:
+    """Feeds one namespace's `CopyDetector`, for one leader epoch."""
+
+    def __init__(self, name: str, namespace: HostNamespace) -> None:
+        self._name = name
+        self._namespace = namespace
+        self._hosts = _index_hosts(namespace)
+        self._detector = CopyDetector()
+        self._checked_ms = now_ms()
+        self._logged: set[tuple[str, str]] = set()
+
+    def follow(self, namespace: HostNamespace) -> None:
+        """Take the namespace's new replicated state."""
+        if namespace.members is not self._namespace.members:
+            self._hosts = _index_hosts(namespace)
+        self._namespace = namespace
+
+    def record(self, incarnation: int, found: host_pb2.StoreIdentity) -> None:
+        """Take the store identity in a member's renewal, which is empty if the member sent none."""
+        if now_ms() - self._checked_ms >= CHECK_INTERVAL_MS:
+            self.check()  # first, so that a report that comes after a long delay does not extend an earlier one
+        if found.id:
+            host = self._hosts[incarnation]
+            found_id = found.id[:TEXT_LENGTH_MAX]
+            location = found.location[:TEXT_LENGTH_MAX]
+            self._detector.record(StoreReport(host.name, host.store_id, found_id, location, now_ms()))
+
+    def check(self) -> StoreFindings:
+        """Return the current findings, and log if the copies in use have changed."""
+        self._checked_ms = now_ms()
+        findings = self._detector.check(self._namespace.settings, self._checked_ms)
+        if findings.copies.keys() - self._logged:
+            log.error(
+                "hosts use different copies of the state store, and lose each other's writes",
+                namespace=self._name,
+                copies=_describe_copies(findings),
+            )
+        elif self._logged and not findings.copies:
+            log.info("hosts no longer report different copies of the state store", namespace=self._name)
+        self._logged = set(findings.copies)
+        return findings
+
+    def describe(self) -> list[admin_pb2.StoreProblems]:
+        """Return one message with the current findings, or none if all is well."""
+        findings = self.check()
+        changed_ids = [
+            admin_pb2.ChangedStoreId(joined_with=joined_with, found=found, hosts=_format_hosts(hosts))
+            for (joined_with, found), hosts in islice(findings.changed_ids.items(), SHOWN_MAX)
+        ]
+        if not findings.copies and not changed_ids:
+            return []
+        copies = _describe_copies(findings)
+        return [admin_pb2.StoreProblems(namespace=self._name, copies=copies, changed_ids=changed_ids)]
+
+
+def _index_hosts(namespace: HostNamespace) -> dict[int, HostRecord]:
+    return {member.incarnation: member.host for member in namespace.members.values()}
+
+
+def _describe_copies(findings: StoreFindings) -> list[str]:
+    shown = islice(findings.copies.items(), SHOWN_MAX)
+    return [f"{_format_hosts(hosts)} ({location})" for (_, location), hosts in shown]
+
+
+def _format_hosts(names: list[str]) -> str:
+    more = f" and {len(names) - SHOWN_MAX} more" if len(names) > SHOWN_MAX else ""
+    return ", ".join(names[:SHOWN_MAX]) + more

@@ -1,0 +1,238 @@
+"""Tests copies of real stores: the command that changes an id, and the report of two copies in use."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from structlog.testing import capture_logs
+
+from callboard.cli.doctor.replica_rules import diagnose
+from callboard.cli.doctor.reports import DiagnosticReport, ReplicaReport
+from callboard.cli.main import main
+from callboard.host import Actor, ActorKey, Commit, HostRefusedError, StoreUnavailableError, method, persistent
+from callboard.host.stores.direct import change_store_id
+from callboard.protos.generated import admin_pb2
+from callboard.testing import ActorTestCluster
+from harness.cluster.postgres import Clone, PgBouncer, PostgresServer, Standby
+from tests.host.stores.databases import Database
+from tests.support.metrics import find_lasting_alerts, scrape_cluster
+
+pytestmark = pytest.mark.slow
+
+Place = str | Path
+"""A database URL or an SQLite file."""
+
+
+class Counter(Actor):
+    count = persistent(int)
+
+    @method
+    async def add(self) -> int:
+        self.count += 1
+        return self.count
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+def original(kind: str, server: PostgresServer, tmp_path: Path) -> Place:
+    return tmp_path / "state.db" if kind == "sqlite" else server.new_database()
+
+
+def make_copy(kind: str, original: Place, server: PostgresServer, stack: AsyncExitStack) -> Place:
+    if isinstance(original, Path):
+        with closing(sqlite3.connect(original)) as source:
+            source.execute("VACUUM INTO ?", (f"{original}.copy",))
+        return Path(f"{original}.copy")
+    if kind in {"dump", "dump within a server"}:
+        target = stack.enter_context(PostgresServer()) if kind == "dump" else server
+        return target.load_dump_of(original)
+    other = stack.enter_context(Clone(server) if kind == "clone" else Standby(server))
+    if kind == "former primary":
+        other.run_sql("SELECT pg_promote()")
+    return other.dsn(original.rpartition("/")[2])
+
+
+async def add_host(cluster: ActorTestCluster, name: str, place: Place, stack: AsyncExitStack) -> None:
+    stack.push_async_callback(cluster.store.close)
+    cluster.store = Database(place).store
+    await cluster.add_host(name)
+
+
+async def change_id(place: Place, *options: str, answer: str = "y") -> Result:
+    command = ["store", "change-id", f"--store={place}", "--timeout=1m", *options]
+    return await asyncio.to_thread(CliRunner().invoke, main, command, input=f"{answer}\n", catch_exceptions=False)
+
+
+async def run_doctor(cluster: ActorTestCluster) -> str:
+    """Return the findings about stores."""
+    (replica,) = cluster.replicas.values()
+    status = await cluster.run(replica.admin.status(admin_pb2.StatusRequest(health=True)))
+    handoff = await cluster.run(replica.admin.handoff(admin_pb2.HandoffRequest()))
+    findings = diagnose(DiagnosticReport([ReplicaReport("h:1", status)], handoff=handoff))
+    return "\n".join(f"{each.what} {each.command}" for each in findings if "state store" in each.what)
+
+
+async def run_for(cluster: ActorTestCluster, seconds: int) -> None:
+    """Advance in steps, so that the cluster skips no renewal."""
+    for _ in range(seconds):
+        await cluster.advance(1000)
+
+
+@pytest.mark.parametrize("kind", ["dump", "dump within a server", "clone", "former primary", "sqlite"])
+async def test_two_copies_in_use_are_reported(kind: str, original: Place, server: PostgresServer) -> None:
+    async with AsyncExitStack() as stack, ActorTestCluster([Counter], store=Database(original).store) as cluster:
+        with capture_logs() as lines:
+            await add_host(cluster, "wrong", make_copy(kind, original, server, stack), stack)
+            await run_for(cluster, 30)
+        (logged,) = [each["copies"] for each in lines if "different copies" in each["event"]]
+        assert sorted(each.split()[0] for each in logged) == ["host-1", "wrong"]
+        assert "; ".join(logged) in await run_doctor(cluster)
+        assert "CallboardStoreCopies" in find_lasting_alerts(scrape_cluster(cluster), minutes=0)
+        assert all(each.is_ready for each in cluster.hosts.values())
+        await cluster.stop("wrong")
+        await run_for(cluster, 15)
+        assert not await run_doctor(cluster)
+
+
+async def test_one_store_raises_no_alarm() -> None:
+    async with AsyncExitStack() as stack:
+        lines = stack.enter_context(capture_logs())
+        primary = stack.enter_context(PostgresServer())
+        primary.run_sql(
+            "CREATE ROLE denied LOGIN IN ROLE pg_read_all_data, pg_write_all_data",
+            "REVOKE EXECUTE ON FUNCTION pg_postmaster_start_time FROM PUBLIC",
+        )
+        standby = stack.enter_context(Standby(primary))
+        pooler = stack.enter_context(PgBouncer(primary))
+        both = primary.dsn("postgres").removesuffix("/postgres") + f",127.0.0.1:{standby.port}/postgres"
+        cluster = await stack.enter_async_context(ActorTestCluster([Counter], store=Database(both).store))
+        primary.run_sql("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO denied")
+        for name, dsn in {
+            "pooled": pooler.dsn(primary.dsn("postgres")),
+            "abroad": f"{both}?options=-cTimeZone%3DAsia/Tokyo",
+            "denied": both.replace("callboard@", "denied@"),
+            "stranded": primary.dsn("postgres"),  # its store is unreachable after the failover
+        }.items():
+            await add_host(cluster, name, dsn, stack)
+
+        async def find_locations() -> dict[str, str]:
+            await run_for(cluster, 30)
+            sent = {
+                name: cluster.processes[name].call(host.runner._identity.get_recent, 6000)
+                for name, host in cluster.hosts.items()
+            }
+            return {name: each.location for name, each in sent.items() if each and each.location}
+
+        first = await find_locations()
+        assert first.keys() == cluster.hosts.keys() - {"denied"}
+        assert not cluster.hosts["denied"].runner.store_error
+        await cluster.stop("pooled")
+        primary.stop()
+        primary.start()
+        restarted = await find_locations()
+        standby.cut_off()
+        standby.take_over()
+        failed_over = await find_locations()
+        assert failed_over.keys() == {"host-1", "abroad"}
+        assert len({*first.values(), *restarted.values(), *failed_over.values()}) == 3
+        assert not await run_doctor(cluster)
+        for name in list(cluster.hosts):
+            await cluster.kill(name)
+    assert not [each for each in lines if "copies" in each["event"]]
+
+
+@pytest.mark.parametrize("kind", ["sqlite"])
+async def test_failed_read_of_location_is_no_store_error(original: Place, caplog: pytest.LogCaptureFixture) -> None:
+    database = Database(original)
+    async with ActorTestCluster([Counter], store=database.store) as cluster:
+        await database.run("DROP TABLE callboard_store")
+        await run_for(cluster, 10)
+        assert await cluster.client.actor(Counter, "a").add() == 1
+        assert not cluster.hosts["host-1"].runner.store_error
+        assert not await run_doctor(cluster)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("kind", ["dump", "dump within a server", "sqlite"])
+async def test_old_store_is_rejected_after_a_move(kind: str, original: Place, server: PostgresServer) -> None:
+    async with AsyncExitStack() as stack, ActorTestCluster([Counter], store=Database(original).store) as cluster:
+        counter = cluster.client.actor(Counter, "a")
+        assert await counter.add() == 1
+        await cluster.stop("host-1")
+        moved = make_copy(kind, original, server, stack)
+        assert (await change_id(original)).exit_code == 0
+        with pytest.raises(HostRefusedError, match="keeps state in store"):
+            await add_host(cluster, "early", original, stack)
+        await add_host(cluster, "right", moved, stack)
+        with pytest.raises(HostRefusedError, match="keeps state in store"):
+            await add_host(cluster, "late", original, stack)
+        assert await counter.add() == 2
+
+
+@pytest.mark.parametrize("kind", ["postgres", "sqlite"])
+async def test_change_of_live_store_is_reported_and_undone(original: Place, caplog: pytest.LogCaptureFixture) -> None:
+    async with ActorTestCluster([Counter], store=Database(original).store) as cluster:
+        undo = (await change_id(original)).stdout.splitlines()[-1].strip()
+        await cluster.isolate("host-1")  # it continues even if it has to rejoin
+        await run_for(cluster, 10)
+        await cluster.rejoin("host-1")
+        await run_for(cluster, 5)
+        assert await cluster.client.actor(Counter, "a").add() == 1
+        assert caplog.text.count("the id of the state store has changed") == 1
+        assert (await run_doctor(cluster)).endswith(undo)
+        assert "CallboardStoreIdChanged" in find_lasting_alerts(scrape_cluster(cluster), minutes=0)
+        with pytest.raises(HostRefusedError, match=undo.split()[1]):
+            await cluster.add_host("rejected")
+        assert (await change_id(original, "--yes", *undo.split(), answer="n")).exit_code == 0
+        await cluster.add_host("accepted")
+        await run_for(cluster, 5)
+        assert not await run_doctor(cluster)
+
+
+@pytest.mark.parametrize("kind", ["postgres", "sqlite"])
+async def test_command_changes_only_the_id_and_only_if_confirmed(original: Place, server: PostgresServer) -> None:
+    database = Database(original)
+    store_id = await database.store.open()
+    for namespace in ("shop", "games"):
+        await database.store.commit(Commit(ActorKey(namespace, "Cart", "a"), b"v", expected_version=0, fence=0))
+    await database.store.close()
+    if isinstance(original, str):
+        server.run_sql(f"ALTER DATABASE {original.rpartition('/')[2]} SET default_transaction_read_only = on")
+        original = original.replace("@", ":hunter2@")
+    everything = "SELECT * FROM callboard_store, callboard_actor ORDER BY namespace"
+    before = await database.run(everything)
+    declined = await change_id(original, answer="n")
+    assert declined.exit_code == 1
+    assert all(each in declined.stdout for each in (store_id, "games, shop", Path(original).name))
+    assert await database.run(everything) == before
+    assert "hunter2" not in (await change_id(original, "--to=other")).output
+    assert await database.run(everything) == [("other", *row[1:]) for row in before]
+
+
+async def test_command_rejects_bad_input(tmp_path: Path) -> None:
+    (file := tmp_path / "empty.db").touch()
+    for result, text in (
+        (await change_id(tmp_path / "missing.db"), "there is no file"),
+        (await change_id(file), "no callboard tables"),
+        (await change_id(file, "--to=memory-1"), "not the id of a durable store"),
+        (await change_id(file, "--to=*"), "not the id of a durable store"),
+        (await change_id("postgresql://db1,db2/shop"), "several servers"),
+    ):
+        assert result.exit_code in {1, 2}
+        assert text in result.stderr
+    store = Database(file).store
+    await store.open()
+    await store.close()
+    with pytest.raises(StoreUnavailableError, match="its id is no longer shown"):
+        await change_store_id(file, "shown", "new", 60_000)
