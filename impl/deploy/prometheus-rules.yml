@@ -71,6 +71,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is stalled. This replica does not count towards the quorum.
+      - alert: CallboardEtcdCompactionDenied
+        expr: callboard_etcd_compaction_denied{job="callboard"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} may not compact etcd's history, so etcd may reach its quota. Run `callboard doctor`.
       - alert: CallboardLogBlocked
         expr: callboard_stderr_blocked_seconds{job="callboard"} > 5 or increase(callboard_stderr_dropped_lines_total{job="callboard"}[5m]) > 0
         for: 1m
@@ -126,6 +132,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: All hosts of namespace {{ $labels.namespace }} are cordoned or draining. None can take over if a host fails.
+      - alert: CallboardStoreCopies # the leader has already waited out a restart or failover
+        expr: max by (namespace) (callboard_namespace_store_copies{job="callboard"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Hosts of {{ $labels.namespace }} use different copies of the state store, and lose each other's writes. `callboard doctor` names the hosts on each side.
+      - alert: CallboardStoreIdChanged
+        expr: max by (namespace) (callboard_namespace_changed_store_id_members{job="callboard"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The id of the state store of {{ $labels.namespace }} has changed under running hosts, which may be rejected when they restart. Run `callboard doctor`.
       - alert: CallboardFailingWork
         expr: callboard_failing_work{job="callboard"} > 0
         for: 30s

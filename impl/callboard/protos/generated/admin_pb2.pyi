@@ -317,6 +317,7 @@ class Health(_message.Message):
     EPOCH_WRITES_FAIL_FIELD_NUMBER: _builtins.int
     UNFIT_FIELD_NUMBER: _builtins.int
     DEGRADED_FIELD_NUMBER: _builtins.int
+    COMPACTION_ERROR_FIELD_NUMBER: _builtins.int
     wall_ms: _builtins.int
     """the replica's clock, in Unix milliseconds"""
     feature_level_known: _builtins.int
@@ -341,6 +342,8 @@ class Health(_message.Message):
     """age of its current write to standard error; else 0"""
     epoch_writes_fail: _builtins.bool
     """`failing_work` includes the log entries on which all leases depend"""
+    compaction_error: _builtins.str
+    """why etcd does not let it compact the history; empty if allowed or disabled"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Peer]:
         """the other replicas of its group"""
@@ -401,10 +404,11 @@ class Health(_message.Message):
         epoch_writes_fail: _builtins.bool = ...,
         unfit: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         degraded: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        compaction_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "data_dir", b"data_dir", "degraded", b"degraded", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_stalled_ms", b"disk_stalled_ms", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "stderr_blocked_ms", b"stderr_blocked_ms", "sync_ms", b"sync_ms", "unfit", b"unfit", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "compaction_error", b"compaction_error", "data_dir", b"data_dir", "degraded", b"degraded", "disk_bytes", b"disk_bytes", "disk_free_bytes", b"disk_free_bytes", "disk_stalled_ms", b"disk_stalled_ms", "epoch_writes_fail", b"epoch_writes_fail", "failing_work", b"failing_work", "feature_level_awaits", b"feature_level_awaits", "feature_level_known", b"feature_level_known", "feature_level_wanted", b"feature_level_wanted", "lost_files", b"lost_files", "never_met", b"never_met", "open_files", b"open_files", "open_files_max", b"open_files_max", "peers", b"peers", "rejections", b"rejections", "stderr_blocked_ms", b"stderr_blocked_ms", "sync_ms", b"sync_ms", "unfit", b"unfit", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1467,6 +1471,7 @@ class HandoffReply(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     FAULTY_FIELD_NUMBER: _builtins.int
     HOT_ACTORS_FIELD_NUMBER: _builtins.int
+    STORE_PROBLEMS_FIELD_NUMBER: _builtins.int
     applied_index: _builtins.int
     """the log index that the reply reflects"""
     members: _builtins.int
@@ -1497,6 +1502,10 @@ class HandoffReply(_message.Message):
     def hot_actors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """describes actors that are too hot for any host, where CPU time is balanced"""
 
+    @_builtins.property
+    def store_problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreProblems]:
+        """only for namespaces that have any"""
+
     def __init__(
         self,
         *,
@@ -1509,14 +1518,77 @@ class HandoffReply(_message.Message):
         problems: _abc.Iterable[_builtins.str] | None = ...,
         faulty: _abc.Iterable[Global___Member] | None = ...,
         hot_actors: _abc.Iterable[_builtins.str] | None = ...,
+        store_problems: _abc.Iterable[Global___StoreProblems] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "hot_actors", b"hot_actors", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "empty_namespaces", b"empty_namespaces", "faulty", b"faulty", "hot_actors", b"hot_actors", "left_out", b"left_out", "members", b"members", "problems", b"problems", "silent", b"silent", "store_problems", b"store_problems", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HandoffReply: _TypeAlias = HandoffReply  # noqa: Y015
+
+@_typing.final
+class StoreProblems(_message.Message):
+    """What the hosts of one namespace report about their state store. Each list has at most 10 entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    CHANGED_IDS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """its name"""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """describes each of the copies that are in use together: its hosts and its location"""
+
+    @_builtins.property
+    def changed_ids(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChangedStoreId]:
+        """stores whose id has changed under running hosts"""
+
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        copies: _abc.Iterable[_builtins.str] | None = ...,
+        changed_ids: _abc.Iterable[Global___ChangedStoreId] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_ids", b"changed_ids", "copies", b"copies", "namespace", b"namespace"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreProblems: _TypeAlias = StoreProblems  # noqa: Y015
+
+@_typing.final
+class ChangedStoreId(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOINED_WITH_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    joined_with: _builtins.str
+    """the id with which the hosts joined"""
+    found: _builtins.str
+    """the id that their store has now"""
+    hosts: _builtins.str
+    """their names, for people"""
+    def __init__(
+        self,
+        *,
+        joined_with: _builtins.str = ...,
+        found: _builtins.str = ...,
+        hosts: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "hosts", b"hosts", "joined_with", b"joined_with"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangedStoreId: _TypeAlias = ChangedStoreId  # noqa: Y015
 
 @_typing.final
 class WaitingSlots(_message.Message):
