@@ -6,6 +6,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable, Coroutine
+from traceback import format_exception
 
 from callboard.consensus.common import LeadershipFeed
 from callboard.consensus.etcd_engine.bootstrap import check_directory, join_cluster
@@ -391,7 +392,8 @@ class EtcdEngine:
             if error is None or isinstance(error, tolerate):
                 return
             if not isinstance(error, (CorruptRecord, WrongEtcd, DuplicateReplica, EngineFailed)):
-                logger.error("%s ended unexpectedly", task.get_name(), exc_info=error)
+                # As text, because error trackers would read the password or the token from the frames.
+                logger.error("%s ended unexpectedly\n%s", task.get_name(), "".join(format_exception(error)).rstrip())
             self._save_position(error)
             self._fail(f"{name}: {error}")
 
