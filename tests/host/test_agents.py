@@ -71,11 +71,24 @@ async def test_clean_deploy_serves_remote_calls_and_sends_no_event(
     assert application.read_events() == []
 
 
+def run_recipe(name: str) -> dict[str, Any]:
+    """Run the guide's code block that defines `name`, and return its variables."""
+    variables: dict[str, Any] = {}
+    (code,) = (each for each in extract_blocks(REPOSITORY / "spec/guide/monitoring.md") if name in each)
+    exec(code, variables)  # noqa: S102
+    return variables
+
+
+def test_sampler_in_the_guide_drops_only_queries_outside_a_trace() -> None:
+    tracer = run_recipe("SkipQueries")["provider"].get_tracer("test")
+    assert not tracer.start_span("SELECT").is_recording()
+    with tracer.start_as_current_span("Cart/add"):
+        assert tracer.start_span("SELECT").is_recording()
+
+
 async def test_filter_in_the_guide_keeps_only_bugs_under_sentry_asyncio_integration(application: Application) -> None:
     await application.run("sentry", "deploy_and_fail_with_wrapped_tasks")
-    recipe: dict[str, Any] = {}
-    (code,) = (each for each in extract_blocks(REPOSITORY / "spec/guide/monitoring.md") if "sentry_sdk" in each)
-    exec(code, recipe)  # noqa: S102
+    recipe = run_recipe("skip_internal_tasks")
     kept = [each for each in application.read_events() if recipe["skip_internal_tasks"](each, {})]
     assert {each["exception"]["values"][-1]["type"] for each in kept} == {"KeyError"}
 
@@ -93,6 +106,7 @@ async def test_sentry_receives_no_secret_after_an_internal_error(application: Ap
     events = str(application.read_events())
     assert "raise_bug" in events
     assert secret not in events
+    assert "'vars'" not in events, "another internal error could have the secret in its frames"
 
 
 @pytest.mark.parametrize(
