@@ -43,7 +43,9 @@ ETCD_TESTS = "tests/cli/doctor tests/consensus/etcd_engine tests/properties/race
 AGENT_TESTS = (
     "tests/consensus/etcd_engine/test_conformance.py tests/host/client tests/host/stores/test_stores.py "
     "tests/host/test_forks.py tests/host/test_sync.py tests/host/test_tls.py tests/transport/test_contract.py "
-    "tests/transport/test_grpc_transport.py"
+    "tests/transport/test_grpc_transport.py "
+    "-k 'not grpc_was_imported_first' "  # an agent always imports it first
+    "-W 'ignore:coroutine:RuntimeWarning'"  # OpenTelemetry's task wrapper causes this if it is cancelled early
 )
 
 

@@ -228,7 +228,7 @@ async def test_close_during_handshake_gives_a_clear_error(tmp_path: Path) -> Non
 
 async def test_private_grpc_attributes_exist() -> None:
     """The private grpcio attributes that the transport uses must exist, or its workarounds would fail silently."""
-    async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
+    async with grpc_factories.insecure_channel("127.0.0.1:1") as channel:
         call: Any = channel.stream_stream("/S/Any")()
         assert hasattr(call._cython_call, "set_internal_error")
         grpc_transport.apply_stream_workarounds(call)
