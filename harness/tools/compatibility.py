@@ -44,8 +44,11 @@ AGENT_TESTS = (
     "tests/consensus/etcd_engine/test_conformance.py tests/host/client tests/host/stores/test_stores.py "
     "tests/host/test_forks.py tests/host/test_sync.py tests/host/test_tls.py tests/transport/test_contract.py "
     "tests/transport/test_grpc_transport.py "
-    "-k 'not grpc_was_imported_first' "  # an agent always imports it first
-    "-W 'ignore:coroutine:RuntimeWarning'"  # OpenTelemetry's task wrapper causes this if it is cancelled early
+    "-k 'not grpc_was_imported_first'"  # an agent always imports it first
+)
+AGENT_WARNINGS = (
+    "-Wignore:coroutine:RuntimeWarning",  # from OpenTelemetry's wrapper of a task that is cancelled before it starts
+    "-Wignore::pytest.PytestAssertRewriteWarning",  # Sentry imports one of pytest's plugins
 )
 
 
@@ -192,6 +195,7 @@ def run_variant(variant: Variant, directory: Path, pytest_arguments: Sequence[st
         (packages,) = venv.glob("lib/*/site-packages")
         startup = f"import harness.tools.agents; harness.tools.agents.start_{variant.agent}()\n"
         (packages / "start_agent.pth").write_text(startup, encoding="utf-8")
+        pytest_arguments = [*AGENT_WARNINGS, *pytest_arguments]
     return succeeds("-m", "pytest", "-q", "--hypothesis-seed=0", *pytest_arguments)
 
 

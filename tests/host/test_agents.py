@@ -106,7 +106,7 @@ async def test_sentry_receives_no_secret_after_an_internal_error(application: Ap
     events = str(application.read_events())
     assert "raise_bug" in events
     assert secret not in events
-    assert "'vars'" not in events, "another internal error could have the secret in its frames"
+    assert not any("exception" in each for each in application.read_events()), "other frames could hold the secret"
 
 
 @pytest.mark.parametrize(
