@@ -29,7 +29,7 @@ def parse_store(_context: click.Context, _option: click.Parameter, text: str) ->
     if os.path.isfile(text):  # noqa: PTH113  # `Path.is_file` raises for a long URL
         return Path(text)
     if not re.search("[:@=]", text):  # anything else may contain a password, and must not be quoted
-        raise RejectedError(f"there is no file {text}: run this in the hosts' directory, or pass --store")
+        raise RejectedError(f"there is no file {text}: run this in the hosts' directory, or give its path with --store")
     try:
         return parse_url(text)
     except ValueError as error:

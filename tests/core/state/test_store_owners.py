@@ -486,8 +486,9 @@ def test_changed_store_is_rejected_except_in_development(may_change: bool) -> No
         driver.check_quorum()
     text = (
         "host a keeps state in store file, but namespace shop has its state in store db. Check the host's database "
-        "address (by default a file in its directory). If the change is intended, stop all hosts that use the old "
-        "store, and run: callboard namespace take-store shop"
+        "address (by default a file in its directory). If the id of the right store was changed by mistake, undo "
+        "that with `callboard store change-id --to`. Only to switch to a different store, and never for one that a "
+        "move left behind, stop all hosts and run: callboard namespace take-store shop"
     )
     assert driver.of(CloseStream) == ([] if may_change else [CloseStream(2, "FAILED_PRECONDITION", text)])
 

@@ -106,13 +106,15 @@ async def test_logged_remedy_repairs_backup_role(
     server.load_dump_of(as_role(dsn, "the_role"))
 
 
-async def test_schema_is_chosen_through_pooler(server: PostgresServer, dsn: str) -> None:
-    await run_sql(dsn, CHOOSE_SCHEMA.replace("hosts", "callboard").replace("shop", dsn.rpartition("/")[2]))
+async def test_schema_is_chosen_through_pooler_and_survives_a_dump(server: PostgresServer, dsn: str) -> None:
+    await run_sql(dsn, CHOOSE_SCHEMA.replace("actors", "callboard"))
     with PgBouncer(server) as pooler:
         await write_in_every_way(pooler.dsn(dsn))
         with pytest.raises(StoreUnavailableError, match="ALTER ROLE"):
             await PostgresStore(f"{pooler.dsn(dsn)}?search_path=actors", timeout_ms=60_000).open()
-    assert await run_sql(dsn, "SELECT count(*) FROM actors.callboard_actor") == 1
+    assert await run_sql(dsn, "SELECT count(*) FROM callboard.callboard_actor") == 1
+    async with open_store(server.load_dump_of(dsn)) as copy:
+        assert await copy.get_ownership("shop") == OURS
 
 
 async def test_permission_error_suggests_grant_statement(dsn: str, caplog: pytest.LogCaptureFixture) -> None:
