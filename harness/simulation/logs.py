@@ -9,6 +9,7 @@ from typing import Any
 
 import structlog
 
+from callboard.host.common.logs import TurnWarnings
 from callboard.testing.virtual_time import current_process
 
 Listener = Callable[[str, str, str], None]
@@ -23,7 +24,9 @@ class _Handler(logging.Handler):
         self.setFormatter(logging.Formatter("%(message)s"))
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._listener(_get_process_name(), record.levelname.lower(), self.format(record))
+        # Simulated actors raise on purpose, and let the errors of their calls propagate. Neither is callboard's error.
+        level = "warning" if record.name == TurnWarnings.__module__ else record.levelname.lower()
+        self._listener(_get_process_name(), level, self.format(record))
 
 
 def _get_process_name() -> str:

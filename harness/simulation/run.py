@@ -114,8 +114,6 @@ class Run:
 
     def on_log(self, process: str, level: str, line: str) -> None:
         """Check a log line for unexpected warnings and errors."""
-        if "an actor raised an exception" in line:
-            level = "warning"  # the workload's actors raise on purpose, and let the errors of their calls propagate
         if self.say is not None:
             self._print(f"{level}: {line if level in ERRORS else line.partition(NEWLINE)[0]}", process)
         if level == "warning" and not PLANNED_ERRORS.search(line):
