@@ -38,7 +38,7 @@ DEPENDENCY_TESTS = (
     "tests/cli tests/consensus tests/core/state tests/host tests/protos tests/server tests/testing tests/transport "
     "-m 'not slow or database and not process'"
 )
-POSTGRES_TESTS = "tests/cli tests/host tests/properties -m database"
+POSTGRES_TESTS = "tests/cli tests/host tests/properties -k 'database or stores'"  # the marker, or the directory
 ETCD_TESTS = "tests/cli/doctor tests/consensus/etcd_engine tests/properties/races/test_adapters.py -k etcd"
 AGENT_TESTS = (
     "tests/consensus/etcd_engine/test_conformance.py tests/host/client tests/host/stores/test_stores.py "
