@@ -30,7 +30,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2 # for the other versions of Python, PostgreSQL and etcd
         with:
           init-shell: none
-      - name: Download etcd 3.5, which conda-forge lacks
+      - name: Download etcd 3.5
         run: |
           curl -fsSL "$GITHUB_SERVER_URL/etcd-io/etcd/releases/download/$VERSION/etcd-$VERSION-linux-amd64.tar.gz" |
             tar -xz --no-same-owner -C /opt
